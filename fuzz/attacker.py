@@ -115,7 +115,7 @@ class Attacker:
         """Open connections that send invalid data during or after the handshake. Some then stay idle."""
         for _ in range(count):
             with suppress(OSError):  # the lighthouse may reject or close the connection
-                self._one_stranger()
+                self._one_invalid_connection()
         return {"connected": count}
 
     def leave(self) -> dict[str, Any]:
@@ -126,22 +126,22 @@ class Attacker:
             each.close()
         return {"closed": len(gone)}
 
-    def _one_stranger(self) -> None:
+    def _one_invalid_connection(self) -> None:
         rng = self._rng
-        stranger = socket.create_connection(rng.choice(self._ports), CONNECT_TIMEOUT_S)
-        self._held.append(stranger)
+        connection = socket.create_connection(rng.choice(self._ports), CONNECT_TIMEOUT_S)
+        self._held.append(connection)
         if len(self._held) > HELD_MAX:
             self._held.pop(rng.randrange(HELD_MAX)).close()
         if rng.random() < 0.5:
-            stranger.sendall(zmtp.stranger(rng))
+            connection.sendall(zmtp.invalid_handshake(rng))
         else:
-            zmtp.shake_hands(stranger, rng.choice([b"DEALER", b"SUB"]))
-            stranger.sendall(zmtp.guest(rng))
+            zmtp.shake_hands(connection, rng.choice([b"DEALER", b"SUB"]))
+            connection.sendall(zmtp.invalid_traffic(rng))
         if rng.random() < 0.2:
-            stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         if rng.random() < 0.5:
-            self._held.remove(stranger)
-            stranger.close()
+            self._held.remove(connection)
+            connection.close()
 
     def storm(self, count: int) -> dict[str, Any]:
         """Open ``count`` connections in waves of a hundred, and close each wave immediately."""
@@ -181,13 +181,13 @@ class Attacker:
     def _until_read(self, dealers: Sequence[Socket]) -> None:
         """Send a final request and wait for its ack, which proves that all earlier frames were read."""
         last = Leave(self._rng.randbytes(16), Incarnation(EPOCH_MAX, 1), 0)
-        give_up_at = time.monotonic() + ANSWER_TIMEOUT_S
+        deadline = time.monotonic() + ANSWER_TIMEOUT_S
         for dealer in dealers[::2]:
             self._read([dealer])
             dealer.send(encode(last))
         for dealer in dealers[::2]:
             while decode(dealer.recv()) != Ack(KIND_OF[Leave], last.token):
-                if not dealer.poll(int(ANSWER_TIMEOUT_S * 1000)) or time.monotonic() > give_up_at:
+                if not dealer.poll(int(ANSWER_TIMEOUT_S * 1000)) or time.monotonic() > deadline:
                     raise TimeoutError(f"frames were not read within {ANSWER_TIMEOUT_S} s")
 
 

@@ -63,7 +63,7 @@ RSS_GROWTH_MIB_MAX = 64
 FAILURES_SHOWN_MAX = 10
 
 
-class Broken(Exception):
+class ContractViolation(Exception):
     """A decoder violated its contract."""
 
 
@@ -73,7 +73,7 @@ class Decoder(NamedTuple):
     hostile: Callable[[Random], bytes]
     """Makes an input."""
     judge: Callable[[bytes], bool]
-    """Returns whether the input was accepted. Raises ``Broken`` or the decoder's unexpected exception."""
+    """Returns whether the input was accepted. Raises ``ContractViolation`` or the decoder's own exception."""
 
 
 def same(one: Any, other: Any) -> bool:
@@ -94,19 +94,19 @@ def judge_message(codec: Codec[Any], payload: bytes) -> bool:
         found = codec.decode(payload)
     except ProtocolError as error:
         if right:
-            raise Broken(f"a right message is refused: {error}") from None
+            raise ContractViolation(f"a valid message was rejected: {error}") from None
         if len(str(error)) > ERROR_CHARACTERS_MAX:
-            raise Broken(f"an error text of {len(str(error))} characters") from None
+            raise ContractViolation(f"an error text of {len(str(error))} characters") from None
         if codec.try_decode(payload) is not None:
-            raise Broken("try_decode accepts a frame that decode rejects") from None
+            raise ContractViolation("try_decode accepts a frame that decode rejects") from None
         return False
     if not right:
-        raise Broken(f"{found!r} should have been refused")
+        raise ContractViolation(f"{found!r} should have been rejected")
     if not same(codec.try_decode(payload), found):
-        raise Broken(f"try_decode does not return {found!r}")
+        raise ContractViolation(f"try_decode does not return {found!r}")
     again = codec.decode(codec.encode(found))
     if not same(again, found):
-        raise Broken(f"{found!r} came back as {again!r}")
+        raise ContractViolation(f"{found!r} became {again!r} in a round trip")
     return True
 
 
@@ -118,19 +118,19 @@ def judge_link(payload: bytes) -> bool:
         theirs.sendall(LENGTH.pack(len(payload)) + payload)
         theirs.shutdown(socket.SHUT_WR)
         link = Link(ours)
-        taken = False
+        accepted = False
         while (messages := link.receive()) is not None:
             for message in messages:
-                taken = True
+                accepted = True
                 if not same(LINK.decode(LINK.encode(message)), message):
-                    raise Broken(f"{message!r} came back as another")
-    return taken
+                    raise ContractViolation(f"{message!r} changed in a round trip")
+    return accepted
 
 
 # --- states -------------------------------------------------------------------------------------------
 
 
-class Cut(Exception):
+class Truncated(Exception):
     """The stream ended early. This stands in for a connection error."""
 
 
@@ -172,11 +172,11 @@ class StateStreams:
     def judge(self, payload: bytes) -> bool:
         try:
             state = decoded_state(payload)
-        except (CheckpointError, Cut):
+        except (CheckpointError, Truncated):
             return False
         first = b"".join(state_stream.encode(state).parts())
         if b"".join(state_stream.encode(decoded_state(first)).parts()) != first:
-            raise Broken("a state that was taken is another one after it was sent on")
+            raise ContractViolation("an accepted state changed in a round trip")
         return True
 
 
@@ -186,7 +186,7 @@ def decoded_state(stream: bytes) -> Any:
     def read_into(view: memoryview) -> None:
         nonlocal read
         if read + len(view) > len(stream):
-            raise Cut
+            raise Truncated
         view[:] = stream[read : read + len(view)]
         read += len(view)
 
@@ -198,9 +198,9 @@ def decoded_state(stream: bytes) -> Any:
 
 def hostile_sum(rng: Random) -> bytes:
     """Return a participant's ``data`` with a state checksum in which some bytes are changed or missing."""
-    said = StateSum(rng.random() < 0.5, tuple([rng.getrandbits(64) for _ in range(rng.randint(1, 3))]))
+    reported = StateSum(rng.random() < 0.5, tuple([rng.getrandbits(64) for _ in range(rng.randint(1, 3))]))
     text = rng.randbytes(rng.randint(0, 20))
-    payload = bytearray(with_sum(text, said))
+    payload = bytearray(with_sum(text, reported))
     for _ in range(rng.randint(0, 5)):
         at = rng.randrange(len(text), len(payload))
         payload[at : at + 1] = rng.choice([b"", b" ", b"\n", b"G", b"0", MARK])
@@ -208,10 +208,10 @@ def hostile_sum(rng: Random) -> bytes:
 
 
 def judge_sum(payload: bytes) -> bool:
-    text, said = parted(payload)
-    if with_sum(text, said) != payload:
-        raise Broken(f"{text!r} and {said} are not what was said")
-    return said is not None
+    text, reported = parted(payload)
+    if with_sum(text, reported) != payload:
+        raise ContractViolation(f"{text!r} and {reported} do not reproduce the input")
+    return reported is not None
 
 
 # --- All decoders ---
@@ -241,8 +241,8 @@ def decoders() -> dict[str, Decoder]:
     }
 
 
-TURNS = ("wire",) * 5 + ("sum", "guard", "group", "link", "state", "control", "manager")
-"""Input ``n`` goes to the decoder ``TURNS[n % len(TURNS)]``."""
+ROTATION = ("wire",) * 5 + ("sum", "guard", "group", "link", "state", "control", "manager")
+"""Input ``n`` goes to the decoder ``ROTATION[n % len(ROTATION)]``."""
 
 
 class Failure(NamedTuple):
@@ -258,60 +258,60 @@ class Chunk(NamedTuple):
     inputs: int
     rss_mib: float
     seconds: float
-    taken: Mapping[str, int]
-    refused: Mapping[str, int]
+    accepted: Mapping[str, int]
+    rejected: Mapping[str, int]
     slowest_s: float
     slowest: int
     failures: Sequence[Failure]
 
 
-def payload_of(tried: Mapping[str, Decoder], seed: int, number: int, rng: Random) -> tuple[str, bytes]:
+def payload_of(by_name: Mapping[str, Decoder], seed: int, number: int, rng: Random) -> tuple[str, bytes]:
     """Return the decoder name and the payload of input ``number``."""
     rng.seed(number << SEED_BITS | seed)
-    name = TURNS[number % len(TURNS)]
-    return name, tried[name].hostile(rng)
+    name = ROTATION[number % len(ROTATION)]
+    return name, by_name[name].hostile(rng)
 
 
-_TRIED: dict[str, Decoder] = {}
+_DECODERS: dict[str, Decoder] = {}
 
 
-def try_some(seed: int, first: int, count: int) -> Chunk:
+def run_chunk(seed: int, first: int, count: int) -> Chunk:
     """Run inputs ``first`` to ``first + count - 1`` of a seed."""
-    if not _TRIED:  # once per process
-        _TRIED.update(decoders())
-    taken: Counter[str] = Counter()
-    refused: Counter[str] = Counter()
+    if not _DECODERS:  # once per process
+        _DECODERS.update(decoders())
+    accepted: Counter[str] = Counter()
+    rejected: Counter[str] = Counter()
     failures: list[Failure] = []
     rng = Random()
     started = time.perf_counter()
     slowest_s, slowest = 0.0, first
     for number in range(first, first + count):
-        name, payload = payload_of(_TRIED, seed, number, rng)
+        name, payload = payload_of(_DECODERS, seed, number, rng)
         before = time.thread_time()  # wall time would depend on the machine's load
         try:
-            (taken if _TRIED[name].judge(payload) else refused)[name] += 1
+            (accepted if _DECODERS[name].judge(payload) else rejected)[name] += 1
         except BaseException as error:  # noqa: BLE001  any exception from a decoder is a finding
             failures.append(Failure(number, name, f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]))
         took_s = time.thread_time() - before
         if took_s > slowest_s:
             slowest_s, slowest = took_s, number
     if slowest_s > SLOW_S:
-        name = TURNS[slowest % len(TURNS)]
+        name = ROTATION[slowest % len(ROTATION)]
         failures.append(Failure(slowest, name, f"took {slowest_s:.1f} s of CPU"))
     rss_mib = psutil.Process().memory_info().rss / MEBIBYTE
     seconds = time.perf_counter() - started
-    return Chunk(os.getpid(), count, rss_mib, seconds, taken, refused, slowest_s, slowest, failures)
+    return Chunk(os.getpid(), count, rss_mib, seconds, accepted, rejected, slowest_s, slowest, failures)
 
 
-def try_all(seed: int, first: int, count: int, workers: int) -> Iterator[Chunk]:
-    """Run the inputs in ``workers`` processes. Raise ``Broken`` if one of them dies."""
+def run_chunks(seed: int, first: int, count: int, workers: int) -> Iterator[Chunk]:
+    """Run the inputs in ``workers`` processes. Raise ``ContractViolation`` if one of them dies."""
     orders = iter(range(first, first + count, CHUNK_COUNT))
     under_way: deque[tuple[int, Future[Chunk]]] = deque()
     with ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool:
         while True:
             for start in islice(orders, workers * CHUNKS_AHEAD_PER_WORKER - len(under_way)):
                 some = min(CHUNK_COUNT, first + count - start)
-                under_way.append((start, pool.submit(try_some, seed, start, some)))
+                under_way.append((start, pool.submit(run_chunk, seed, start, some)))
             if not under_way:
                 return
             start, future = under_way.popleft()
@@ -319,7 +319,9 @@ def try_all(seed: int, first: int, count: int, workers: int) -> Iterator[Chunk]:
                 yield future.result()
             except BrokenProcessPool:
                 where = f"--seed {seed} --first {start} --inputs {CHUNK_COUNT * (1 + len(under_way))}"
-                raise Broken(f"a decoder killed its process: python -m fuzz.codec {where}") from None
+                raise ContractViolation(
+                    f"a decoder killed its process: python -m fuzz.codec {where}"
+                ) from None
 
 
 class Total:
@@ -347,20 +349,20 @@ class Total:
     def report(self, seconds: float) -> Report:
         report = new_report("fuzz.codec")
         workers = len(self._rss_first)
-        for name in dict.fromkeys(TURNS):
-            taken = sum(chunk.taken.get(name, 0) for chunk in self.chunks)
-            refused = sum(chunk.refused.get(name, 0) for chunk in self.chunks)
-            share = 100 * taken / max(1, taken + refused)
-            note = f"{taken + refused} inputs, {taken} taken and {refused} refused"
-            report.cases.append(Case.of(name, workers, [share], note, "% taken"))
+        for name in dict.fromkeys(ROTATION):
+            accepted = sum(chunk.accepted.get(name, 0) for chunk in self.chunks)
+            rejected = sum(chunk.rejected.get(name, 0) for chunk in self.chunks)
+            share = 100 * accepted / max(1, accepted + rejected)
+            note = f"{accepted + rejected} inputs, {accepted} accepted and {rejected} rejected"
+            report.cases.append(Case.of(name, workers, [share], note, "% accepted"))
         count = sum(chunk.inputs for chunk in self.chunks)
         each_us = [chunk.seconds * 1e6 / chunk.inputs for chunk in self.chunks]
         note = f"{count} inputs in {seconds:.0f} s"
-        report.cases.append(Case.of("all, with making them", workers, each_us, note, "us an input"))
+        report.cases.append(Case.of("all, including generation", workers, each_us, note, "us per input"))
         slowest = max(self.chunks, key=lambda chunk: chunk.slowest_s)
         note = f"number {slowest.slowest}"
         report.cases.append(Case.of("slowest input", workers, [slowest.slowest_s * 1000], note, "ms of CPU"))
-        report.targets.append(Target.at_most("inputs that broke a promise", 0, len(self.failures)))
+        report.targets.append(Target.at_most("contract violations", 0, len(self.failures)))
         report.targets.append(
             Target.at_most("RSS growth, all workers, MiB", RSS_GROWTH_MIB_MAX, self.rss_growth_mib)
         )
@@ -369,20 +371,20 @@ class Total:
 
 def replay(seed: int, number: int) -> None:
     """Print and run one input, and let any exception propagate."""
-    tried = decoders()
-    name, payload = payload_of(tried, seed, number, Random())
+    by_name = decoders()
+    name, payload = payload_of(by_name, seed, number, Random())
     shown = payload.hex() if len(payload) <= ERROR_CHARACTERS_MAX else f"{payload[:64].hex()}..."
     click.echo(f"input {number} of seed {seed}, for {name}, {len(payload)} bytes: {shown}")
-    click.echo("taken" if tried[name].judge(payload) else "refused")
+    click.echo("accepted" if by_name[name].judge(payload) else "rejected")
 
 
 @click.command()
-@click.option("--inputs", default=10_000_000, show_default=True, help="How many inputs.")
-@click.option("--seed", default=1, show_default=True, help="Of the inputs.")
-@click.option("--first", default=0, show_default=True, help="Number of the first one.")
+@click.option("--inputs", default=10_000_000, show_default=True, help="Number of inputs.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the inputs.")
+@click.option("--first", default=0, show_default=True, help="Index of the first input.")
 @click.option("--only", type=int, help="Replay one input.")
-@click.option("--workers", default=os.cpu_count() or 1, show_default=True, help="Processes.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option("--workers", default=os.cpu_count() or 1, show_default=True, help="Number of processes.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of tables.")
 def main(*, inputs: int, seed: int, first: int, only: int | None, workers: int, as_json: bool) -> None:
     """Fuzz the decoders. Exits with 1 if one violates its contract."""
     if only is not None:
@@ -390,7 +392,7 @@ def main(*, inputs: int, seed: int, first: int, only: int | None, workers: int, 
         return
     started = time.monotonic()
     total = Total()
-    for chunk in try_all(seed, first, inputs, workers):
+    for chunk in run_chunks(seed, first, inputs, workers):
         total.add(chunk)
         if len(total.failures) >= FAILURES_SHOWN_MAX:
             break

@@ -30,13 +30,13 @@ LINE_BYTES_MAX = 4096
 ERROR_CHARACTERS_MAX = 5_000
 EDITS_MAX = 3
 KEYS = ("ids", "id", "force", "signal", "count", "after_seq", "all", "")
-ODD: tuple[object, ...] = (
+EDGE_VALUES: tuple[object, ...] = (
     *(None, True, False, 0, -1, 1 << 80, 0.5, float("nan"), float("inf"), "", "w0", "w\ud800", "\x00"),
     *("SIGKILL", "9", "-1", "²", [], ["w0"], ["w0", "w0"], ["w9"], [["w0"]], {}, {"w0": {}}, "x" * 300),
 )
 
 
-class Nobody:
+class StubGuard:
     """A stub guard with two workers."""
 
     def status(self) -> GuardSnapshot:
@@ -89,19 +89,27 @@ def hostile(rng: Random) -> bytes:
 
 
 def _request(rng: Random) -> bytes:
-    args = {rng.choice(KEYS): rng.choice(ODD) for _ in range(rng.randrange(3))}
-    verb = rng.choice([*VERBS]) if rng.random() < 0.9 else rng.choice(ODD)
-    content: dict[str, object] = {"verb": verb, "args": args if rng.random() < 0.9 else rng.choice(ODD)}
+    args = {rng.choice(KEYS): rng.choice(EDGE_VALUES) for _ in range(rng.randrange(3))}
+    verb = rng.choice([*VERBS]) if rng.random() < 0.9 else rng.choice(EDGE_VALUES)
+    content: dict[str, object] = {
+        "verb": verb,
+        "args": args if rng.random() < 0.9 else rng.choice(EDGE_VALUES),
+    }
     if rng.random() < 0.1:
-        content[rng.choice(KEYS)] = rng.choice(ODD)
+        content[rng.choice(KEYS)] = rng.choice(EDGE_VALUES)
     return json.dumps(content).encode() + b"\n"
 
 
 def _answer(rng: Random) -> bytes:
     makers: tuple[Callable[[], bytes], ...] = (
-        lambda: result_line(rng.choice(ODD)),
-        lambda: refusal_line(str(rng.choice(ODD)), rng.random() < 0.5),
-        lambda: json.dumps({"ok": rng.choice(ODD), "result": 1, "error": rng.choice(ODD)}).encode() + b"\n",
+        lambda: result_line(rng.choice(EDGE_VALUES)),
+        lambda: refusal_line(str(rng.choice(EDGE_VALUES)), rng.random() < 0.5),
+        lambda: (
+            json.dumps(
+                {"ok": rng.choice(EDGE_VALUES), "result": 1, "error": rng.choice(EDGE_VALUES)}
+            ).encode()
+            + b"\n"
+        ),
     )
     return rng.choice(makers)()
 
@@ -133,11 +141,11 @@ def judge(payload: bytes) -> bool:
 def _is_done(line: bytes) -> bool:
     try:
         request = read_request(line)
-        result = perform(Nobody(), request)
+        result = perform(StubGuard(), request)
     except UsageError as error:
-        assert len(str(error)) <= ERROR_CHARACTERS_MAX, "an error text without end"
+        assert len(str(error)) <= ERROR_CHARACTERS_MAX, "the error text is too long"
         return False
-    assert read_request(request_line(*request)) == request, "it came back as another"
+    assert read_request(request_line(*request)) == request, "the request changed in a round trip"
     answer = result_line(result)
-    assert result_line(read_answer(answer)) == answer, "the answer came back as another"
+    assert result_line(read_answer(answer)) == answer, "the answer changed in a round trip"
     return True

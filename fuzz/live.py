@@ -36,7 +36,7 @@ JOB_ID = "default"
 """The fuzzed frames use this job ID too: any client can join the job, though not under an ID in use."""
 DETECTION_JOB_ID = "detection"
 TRAINERS = 3
-STEPS_PROVING_LIFE = 5
+PROGRESS_STEPS = 5
 POLL_S = 0.05
 RSS_POLL_S = 0.2
 ROUNDS = 4
@@ -53,7 +53,7 @@ class JobTrainer:
         self.name = name
         self.steps = 0
         self.lost = 0
-        self.told: list[str] = []
+        self.notified: list[str] = []
         self.weights: dict[int, float] = {}
         self._process = subprocess.Popen(
             [sys.executable, "-m", "fuzz.trainer"],
@@ -75,7 +75,7 @@ class JobTrainer:
         for line in self._process.stdout:
             event = json.loads(line)
             if event["event"] == "told":
-                self.told.append(event["replica_id"])
+                self.notified.append(event["replica_id"])
             elif event["committed"]:
                 self.steps += event["size"] == TRAINERS
                 self.weights[event["step"]] = event["weight"]
@@ -94,22 +94,22 @@ class JobTrainer:
         self._process.stdout.close()
 
 
-class BesideJob:
+class BystanderJob:
     """The bystander job, which trains during the attack and gets no injected faults."""
 
     def __init__(self, address: str) -> None:
         self.trainers = [JobTrainer(f"innocent-{n}", address) for n in range(TRAINERS)]
         self._lost_before = 0
-        self.goes_on()
+        self.await_progress()
         self._lost_before = self.steps_lost
 
-    def goes_on(self) -> None:
+    def await_progress(self) -> None:
         """Wait until every trainer has committed more steps, or raise ``TimeoutError``."""
-        wanted = [trainer.steps + STEPS_PROVING_LIFE for trainer in self.trainers]
-        give_up_at = time.monotonic() + DEADLINE_S
+        wanted = [trainer.steps + PROGRESS_STEPS for trainer in self.trainers]
+        deadline = time.monotonic() + DEADLINE_S
         while any(t.steps < steps for t, steps in zip(self.trainers, wanted, strict=True)):
-            if time.monotonic() > give_up_at:
-                raise TimeoutError(f"the job beside took no {STEPS_PROVING_LIFE} steps in {DEADLINE_S} s")
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the bystander job did not take {PROGRESS_STEPS} steps in {DEADLINE_S} s")
             time.sleep(POLL_S)
 
     @property
@@ -128,27 +128,27 @@ class BesideJob:
     @property
     def false_notices(self) -> int:
         names = {trainer.name for trainer in self.trainers}
-        return sum(name in names for trainer in self.trainers for name in trainer.told)
+        return sum(name in names for trainer in self.trainers for name in trainer.notified)
 
     def close(self) -> None:
         for trainer in self.trainers:
             trainer.end()
 
 
-class Size:
+class RssSampler:
     """Samples the lighthouse's RSS in the background."""
 
     def __init__(self, process: psutil.Process) -> None:
         self._process = process
         self._over = threading.Event()
         self.first_mib = self.most_mib = self.last_mib = self._mib()
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._thread = threading.Thread(target=self._sample, daemon=True)
         self._thread.start()
 
     def _mib(self) -> float:
         return float(self._process.memory_info().rss / MEBIBYTE)
 
-    def _look(self) -> None:
+    def _sample(self) -> None:
         while not self._over.wait(RSS_POLL_S):
             self.last_mib = self._mib()
             self.most_mib = max(self.most_mib, self.last_mib)
@@ -161,7 +161,7 @@ class Size:
 class Attack:
     """The lighthouse, the bystander job and the attacker processes."""
 
-    def __init__(self, lighthouse: Lighthouse, hired: Hands, job: BesideJob, seed: int) -> None:
+    def __init__(self, lighthouse: Lighthouse, hired: Hands, job: BystanderJob, seed: int) -> None:
         self.lighthouse = lighthouse
         self.job = job
         self.sent = 0
@@ -181,9 +181,9 @@ class Attack:
             self._noise.order(do="strangers", count=strangers // ROUNDS)
             self._noise.order(do="storm", count=storm // ROUNDS)
         self.done["strangers"] += strangers
-        self.done["connections dropped at once"] += storm
+        self.done["connections closed immediately"] += storm
         self.sent += self._frames.hear()["sent"]
-        self.job.goes_on()
+        self.job.await_progress()
         self._noise.order(do="leave")
 
     def prepare(self) -> None:
@@ -196,16 +196,16 @@ class Attack:
 
         On exit, the yielded list holds the sender's statistics.
         """
-        told: list[dict[str, Any]] = []
+        notified: list[dict[str, Any]] = []
         hand = self._elsewhere if elsewhere else self._frames
         order(hand, do="flood", rate=rate, seconds=FLOOD_S_MAX)
         try:
-            yield told
+            yield notified
         finally:
             hand.say("{}")  # any line stops the flood
-            told.append(hand.hear())
+            notified.append(hand.hear())
             if not elsewhere:
-                self.sent += told[0]["sent"]
+                self.sent += notified[0]["sent"]
 
     def snapshot(self) -> Snapshot:
         target = status.Target(parse_address(self.lighthouse.address), "started here")
@@ -227,7 +227,11 @@ def notice_port(lighthouse: Lighthouse) -> int:
 def attack_on_a_job(seed: int) -> Iterator[Attack]:
     """Start a lighthouse on this machine, a job that trains with it, and the attackers."""
     os.environ["PROCGUARD_JOB_ID"] = DETECTION_JOB_ID
-    with lighthouse_process() as lighthouse, Hands() as hired, closing(BesideJob(lighthouse.address)) as job:
+    with (
+        lighthouse_process() as lighthouse,
+        Hands() as hired,
+        closing(BystanderJob(lighthouse.address)) as job,
+    ):
         yield Attack(lighthouse, hired, job, seed)
 
 
@@ -239,34 +243,34 @@ def report_kills(report: Report, attack: Attack, kills: int, members: int, rate:
             times_ms = measure(fleet, crash, kills)[0]
         false_notices = fleet.false_notices
     report.cases.append(Case.of("crash, under the flood", members, times_ms))
-    report.targets.append(Target.at_most("notices for measured members that were alive", 0, false_notices))
+    report.targets.append(Target.at_most("false notifications for measured members", 0, false_notices))
 
 
-def report_harm(report: Report, attack: Attack, size: Size, frames: int) -> None:
+def report_harm(report: Report, attack: Attack, size: RssSampler, frames: int) -> None:
     counters = dict(attack.snapshot().counters)
     report.cases.append(
         Case.of("lighthouse", TRAINERS, [size.first_mib, size.last_mib, size.most_mib], "", "MiB RSS")
     )
-    said = ", ".join(f"{name}: {value}" for name, value in (attack.done | Counter(counters)).items())
-    report.cases.append(Case.of("steps of the job beside", TRAINERS, [attack.job.steps], said, "steps"))
+    summary = ", ".join(f"{name}: {value}" for name, value in (attack.done | Counter(counters)).items())
+    report.cases.append(Case.of("steps of the bystander job", TRAINERS, [attack.job.steps], summary, "steps"))
     targets = report.targets
     targets.append(Target.at_least("hostile frames", frames, attack.sent))
     targets.append(Target.at_most("errors of the lighthouse itself", 0, counters.get(OWN_ERROR, 0)))
     targets.append(Target.at_most("RSS growth, MiB", RSS_GROWTH_MIB_MAX, size.most_mib - size.first_mib))
-    targets.append(Target.at_most("steps that the job beside lost", 0, attack.job.steps_lost))
-    targets.append(Target.at_most("notices for it, though it lived", 0, attack.job.false_notices))
+    targets.append(Target.at_most("steps that the bystander job lost", 0, attack.job.steps_lost))
+    targets.append(Target.at_most("false notifications for the bystander job", 0, attack.job.false_notices))
 
 
 @click.command()
-@click.option("--frames", default=1_000_000, show_default=True, help="Hostile frames, all different.")
-@click.option("--strangers", default=2_000, show_default=True, help="Connections that end in a handshake.")
-@click.option("--storm", default=10_000, show_default=True, help="Connections that are dropped at once.")
-@click.option("--subscribers", default=1_000, show_default=True, help="That never read.")
+@click.option("--frames", default=1_000_000, show_default=True, help="Number of invalid frames.")
+@click.option("--strangers", default=2_000, show_default=True, help="Number of invalid connections.")
+@click.option("--storm", default=10_000, show_default=True, help="Connections to close immediately.")
+@click.option("--subscribers", default=1_000, show_default=True, help="Subscribers that never read.")
 @click.option("--kills", default=40, show_default=True, help="Kills during the flood. 0 skips it.")
-@click.option("--members", default=4, show_default=True, help="Among whom kills are told.")
-@click.option("--rate", default=50_000, show_default=True, help="Frames a second of the flood.")
-@click.option("--seed", default=1, show_default=True, help="Of all that is hostile.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option("--members", default=4, show_default=True, help="Members of the job whose trainers are killed.")
+@click.option("--rate", default=50_000, show_default=True, help="Frames per second in the flood.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the invalid traffic.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of tables.")
 def main(
     *,
     frames: int,
@@ -281,14 +285,14 @@ def main(
 ) -> None:
     """Attack a lighthouse; exit code 1 if a target is missed."""
     report = new_report("fuzz.live")
-    with attack_on_a_job(seed) as attack, closing(Size(attack.lighthouse.process)) as size:
+    with attack_on_a_job(seed) as attack, closing(RssSampler(attack.lighthouse.process)) as size:
         started = time.monotonic()
         attack.everything(frames, strangers, storm, subscribers)
         seconds = [time.monotonic() - started]
-        report.cases.append(Case.of("everything at once", TRAINERS, seconds, "", "s"))
+        report.cases.append(Case.of("all attacks together", TRAINERS, seconds, "", "s"))
         if kills:
             report_kills(report, attack, kills, members, rate)
-        attack.job.goes_on()
+        attack.job.await_progress()
         report_harm(report, attack, size, frames)
     report.show(as_json)
     raise SystemExit(not all(target.met for target in report.targets))

@@ -2,7 +2,8 @@
 
 Bit flips alone are rejected at the first invalid length, and structural mutations alone never produce one. A
 frame is therefore kept both as bytes and as the positions of its msgpack values. A value can be removed,
-duplicated, or replaced with another value or one from ``ODD``, and the resulting bytes can be mutated again.
+duplicated, or replaced with another value or one from ``EDGE_VALUES``, and the resulting bytes can be mutated
+again.
 
 The output depends only on the ``Random``.
 """
@@ -37,7 +38,7 @@ def nested(opening: bytes, depth: int) -> bytes:
     return opening * depth + b"\xc0"
 
 
-ODD: tuple[bytes, ...] = (
+EDGE_VALUES: tuple[bytes, ...] = (
     b"\xc0",
     b"\xc1",  # the only byte that msgpack leaves undefined
     b"\xc2",
@@ -173,7 +174,7 @@ class Mutator:
     # --- Mutations of values ---
 
     def _replace_by_odd(self, rng: Random, frame: Frame) -> bytes:
-        odd = rng.choice(ODD if rng.randrange(HEAVY_ONE_IN) else HEAVY)
+        odd = rng.choice(EDGE_VALUES if rng.randrange(HEAVY_ONE_IN) else HEAVY)
         return _replaced(frame.payload, rng.choice(frame.places), odd)
 
     def _replace_by_another(self, rng: Random, frame: Frame) -> bytes:

@@ -22,12 +22,12 @@ WEIGHTS_COUNT = 1_000
 TIMEOUT = timedelta(seconds=60)
 
 
-def say(event: str, **facts: Any) -> None:
+def emit(event: str, **facts: Any) -> None:
     os.write(1, json.dumps({"event": event, **facts}).encode() + b"\n")
 
 
-def told(notice: Notice) -> None:
-    say("told", replica_id=notice.replica_id, cause=str(notice.cause))
+def on_failure_notice(notice: Notice) -> None:
+    emit("told", replica_id=notice.replica_id, cause=str(notice.cause))
 
 
 def main() -> None:
@@ -39,7 +39,7 @@ def main() -> None:
         state_dict=lambda: state,
         min_replica_size=1,
     )
-    manager.on_failure(told)
+    manager.on_failure(on_failure_notice)
     while True:
         manager.start_quorum()
         gradients = np.full(WEIGHTS_COUNT, float(manager.current_step()))
@@ -48,7 +48,7 @@ def main() -> None:
         committed = manager.should_commit()
         if committed:
             weights -= gradients
-        say(
+        emit(
             "step",
             step=manager.current_step(),
             committed=committed,

@@ -41,13 +41,13 @@ def shake_hands(peer: socket.socket, socket_type: bytes) -> None:
 
 def _some(peer: socket.socket, bytes_max: int) -> bytes:
     """Receive up to ``bytes_max`` bytes, or raise ``ConnectionError`` at EOF."""
-    said = peer.recv(bytes_max)
-    if not said:
-        raise ConnectionError("turned away in the handshake")
-    return said
+    data = peer.recv(bytes_max)
+    if not data:
+        raise ConnectionError("the connection was closed during the handshake")
+    return data
 
 
-def stranger(rng: Random) -> bytes:
+def invalid_handshake(rng: Random) -> bytes:
     """Return a partial or invalid handshake, or the start of another protocol."""
     whole = GREETING + ready(rng.choice([b"DEALER", b"SUB", b"ROUTER", b"REQ", b"nonsense"]))
     whole += frame(rng.randbytes(rng.randint(0, 300)), rng.choice([0, MORE, COMMAND, LONG, 0x80]))
@@ -69,7 +69,7 @@ def stranger(rng: Random) -> bytes:
     return rng.choice(kinds)
 
 
-def guest(rng: Random) -> bytes:
+def invalid_traffic(rng: Random) -> bytes:
     """Return data to send after a valid handshake: wrong lengths, misplaced commands or partial messages."""
     words = rng.randbytes(rng.randint(0, 300))
     length = rng.choice([0, 1, 1 << 16, 1 << 20, (1 << 20) + 1, 1 << 40, (1 << 63) - 1, (1 << 64) - 1])

@@ -12,7 +12,7 @@ import click
 
 from sim.fleet import Result, run
 from sim.many import Range, replay_line, run_seed, run_seeds
-from sim.schedule import mass_death
+from sim.schedule import mass_crash
 
 SHOWN_MAX = 20
 """The number of failing seeds to print. The rest are only counted."""
@@ -20,23 +20,28 @@ SURVIVORS = 20
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--schedules", type=click.IntRange(1), default=1, show_default=True, help="How many.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the first; the others follow.")
-@click.option("--members", type=Range(), default="2-64", show_default=True, help="How many members, from-to.")
 @click.option(
-    "--jobs", type=click.IntRange(1), default=os.cpu_count() or 1, help="Processes.  [default: one a core]"
+    "--schedules", type=click.IntRange(1), default=1, show_default=True, help="Number of schedules."
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of text.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed of the first schedule.")
+@click.option("--members", type=Range(), default="2-64", show_default=True, help="Range of the member count.")
+@click.option(
+    "--jobs",
+    type=click.IntRange(1),
+    default=os.cpu_count() or 1,
+    help="Number of processes.  [default: one per core]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 @click.option(
     "--mass-death",
     "dying",
     type=click.IntRange(1, 2000),
-    help="Instead: so many of as many and 20 more die at once.",
+    help="Instead of random schedules, crash this many members simultaneously while 20 survive.",
 )
 @click.option(
     "--combined", is_flag=True, help="Simulate whole jobs, with launchers and agents. Ignores --members."
 )
-@click.option("--trace", is_flag=True, help="Run the first schedule alone and tell all that happens in it.")
+@click.option("--trace", is_flag=True, help="Run only the first schedule, and print its events.")
 def main(
     *,
     schedules: int,
@@ -54,7 +59,7 @@ def main(
     run. Exits with 1 if an invariant is violated.
     """
     if dying is not None:
-        sys.exit(_die_at_once(dying, seed, as_json))
+        sys.exit(_run_mass_crash(dying, seed, as_json))
     sizes = None if combined else members
     if trace:
         result = run_seed(sizes, seed, click.echo)
@@ -98,10 +103,10 @@ def main(
     sys.exit(bool(failed))
 
 
-def _die_at_once(dying: int, seed: int, as_json: bool) -> bool:
+def _run_mass_crash(dying: int, seed: int, as_json: bool) -> bool:
     """Run the mass failure schedule, and return whether an invariant was violated."""
     began_at = time.monotonic()
-    result = run(mass_death(dying + SURVIVORS, dying, seed))
+    result = run(mass_crash(dying + SURVIVORS, dying, seed))
     report = {
         "died": dying,
         "survivors": SURVIVORS,

@@ -14,7 +14,7 @@ Alarm = list[Any]
 """``[when, order, call, args]``. ``call`` is None once the alarm was canceled or has fired."""
 EVENTS_MAX = 1 << 20
 """The limit on pending calls. Exceeding it means that something reschedules itself without bound."""
-EVENTS_AT_ONCE_MAX = 50_000
+EVENTS_PER_INSTANT_MAX = 50_000
 """The limit on calls at one instant. Exceeding it means that a loop spins without advancing time."""
 
 
@@ -27,7 +27,7 @@ class VirtualClock:
         """The number of calls made so far."""
         self._heap: list[Alarm] = []
         self._order = count()
-        self._at_once = 0
+        self._events_this_instant = 0
 
     def __call__(self) -> float:
         return self.now
@@ -57,9 +57,11 @@ class VirtualClock:
             if call is None:
                 continue
             if alarm[0] > self.now:
-                self._at_once = 0
-            self._at_once += 1
-            assert self._at_once <= EVENTS_AT_ONCE_MAX, f"time stands still: somebody spins, maybe {call}"
+                self._events_this_instant = 0
+            self._events_this_instant += 1
+            assert self._events_this_instant <= EVENTS_PER_INSTANT_MAX, (
+                f"time does not advance; {call} may be spinning"
+            )
             self.now = alarm[0]
             self.events += 1
             alarm[2] = None

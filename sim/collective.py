@@ -21,12 +21,12 @@ from procguard.errors import (
     CollectiveTimeout,
 )
 from sim.clock import VirtualClock
-from sim.gray import Ailment, Condition
-from sim.tasks import Computer, Task
+from sim.gray import GrayKind, GrayState
+from sim.tasks import OsProcess, Task
 
 COMPLETION_S = 0.002
 TRANSFER_S = 0.08
-LOST_AT_DEATH = 0.5
+RESULT_LOSS_PROBABILITY = 0.5
 """The probability that a replica misses a collective's result if a peer crashes during completion."""
 
 
@@ -50,40 +50,42 @@ class _Operation:
         self.steps: set[int | None] = set()
 
 
-class _Room:
+class _Communicator:
     """The rendezvous and pending collectives of one quorum."""
 
     def __init__(self, handles: tuple[str, ...]) -> None:
         self.handles = handles
-        self.there: dict[int, SimGroup] = {}
+        self.joined: dict[int, SimGroup] = {}
         self.operations: dict[int, _Operation] = {}
 
     @property
     def is_complete(self) -> bool:
-        return len(self.there) == len(self.handles)
+        return len(self.joined) == len(self.handles)
 
 
 class Fabric:
     """The simulated data network between trainers."""
 
-    def __init__(self, clock: VirtualClock, random: Random, condition: Condition | None = None) -> None:
-        self.condition = condition or Condition()
+    def __init__(self, clock: VirtualClock, random: Random, gray_state: GrayState | None = None) -> None:
+        self.gray_state = gray_state or GrayState()
         self.groups: dict[str, SimGroup] = {}
         """The process groups by handle."""
         self.clock = clock
         self.random = random
-        self.rooms: dict[int, _Room] = {}
+        self.communicators: dict[int, _Communicator] = {}
         self.served: dict[str, tuple[int, Any, SimCheckpoints]] = {}
         self.refused: set[str] = set()
 
-    def room(self, quorum_id: int, handles: Sequence[str]) -> _Room:
-        room = self.rooms.setdefault(quorum_id, _Room(tuple(handles)))
-        assert room.handles == tuple(handles), "one quorum id, one membership"
-        return room
+    def communicator(self, quorum_id: int, handles: Sequence[str]) -> _Communicator:
+        communicator = self.communicators.setdefault(quorum_id, _Communicator(tuple(handles)))
+        assert communicator.handles == tuple(handles), "one quorum ID names two memberships"
+        return communicator
 
-    def is_split(self, room: _Room) -> bool:
+    def is_split(self, communicator: _Communicator) -> bool:
         """Return whether a network fault separates members of this quorum."""
-        return self.condition.is_active and self.condition.splits([self.groups[h].name for h in room.handles])
+        return self.gray_state.is_active and self.gray_state.splits(
+            [self.groups[h].name for h in communicator.handles]
+        )
 
     def unreachable(self, name: str, handles: Sequence[str]) -> tuple[str, ...]:
         """The handles that would fail a probe by this replica."""
@@ -92,7 +94,7 @@ class Fabric:
             [
                 p.handle()
                 for p in peers
-                if p.computer.dead or p.has_left or self.condition.blocks(name, p.name)
+                if p.os_process.dead or p.has_left or self.gray_state.blocks(name, p.name)
             ]
         )
 
@@ -115,7 +117,7 @@ class SimWork:
         assert task is not None
         self.future.add_done_callback(lambda _: task.wake())
         if not task.wait_until(self.future.done, self._group.fabric.clock.now + limit_s):
-            raise CollectiveTimeout("the peers did not come", self.quorum_id)
+            raise CollectiveTimeout("the peers did not arrive", self.quorum_id)
         self.future.result()
         return True
 
@@ -134,12 +136,12 @@ class SimGroup:
     checks_steps = accepts_probes = True
 
     def __init__(
-        self, fabric: Fabric, computer: Computer, handle: str, timeout_s: float, name: str = ""
+        self, fabric: Fabric, os_process: OsProcess, handle: str, timeout_s: float, name: str = ""
     ) -> None:
         fabric.groups[handle] = self
         self.name = name
         self.fabric = fabric
-        self.computer = computer
+        self.os_process = os_process
         self.timeout_s = timeout_s
         self.present = 0
         self.rank = 0
@@ -162,25 +164,28 @@ class SimGroup:
         self.configuring(quorum_id)
         fabric, task = self.fabric, Task.current
         assert task is not None
-        room = fabric.room(quorum_id, handles)
+        communicator = fabric.communicator(quorum_id, handles)
         assert handles[rank] == self._handle
         self.present, self.rank, self._operations = quorum_id, rank, 0
         self._works = [work for work in self._works if not work.future.done()]
-        room.there[rank] = self
-        for peer in room.there.values():
-            peer.stir()
+        communicator.joined[rank] = self
+        for peer in communicator.joined.values():
+            peer.wake()
         self._waiting = task
         until = fabric.clock.now + timeout.total_seconds()
         task.wait_until(
-            lambda: (room.is_complete and not fabric.is_split(room)) or quorum_id in self.aborted, until
+            lambda: (
+                (communicator.is_complete and not fabric.is_split(communicator)) or quorum_id in self.aborted
+            ),
+            until,
         )
         self._waiting = None
         if quorum_id in self.aborted:
             raise CollectiveAborted(f"quorum {quorum_id} was aborted", quorum_id)
-        if not room.is_complete or fabric.is_split(room):
+        if not communicator.is_complete or fabric.is_split(communicator):
             raise CollectiveError("a peer cannot be reached", quorum_id)
 
-    def stir(self) -> None:
+    def wake(self) -> None:
         """Wake a pending ``configure`` to check whether all members have arrived."""
         if self._waiting is not None:
             self._waiting.wake()
@@ -193,19 +198,21 @@ class SimGroup:
             work.fail(CollectiveAborted(f"quorum {self.present} was aborted", self.present))
             return work
         self._works.append(work)
-        room = self.fabric.rooms[self.present]
-        operation = room.operations.setdefault(self._operations, _Operation())
+        communicator = self.fabric.communicators[self.present]
+        operation = communicator.operations.setdefault(self._operations, _Operation())
         self._operations += 1
         (buffer,) = buffers
         operation.parts[self.rank] = buffer, work
         operation.steps.add(step)
-        if len(operation.parts) == len(room.handles) and not self.fabric.is_split(room):
-            self._complete(room, operation)
+        if len(operation.parts) == len(communicator.handles) and not self.fabric.is_split(communicator):
+            self._complete(communicator, operation)
         return work
 
-    def _complete(self, room: _Room, operation: _Operation) -> None:
+    def _complete(self, communicator: _Communicator, operation: _Operation) -> None:
         total = sum(buffer.value for buffer, _ in operation.parts.values())
-        room.operations = {nth: each for nth, each in room.operations.items() if each is not operation}
+        communicator.operations = {
+            nth: each for nth, each in communicator.operations.items() if each is not operation
+        }
         if len(operation.steps) > 1:
             for _, work in tuple(operation.parts.values()):
                 error = CollectiveMismatch("collectives of different steps", work.quorum_id)
@@ -215,13 +222,17 @@ class SimGroup:
         for rank, (buffer, work) in operation.parts.items():
             buffer.steps = steps
             delay_s = COMPLETION_S * self.fabric.random.random()
-            self.fabric.clock.after(delay_s, room.there[rank].receive, room, buffer, work, total)
+            self.fabric.clock.after(
+                delay_s, communicator.joined[rank].receive, communicator, buffer, work, total
+            )
 
-    def receive(self, room: _Room, buffer: Gradient, work: SimWork, total: int) -> None:
+    def receive(self, communicator: _Communicator, buffer: Gradient, work: SimWork, total: int) -> None:
         """Deliver the result, which may be lost if a peer has crashed or was cut off meanwhile."""
-        bereft = any(peer.computer.dead and not peer.has_left for peer in room.there.values())
-        bereft = bereft or self.fabric.is_split(room)
-        if work.future.done() or (bereft and self.fabric.random.random() < LOST_AT_DEATH):
+        has_lost_peer = any(
+            peer.os_process.dead and not peer.has_left for peer in communicator.joined.values()
+        )
+        has_lost_peer = has_lost_peer or self.fabric.is_split(communicator)
+        if work.future.done() or (has_lost_peer and self.fabric.random.random() < RESULT_LOSS_PROBABILITY):
             return
         buffer.value = total
         work.future.set_result([buffer])
@@ -229,13 +240,13 @@ class SimGroup:
     def abort(self, quorum_id: int) -> None:
         self.aborting(quorum_id)
         self.aborted.add(quorum_id)
-        room = self.fabric.rooms.get(quorum_id)
-        for operation in room.operations.values() if room else ():
+        communicator = self.fabric.communicators.get(quorum_id)
+        for operation in communicator.operations.values() if communicator else ():
             operation.parts.pop(self.rank, None)  # withdraw this rank's contribution
         for work in tuple(self._works):
             if work.quorum_id == quorum_id:
                 work.fail(CollectiveAborted(f"quorum {quorum_id} was aborted", quorum_id))
-        self.stir()
+        self.wake()
 
     def errored(self) -> Exception | None:
         return None
@@ -248,9 +259,9 @@ class SimGroup:
 class SimCheckpoints:
     """One trainer's checkpoint transport."""
 
-    def __init__(self, fabric: Fabric, computer: Computer, name: str, replica_id: str = "") -> None:
+    def __init__(self, fabric: Fabric, os_process: OsProcess, name: str, replica_id: str = "") -> None:
         self.replica_id = replica_id
-        self.computer = computer
+        self.os_process = os_process
         self._fabric = fabric
         self._name = name
         self._rounds = 0
@@ -294,8 +305,8 @@ class SimCheckpoints:
         served_step, state, source = self._fabric.served[metadata]
         if served_step != step:
             raise CheckpointError(f"{metadata} serves step {served_step}, not {step}")
-        condition = self._fabric.condition
-        if condition.of(self.replica_id) is Ailment.CANNOT_HEAL or condition.blocks(
+        gray_state = self._fabric.gray_state
+        if gray_state.of(self.replica_id) is GrayKind.CANNOT_HEAL or gray_state.blocks(
             self.replica_id, source.replica_id
         ):
             raise CheckpointError(f"no route to {metadata}")
@@ -306,10 +317,10 @@ class SimCheckpoints:
             source.end_reading(self)
         if (
             self._is_aborted
-            or source.computer.dead
+            or source.os_process.dead
             or self._fabric.served.get(metadata, (0, 0, 0))[1] is not state
         ):
-            raise CheckpointError(f"the transfer from {metadata} broke off")
+            raise CheckpointError(f"the transfer from {metadata} was interrupted")
         return state
 
     def begin_reading(self, reader: SimCheckpoints) -> None:

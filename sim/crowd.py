@@ -41,7 +41,7 @@ from sim.clock import VirtualClock
 from sim.invariants import Bounded, Findings, Violation
 
 MEMBERS_OF_A_JOB_MAX = 5_000
-WAYS = (0, 1)
+CONNECTIONS = (0, 1)
 """A listener's two connections."""
 PAUSE_S = 0.3
 JITTER_S_MAX = 0.04
@@ -75,8 +75,8 @@ class Crowd:
         self._tick = 0
         self._names = [(f"job{number // MEMBERS_OF_A_JOB_MAX}", f"m{number}") for number in range(size)]
         self._index = {name: number for number, (_, name) in enumerate(self._names)}
-        self._beat_of: list[MessageReceived | None] = [None] * size
-        self._heard: tuple[list[MessageReceived | None], ...] = tuple([None] * size for _ in WAYS)
+        self._heartbeat_of: list[MessageReceived | None] = [None] * size
+        self._arriving: tuple[list[MessageReceived | None], ...] = tuple([None] * size for _ in CONNECTIONS)
         """For each connection, the heartbeats that arrive in a tick that uses it."""
         for number in range(size):
             self.join(number)
@@ -91,29 +91,29 @@ class Crowd:
         welcome = self._welcome(MessageReceived(b"t" + token, plain))
         self._step(TopicSubscribed(topic))
         self._step(MessageReceived(b"l" + token, plain._replace(topic=topic)))
-        self._beat_of[number] = self._beat(number, welcome.incarnation)
-        for way in WAYS:
-            self.speak(number, way)
+        self._heartbeat_of[number] = self._heartbeat(number, welcome.incarnation)
+        for connection in CONNECTIONS:
+            self.unblock(number, connection)
 
-    def hush(self, number: int, way: int) -> None:
+    def block(self, number: int, connection: int) -> None:
         """Block the member's heartbeats on one connection."""
-        self._heard[way][number] = None
+        self._arriving[connection][number] = None
 
-    def speak(self, number: int, way: int) -> None:
+    def unblock(self, number: int, connection: int) -> None:
         """Unblock the member's heartbeats on one connection."""
-        self._heard[way][number] = self._beat_of[number]
+        self._arriving[connection][number] = self._heartbeat_of[number]
 
-    def hear_now(self, number: int) -> None:
+    def deliver_heartbeat(self, number: int) -> None:
         """Deliver a delayed heartbeat."""
-        beat = self._beat_of[number]
-        if beat is not None:
-            self._step(beat)
+        heartbeat = self._heartbeat_of[number]
+        if heartbeat is not None:
+            self._step(heartbeat)
 
     def die(self, number: int) -> None:
         """Kill the member's trainer, and deliver its listener's exit report."""
-        self._beat_of[number] = None
-        for way in WAYS:
-            self.hush(number, way)
+        self._heartbeat_of[number] = None
+        for connection in CONNECTIONS:
+            self.block(number, connection)
         token = number.to_bytes(16, "big")
         process = Process("host", "boot", number + 1, 1)
         self._step(MessageReceived(b"l" + token, Obituary(self._names[number][0], token, process, _KILLED)))
@@ -122,9 +122,9 @@ class Crowd:
         """Advance one heartbeat interval, and return the members that were marked as failed."""
         step, now = self.core.step, self.now
         count = 0
-        for beat in self._heard[self._tick % len(WAYS)]:
-            if beat is not None:
-                step(beat, now)
+        for heartbeat in self._arriving[self._tick % len(CONNECTIONS)]:
+            if heartbeat is not None:
+                step(heartbeat, now)
                 count += 1
         self._tick += 1
         self.events += count
@@ -133,7 +133,7 @@ class Crowd:
         self._step(TurnEnded())
         return [self._index[notice.replica_id] for notice in self.notices[before:]]
 
-    def _beat(self, number: int, incarnation: Incarnation) -> MessageReceived:
+    def _heartbeat(self, number: int, incarnation: Incarnation) -> MessageReceived:
         token = number.to_bytes(16, "big")
         return MessageReceived(b"l" + token, Heartbeat(token, incarnation, False, False, Phase.QUORUM, 0, 0))
 
@@ -141,7 +141,7 @@ class Crowd:
         for effect in self._step(hello):
             if isinstance(effect, SendMessage) and isinstance(effect.message, Welcome):
                 return effect.message
-        raise AssertionError("a Hello of a new process is welcome")
+        raise AssertionError("a new process got no Welcome")
 
     def _step(self, event: MessageReceived | TopicSubscribed | TurnEnded) -> tuple[Effect, ...]:
         self.events += 1
@@ -152,7 +152,7 @@ class Crowd:
         return effects
 
 
-class Luck:
+class NetworkNoise:
     """A random model of packet loss and scheduling pauses, which block connections.
 
     A packet is lost with probability ``loss``. It is retransmitted after 200 ms, then 400 ms, and so on, and
@@ -163,7 +163,7 @@ class Luck:
 
     def __init__(self, random: Random, loss: float, pause_every_s: float, tick_s: float) -> None:
         self._random = random
-        self._loss_rate = loss / len(WAYS)
+        self._loss_rate = loss / len(CONNECTIONS)
         self._loss = loss
         self._pause_rate = tick_s / pause_every_s if pause_every_s else 0.0
         self._tick_s = tick_s
@@ -199,49 +199,49 @@ class _Blocked:
 
     def __init__(self, crowd: Crowd, size: int) -> None:
         self._crowd = crowd
-        self._reasons = [[0] * size for _ in WAYS]
+        self._reasons = [[0] * size for _ in CONNECTIONS]
 
-    def add(self, number: int, ways: Sequence[int]) -> None:
-        for way in ways:
-            self._reasons[way][number] += 1
-            self._crowd.hush(number, way)
+    def add(self, number: int, connections: Sequence[int]) -> None:
+        for connection in connections:
+            self._reasons[connection][number] += 1
+            self._crowd.block(number, connection)
 
-    def remove(self, number: int, ways: Sequence[int]) -> None:
-        free = [way for way in ways if self._reasons[way][number] == 1]
-        for way in ways:
-            self._reasons[way][number] -= 1
-        for way in free:
-            self._crowd.speak(number, way)
-        if free and len(ways) == 1:  # deliver the lost packet; a paused process sent none
-            self._crowd.hear_now(number)
+    def remove(self, number: int, connections: Sequence[int]) -> None:
+        free = [connection for connection in connections if self._reasons[connection][number] == 1]
+        for connection in connections:
+            self._reasons[connection][number] -= 1
+        for connection in free:
+            self._crowd.unblock(number, connection)
+        if free and len(connections) == 1:  # deliver the lost packet; a paused process sent none
+            self._crowd.deliver_heartbeat(number)
 
 
-def soaked(crowd: Crowd, luck: Luck, ticks: int) -> Iterator[int]:
+def run_with_noise(crowd: Crowd, noise: NetworkNoise, ticks: int) -> Iterator[int]:
     """Run ``ticks`` ticks of random faults, and yield the failure count of each. Failed members rejoin."""
-    size = len(crowd._beat_of)
+    size = len(crowd._heartbeat_of)
     blocked = _Blocked(crowd, size)
     calendar: dict[int, list[tuple[bool, int, Sequence[int]]]] = {}
     for number in range(size):
-        calendar.setdefault(luck.until_pause(), []).append((False, number, WAYS))
-        for way in WAYS:
-            calendar.setdefault(luck.until_loss(), []).append((False, number, (way,)))
+        calendar.setdefault(noise.until_pause(), []).append((False, number, CONNECTIONS))
+        for connection in CONNECTIONS:
+            calendar.setdefault(noise.until_loss(), []).append((False, number, (connection,)))
     for tick in range(ticks):
-        for ends, number, ways in calendar.pop(tick, ()):
-            is_pause = len(ways) > 1
+        for ends, number, connections in calendar.pop(tick, ()):
+            is_pause = len(connections) > 1
             if ends:
-                blocked.remove(number, ways)
-                until = luck.until_pause() if is_pause else luck.until_loss()
+                blocked.remove(number, connections)
+                until = noise.until_pause() if is_pause else noise.until_loss()
             else:
-                blocked.add(number, ways)
-                until = luck.pause() if is_pause else luck.loss()
-            calendar.setdefault(tick + until, []).append((not ends, number, ways))
+                blocked.add(number, connections)
+                until = noise.pause() if is_pause else noise.loss()
+            calendar.setdefault(tick + until, []).append((not ends, number, connections))
         failed = crowd.tick()
         for number in failed:
             crowd.join(number)
         yield len(failed)
 
 
-def graveyard(size: int = 1_500) -> list[Violation]:
+def check_failed_members_expire(size: int = 1_500) -> list[Violation]:
     """Kill ``size`` members, advance an hour, and check that the lighthouse has forgotten them."""
     clock = VirtualClock()
     findings = Findings(clock)
@@ -254,8 +254,8 @@ def graveyard(size: int = 1_500) -> list[Violation]:
         for _ in range(20):  # failed members are pruned at beacons
             crowd.tick()
         clock.now = crowd.now
-        bounded.look(crowd.core)
+        bounded.check(crowd.core)
     left = sum(len(job.members) for job in crowd.core.members.jobs.values())
     if left:
-        findings.report("bounded", f"{left} members are remembered that died more than an hour ago")
+        findings.report("bounded", f"{left} members that failed over an hour ago are still stored")
     return findings.violations

@@ -14,9 +14,9 @@ from procguard.lighthouse.events import Effect, Event
 from procguard.wire.messages import StopScope
 from sim.clock import VirtualClock
 from sim.collective import Fabric
-from sim.gray import Condition, GrayFault
-from sim.groups import Places
-from sim.invariants import Findings, Violation, Watch
+from sim.gray import GrayFault, GrayState
+from sim.groups import GroupNetworks
+from sim.invariants import Findings, JobChecker, Violation
 from sim.lighthouse import Disk, Lighthouse, WatchedCore
 from sim.listening import numbering
 from sim.member import KILLED, TERMINATED, Machine, TrainerProcess, World, key_of
@@ -32,22 +32,22 @@ STUCK_S = 40.0
 """Every live replica must commit again within this time after the last fault. It allows for a collective
 timeout, one or two join timeouts, a standing lease and retransmission backoff.
 """
-COMMITS_OWED = 2
+COMMITS_REQUIRED = 2
 GRAY_COMMITS = 6
 """Extra commits required during a gray failure, so that its victim gets quarantined and probed."""
 GRAY_S = 70.0
 """Extra time for three failed steps, or for a quarantine's longest backoff."""
-GRAY_UNOWED_S = 10.0
-AFTERMATH_S = 1.5
+GRAY_WITHOUT_MAJORITY_S = 10.0
+SETTLE_S = 1.5
 """Three beacon intervals, by which time every member has received every notification."""
 SLACK_S = 0.6
 """How late a step may be in a gentle schedule, to allow a joining replica to heal."""
 GROUP_SLACK_S = 1.6
 """The slack for groups, whose ranks must find their server again: it moves twice when a listener dies."""
 FORCED_KILL_S = 0.5
-STRIKE_ALL_RANKS = frozenset({Kind.GONE, Kind.PARTITION})
+WHOLE_GROUP_FAULTS = frozenset({Kind.GONE, Kind.PARTITION})
 """Faults that hit every rank of a group. Others hit one rank, and the rest must exit on their own."""
-DEAF_S = 0.05
+NETWORK_RESUME_S = 0.05
 
 
 class Result(NamedTuple):
@@ -72,20 +72,20 @@ class Fleet:
         limit_s = 1.2 * schedule.step_s + slack_s if schedule.is_gentle else inf
         job_ids = dict.fromkeys(map(schedule.job_of, schedule.names))
         settings = schedule.settings._replace(standing_lease_s=schedule.longest_lease_s)
-        self.condition = Condition(schedule.gray)
-        self.watches = {
-            job_id: Watch(job_id, self.clock, settings, self.findings, limit_s, self.condition)
+        self.gray_state = GrayState(schedule.gray)
+        self.checkers = {
+            job_id: JobChecker(job_id, self.clock, settings, self.findings, limit_s, self.gray_state)
             for job_id in job_ids
         }
         seed = schedule.seed
         self.network = Network(self.clock, Random(f"network {seed}"))
         chance = Random(f"fabric {seed}")
-        fabrics = [Fabric(self.clock, chance, self.condition) for _ in range(schedule.ranks)]
-        places = Places(self.clock, Random(f"groups {seed}"), self._path)
+        fabrics = [Fabric(self.clock, chance, self.gray_state) for _ in range(schedule.ranks)]
+        group_networks = GroupNetworks(self.clock, Random(f"groups {seed}"), self._path)
         numbers = numbering()
         self.worlds = {
-            job_id: World(self.clock, self.network, fabrics, places, numbers, watch)
-            for job_id, watch in self.watches.items()
+            job_id: World(self.clock, self.network, fabrics, group_networks, numbers, checker)
+            for job_id, checker in self.checkers.items()
         }
         self.lighthouse = Lighthouse(
             self.clock,
@@ -107,16 +107,16 @@ class Fleet:
         self._random = Random(f"fleet {seed}")
         self._quiet_at = 0.0
 
-    def _watch_of(self, name: str) -> Watch:
-        return self.watches[self.schedule.job_of(name)]
+    def _checker_of(self, name: str) -> JobChecker:
+        return self.checkers[self.schedule.job_of(name)]
 
     def _stepped(self, core: WatchedCore, event: Event, effects: tuple[Effect, ...], now: float) -> None:
-        for watch in self.watches.values():
-            watch.stepped(core, event, effects, now)
+        for checker in self.checkers.values():
+            checker.stepped(core, event, effects, now)
 
     def _turned(self, core: WatchedCore) -> None:
-        for watch in self.watches.values():
-            watch.turned(core)
+        for checker in self.checkers.values():
+            checker.turned(core)
 
     # --- Running ---
 
@@ -128,7 +128,7 @@ class Fleet:
         for name in schedule.names:
             clock.after(self._random.random(), self._start, name)
         for fault in schedule.faults:
-            clock.at(fault.at, self._strike, fault)
+            clock.at(fault.at, self._inject, fault)
             self._quiet_at = max(self._quiet_at, fault.at + fault.length_s + FORCED_KILL_S)
         if schedule.gray is not None:
             clock.at(schedule.gray.at, self._set_gray, True)
@@ -146,7 +146,7 @@ class Fleet:
                 clock.events,
                 clock.now,
                 sum(process.commits for process in [*self.retired, *self.processes.values()]),
-                sum(watch.never_failed.false for watch in self.watches.values()),
+                sum(checker.never_failed.false for checker in self.checkers.values()),
             )
         finally:
             self._close()
@@ -154,38 +154,37 @@ class Fleet:
     def _run_to_the_end(self) -> None:
         self._run_until(self._quiet_at)
         if self.schedule.gray is not None:
-            self._outlast(self.schedule.gray)
+            self._check_gray_progress(self.schedule.gray)
         before = {name: process.commits for name, process in self.processes.items()}
         began = dict(self.processes)
-        give_up_at = self._quiet_at + self._patience_s()
+        deadline = self._quiet_at + self._recovery_limit_s()
 
         def stuck() -> list[str]:
-            return [key for key in self._wanted_keys() if not self._has_gone_on(key, began, before)]
+            return [key for key in self._wanted_keys() if not self._has_progressed(key, began, before)]
 
         while not self.findings.violations and stuck():
-            if self.clock.now >= give_up_at:
+            if self.clock.now >= deadline:
                 self._report_stuck(stuck())
                 return
             self._run_until(self.clock.now + SLICE_S)
-        self._run_until(max(self.schedule.length_s, self.clock.now + AFTERMATH_S))
+        self._run_until(max(self.schedule.length_s, self.clock.now + SETTLE_S))
         if not self.findings.violations:
-            for job_id, watch in self.watches.items():
-                there = [self.processes[key] for key in self._wanted_keys() if key in self.processes]
-                processes = [process for process in there if process.hello.job_id == job_id]
-                watch.told_once.at_end(processes, self.clock.now - AFTERMATH_S)
+            for job_id, checker in self.checkers.items():
+                running = [self.processes[key] for key in self._wanted_keys() if key in self.processes]
+                processes = [process for process in running if process.hello.job_id == job_id]
+                checker.notified_once.at_end(processes, self.clock.now - SETTLE_S)
 
-    def _patience_s(self) -> float:
+    def _recovery_limit_s(self) -> float:
         schedule = self.schedule
-        shrinks = any(
-            fault.kind is Kind.SHRINK for fault in schedule.faults
-        )  # may leave too few for a quorum
+        # A shrink-only quorum may leave too few members, so that their requests time out.
+        shrinks = any(fault.kind is Kind.SHRINK for fault in schedule.faults)
         return STUCK_S + schedule.longest_lease_s + shrinks * schedule.quorum_timeout_s
 
     def _set_gray(self, is_active: bool) -> None:
         self.findings.line(f"GRAY FAILURE {'begins' if is_active else 'ends'}: {self.schedule.gray}")
-        self.condition.is_active = is_active
+        self.gray_state.is_active = is_active
 
-    def _outlast(self, gray: GrayFault) -> None:
+    def _check_gray_progress(self, gray: GrayFault) -> None:
         """Check that a healthy, connected majority commits during the gray failure, then lift the failure.
 
         This is required only if the healthy replicas number at least ``min_replicas`` and hold the job's
@@ -194,14 +193,18 @@ class Fleet:
         job = [n for n in sorted(self.wanted) if self.schedule.job_of(n) == self.schedule.job_of(gray.victim)]
         healthy = [name for name in job if name not in gray.culprits]
         spare = len(set(gray.culprits) & set(job)) > 1  # one end of a bad link can stay
-        is_owed = len(healthy) + spare >= self.schedule.min_replicas and 2 * (len(healthy) + spare) > len(job)
+        must_commit = len(healthy) + spare >= self.schedule.min_replicas and 2 * (len(healthy) + spare) > len(
+            job
+        )
         keys = [key for name in healthy for key in self._keys_of(name)]
         before = {key: process.commits + GRAY_COMMITS for key, process in self.processes.items()}
         began = dict(self.processes)
-        give_up_at = self.clock.now + (GRAY_S + self._patience_s() if is_owed else GRAY_UNOWED_S)
-        while not self.findings.violations and not all(self._has_gone_on(k, began, before) for k in keys):
-            if self.clock.now >= give_up_at:
-                if is_owed and self._hold_the_state(healthy, job):
+        deadline = self.clock.now + (
+            GRAY_S + self._recovery_limit_s() if must_commit else GRAY_WITHOUT_MAJORITY_S
+        )
+        while not self.findings.violations and not all(self._has_progressed(k, began, before) for k in keys):
+            if self.clock.now >= deadline:
+                if must_commit and self._hold_the_state(healthy, job):
                     self.findings.report("majority-commits", f"{', '.join(healthy)} are stuck; {gray}")
                 break
             self._run_until(self.clock.now + SLICE_S)
@@ -223,31 +226,31 @@ class Fleet:
     def _wanted_keys(self) -> list[str]:
         return [key for name in sorted(self.wanted) for key in self._keys_of(name)]
 
-    def _has_gone_on(self, key: str, began: dict[str, TrainerProcess], before: dict[str, int]) -> bool:
+    def _has_progressed(self, key: str, began: dict[str, TrainerProcess], before: dict[str, int]) -> bool:
         process = self.processes.get(key)
         if process is None:
             return False
         earlier = before[key] if began.get(key) is process else 0
-        return process.commits >= earlier + COMMITS_OWED
+        return process.commits >= earlier + COMMITS_REQUIRED
 
     def _report_stuck(self, keys: list[str]) -> None:
         for key in keys:
             process = self.processes.get(key)
             status = process.status if process else None
             what = f"{status.phase.name.lower()}, step {status.step}" if status else "not running"
-            self.findings.report("stuck", f"{key} has not gone on since {self._quiet_at:.2f} s ({what})")
+            self.findings.report("stuck", f"{key} has not committed since {self._quiet_at:.2f} s ({what})")
 
     def _run_until(self, end: float) -> None:
         while self.clock.now < end and not self.findings.violations:
             self.clock.run_until(min(end, self.clock.now + SLICE_S))
             for process in self.processes.values():
-                self._watch_of(process.name).look_at(process)
+                self._checker_of(process.name).check_trainer(process)
 
     def _close(self) -> None:
         self.wanted.clear()
         for process in [*self.processes.values(), *self.retired]:
             for listener in process.listeners:
-                listener.computer.die()
+                listener.os_process.die()
         for process in list(self.processes.values()):
             process.die()
 
@@ -280,7 +283,7 @@ class Fleet:
             self.processes[key] = process
 
     def _ended(self, process: TrainerProcess) -> None:
-        self.findings.line(f"{process.label}: has ended")
+        self.findings.line(f"{process.label}: has exited")
         if self.processes.get(process.key) is process:
             del self.processes[process.key]
         self.retired.append(process)
@@ -293,7 +296,7 @@ class Fleet:
 
     # --- Faults ---
 
-    def _strike(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         self.findings.line(f"FAULT {fault}")
         if fault.kind is Kind.LIGHTHOUSE_KILL:
             self._kill_lighthouse(fault)
@@ -306,25 +309,25 @@ class Fleet:
         else:
             for name in fault.who:
                 ranks = [self.processes[key] for key in self._keys_of(name) if key in self.processes]
-                if len(ranks) > 1 and fault.kind not in STRIKE_ALL_RANKS:
+                if len(ranks) > 1 and fault.kind not in WHOLE_GROUP_FAULTS:
                     ranks = [self._random.choice(ranks)]
                 for rank in ranks:
-                    self._strike_one(fault, name, rank)
+                    self._inject_into(fault, name, rank)
 
-    def _strike_one(self, fault: Fault, name: str, process: TrainerProcess) -> None:
+    def _inject_into(self, fault: Fault, name: str, process: TrainerProcess) -> None:
         kind, length_s = fault.kind, fault.length_s
         if kind in (Kind.STOP, Kind.STOP_BOTH, Kind.HANG):
-            self._watch_of(name).fair_quarantine.has_own_fault.add(name)
+            self._checker_of(name).fair_quarantine.has_own_fault.add(name)
         if kind in (Kind.CRASH, Kind.MASS_CRASH, Kind.VANISH, Kind.LEAVE, Kind.GONE):
             self._end(fault, name, process)
         elif kind is Kind.STOP or kind is Kind.STOP_BOTH:
-            process.machine.trouble(1)
+            process.machine.count_fault(1)
             process.stop(listeners=kind is Kind.STOP_BOTH)
-            self.clock.after(length_s, self._go_on, process, True)
+            self.clock.after(length_s, self._resume, process, True)
         elif kind is Kind.PAUSE:
-            process.machine.held_up(length_s)
+            process.machine.paused(length_s)
             process.stop(listeners=True, by_signal=False)
-            self.clock.after(length_s, self._go_on, process, False)
+            self.clock.after(length_s, self._resume, process, False)
         elif kind is Kind.HANG:
             process.hang(self.clock.now + length_s)
         elif kind is Kind.EXTRA_COLLECTIVE:
@@ -371,13 +374,13 @@ class Fleet:
         else:
             process.ask_to_stop(scope)
 
-    def _go_on(self, process: TrainerProcess, was_trouble: bool) -> None:
-        if was_trouble:
-            process.machine.trouble(-1)
-        process.go_on()
+    def _resume(self, process: TrainerProcess, was_fault: bool) -> None:
+        if was_fault:
+            process.machine.count_fault(-1)
+        process.resume()
 
     def _block(self, machine: Machine, mode: str, change: int) -> None:
-        machine.trouble(change)
+        machine.count_fault(change)
         if mode != "down":
             machine.path.blocked[UP] += change
         if mode != "up":
@@ -395,8 +398,8 @@ class Fleet:
         certain = self._random.choice(alive) if alive else None
         for connection in alive:
             if connection is certain or self._random.random() < fault.amount:
-                hears_s = None if fault.mode == "unheard" else 0.05 * self._random.random()
-                connection.cut(hears_s, 0.05 * self._random.random())
+                detects_s = None if fault.mode == "unheard" else 0.05 * self._random.random()
+                connection.cut(detects_s, 0.05 * self._random.random())
 
     def _connections(self, process: TrainerProcess) -> list[Connection]:
         sockets = [socket for socket in self.network.sockets if socket.path is process.machine.path]
@@ -428,10 +431,10 @@ class Fleet:
             self.findings.line(f"lighthouse: starts with epoch {core.epoch}")
 
     def _resume_lighthouse(self, mode: str) -> None:
-        deaf_s = DEAF_S if mode == "suspend" else 0.0
-        for watch in self.watches.values():
-            watch.answered.excused_until = self.clock.now + deaf_s
-        self.lighthouse.go_on(deaf_s)
+        offline_s = NETWORK_RESUME_S if mode == "suspend" else 0.0
+        for checker in self.checkers.values():
+            checker.answered.excused_until = self.clock.now + offline_s
+        self.lighthouse.resume(offline_s)
 
 
 def run(schedule: Schedule, trace: Callable[[str], None] | None = None) -> Result:

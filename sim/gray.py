@@ -10,7 +10,7 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class Ailment(Enum):
+class GrayKind(Enum):
     ERROR = "every step fails"
     CUT = "cut off from its peers"
     ONE_WAY = "cannot connect to its peers"
@@ -22,30 +22,32 @@ class Ailment(Enum):
     BAD_BATCH = "one batch fails everywhere"
 
 
-NETWORK = frozenset({Ailment.CUT, Ailment.ONE_WAY, Ailment.BAD_LINK})
-HARMLESS = frozenset({Ailment.SLOW, Ailment.BAD_BATCH})
+NETWORK = frozenset({GrayKind.CUT, GrayKind.ONE_WAY, GrayKind.BAD_LINK})
+HARMLESS = frozenset({GrayKind.SLOW, GrayKind.BAD_BATCH})
 """These must not get any replica quarantined."""
 
 
 class GrayFault(NamedTuple):
     at: float
-    ailment: Ailment
+    gray_kind: GrayKind
     victim: str
     peer: str
     """The other end of a bad link."""
 
     def __str__(self) -> str:
-        return f"{self.victim}: {self.ailment.value}" + f" ({self.peer})" * (self.ailment is Ailment.BAD_LINK)
+        return f"{self.victim}: {self.gray_kind.value}" + f" ({self.peer})" * (
+            self.gray_kind is GrayKind.BAD_LINK
+        )
 
     @property
     def culprits(self) -> tuple[str, ...]:
         """The replicas that the job may continue without."""
-        if self.ailment in HARMLESS:
+        if self.gray_kind in HARMLESS:
             return ()
-        return (self.victim, self.peer) if self.ailment is Ailment.BAD_LINK else (self.victim,)
+        return (self.victim, self.peer) if self.gray_kind is GrayKind.BAD_LINK else (self.victim,)
 
 
-class Condition:
+class GrayState:
     """The gray failure of a run, and whether it is in effect."""
 
     def __init__(self, fault: GrayFault | None = None) -> None:
@@ -53,10 +55,10 @@ class Condition:
         self.is_active = False
         self.bad_batch: int | None = None
 
-    def of(self, name: str) -> Ailment | None:
+    def of(self, name: str) -> GrayKind | None:
         """Return the gray failure that currently affects this replica, if any."""
         fault = self.fault
-        return fault.ailment if fault is not None and self.is_active and fault.victim == name else None
+        return fault.gray_kind if fault is not None and self.is_active and fault.victim == name else None
 
     def is_bad(self, batch: int) -> bool:
         """Return whether a batch fails. The first batch passed to this method becomes the bad one."""
@@ -66,16 +68,16 @@ class Condition:
 
     @property
     def has_bad_batch(self) -> bool:
-        return self.is_active and self.fault is not None and self.fault.ailment is Ailment.BAD_BATCH
+        return self.is_active and self.fault is not None and self.fault.gray_kind is GrayKind.BAD_BATCH
 
     def blocks(self, source: str, target: str) -> bool:
         """Return whether one replica cannot connect to another."""
         fault = self.fault
-        if fault is None or not self.is_active or fault.ailment not in NETWORK or source == target:
+        if fault is None or not self.is_active or fault.gray_kind not in NETWORK or source == target:
             return False
-        if fault.ailment is Ailment.BAD_LINK:
+        if fault.gray_kind is GrayKind.BAD_LINK:
             return {source, target} == {fault.victim, fault.peer}
-        return source == fault.victim or (fault.ailment is Ailment.CUT and target == fault.victim)
+        return source == fault.victim or (fault.gray_kind is GrayKind.CUT and target == fault.victim)
 
     def splits(self, names: list[str]) -> bool:
         """Return whether a collective among these replicas cannot complete."""
@@ -88,5 +90,5 @@ class Condition:
         """Return whether this failure can justify a quarantine. With two replicas, either may be blamed."""
         fault = self.fault
         return fault is not None and (
-            name in fault.culprits or (fault.ailment in NETWORK and quorum_size <= 2)
+            name in fault.culprits or (fault.gray_kind in NETWORK and quorum_size <= 2)
         )

@@ -19,7 +19,7 @@ from sim.tasks import Task
 HOST = "group"
 
 
-class Places:
+class GroupNetworks:
     """The group servers' networks, by address."""
 
     def __init__(self, clock: VirtualClock, random: Random, path: Callable[[], Path]) -> None:
@@ -74,12 +74,12 @@ class GroupEnd:
         self,
         name: str,
         rank: int,
-        places: Places,
+        group_networks: GroupNetworks,
         lookup: Callable[[float], tuple[str, int] | None],
         member: Member,
     ) -> None:
-        self._places = places
-        self._clock = places._clock
+        self._group_networks = group_networks
+        self._clock = group_networks._clock
         self._ends: list[MemberEnd] = []
         self._waits: Task | None = None
         self._is_woken = False
@@ -110,12 +110,12 @@ class GroupEnd:
         self.client._wakeup.close()
 
     def _connect(self, host: str, port: int) -> MemberEnd:
-        end = self._places.connect(host, port, self._wake)
+        end = self._group_networks.connect(host, port, self._wake)
 
         def wait(timeout_s: float, fds: tuple[int, ...]) -> list[int]:
             task = self._waits = Task.current
             assert task is not None
-            incoming = end.talking.incoming
+            incoming = end.request_socket.incoming
             task.wait_until(lambda: bool(incoming) or self._is_woken, self._clock.now + timeout_s)
             self._waits, self._is_woken = None, False
             return []

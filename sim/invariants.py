@@ -39,7 +39,7 @@ from procguard.wire.messages import (
 )
 from procguard.wire.snapshot_messages import MemberState
 from sim.clock import VirtualClock
-from sim.gray import Condition
+from sim.gray import GrayState
 from sim.lighthouse import WatchedCore
 from sim.member import TrainerProcess
 
@@ -49,7 +49,7 @@ repeating its Hello.
 """
 ANSWER_SLACK_S = 0.15
 DEPARTURE_S = 0.35
-LET_IN_S = 3.0
+ADMISSION_S = 3.0
 """Extra time for a replica's first steps, during which the lighthouse may be unreachable for 2 s."""
 STOP_S = 5.0
 """A replica that is asked to stop must do so within this time, which covers two steps."""
@@ -59,7 +59,7 @@ passed on another connection.
 """
 OWN_ERRORS = "errors of the lighthouse itself"
 
-Life = tuple[str, Incarnation]
+MemberId = tuple[str, Incarnation]
 
 
 class Violation(NamedTuple):
@@ -89,10 +89,10 @@ class Findings:
     def line(self, text: str) -> None:
         """Add a line to the trace and the digest."""
         self.lines += 1
-        said = f"{self._clock.now:9.4f}  {text}"
-        self._digest.update(said.encode())
+        line = f"{self._clock.now:9.4f}  {text}"
+        self._digest.update(line.encode())
         if self._trace is not None:
-            self._trace(said)
+            self._trace(line)
 
     def mute(self) -> None:
         """Stop tracing."""
@@ -111,11 +111,11 @@ class OneMembership:
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
-        self.members: dict[QuorumId, tuple[Life, ...]] = {}
+        self.members: dict[QuorumId, tuple[MemberId, ...]] = {}
         self.newest = QuorumId(0, 0)
         self.formed_at: dict[QuorumId, float] = {}
 
-    def formed(self, quorum_id: QuorumId, members: tuple[Life, ...], now: float) -> bool:
+    def formed(self, quorum_id: QuorumId, members: tuple[MemberId, ...], now: float) -> bool:
         """Record a quorum, and return whether it is new."""
         known = self.members.get(quorum_id)
         if known is not None:
@@ -147,8 +147,8 @@ class RightMembers:
     def formed(
         self,
         job: Job,
-        members: tuple[Life, ...],
-        before: tuple[Life, ...],
+        members: tuple[MemberId, ...],
+        before: tuple[MemberId, ...],
         effects: tuple[Effect, ...],
         over: dict[str, Incarnation],
         now: float,
@@ -159,16 +159,18 @@ class RightMembers:
         for replica_id, incarnation in members:
             member = job.members.get(replica_id)
             if member is None or member.incarnation != incarnation or member.state is not MemberState.ALIVE:
-                report("right-members", f"{replica_id} {incarnation} is no live member, yet in a quorum")
+                report("right-members", f"{replica_id} {incarnation} is in a quorum, but is not alive")
             if replica_id in over and incarnation <= over[replica_id]:
-                report("right-members", f"{replica_id} {incarnation} is over, yet in a quorum")
+                report("right-members", f"{replica_id} {incarnation} is in a quorum, but has ended")
         chosen = dict(members)
-        others = [m for m in job.members.values() if m.live and m.has_asked and m.replica_id not in chosen]
+        others = [
+            m for m in job.members.values() if m.live and m.has_requested and m.replica_id not in chosen
+        ]
         others = [m for m in others if not m.is_leaving and m.health.quarantine is None]
         counted = sum(not m.overdue(now, self._settings.join_timeout_s) for m in others)
         if len(members) <= counted and not self._shrinks(job, members):
-            report("right-members", f"{len(members)} replicas of {len(members) + counted} are no majority")
-        told = {
+            report("right-members", f"{len(members)} replicas of {len(members) + counted} are not a majority")
+        notified = {
             e.message.token for e in effects if isinstance(e, SendMessage) and isinstance(e.message, Excluded)
         }
         for replica_id, incarnation in before:
@@ -178,10 +180,10 @@ class RightMembers:
             if member.is_leaving or member.health.quarantine is not None:
                 continue
             reached = [slot for slot in member.slots.values() if slot.listener_peer]
-            if not all(slot.token in told for slot in reached):
-                report("right-members", f"{replica_id} {incarnation} was left out, and not told")
+            if not all(slot.token in notified for slot in reached):
+                report("right-members", f"{replica_id} {incarnation} was excluded, but not notified")
 
-    def _shrinks(self, job: Job, members: tuple[Life, ...]) -> bool:
+    def _shrinks(self, job: Job, members: tuple[MemberId, ...]) -> bool:
         """Return whether the quorum is shrink-only, in which case only previous members count."""
         answers = [job.members[name].answer for name, _ in members if name in job.members]
         return any(p.shrink_only for answer in answers if answer for p in answer.participants)
@@ -193,9 +195,9 @@ class FairQuarantine:
     A replica that is more than one step ahead of the remaining quorum is never quarantined.
     """
 
-    def __init__(self, findings: Findings, condition: Condition) -> None:
+    def __init__(self, findings: Findings, gray_state: GrayState) -> None:
         self._findings = findings
-        self._condition = condition
+        self._gray_state = gray_state
         self.has_own_fault: set[str] = set()
         self._seen: set[object] = set()
 
@@ -207,8 +209,8 @@ class FairQuarantine:
                 continue
             self._seen.add(quarantine)
             self._findings.line(f"lighthouse: {name} is quarantined: {quarantine.blame.reason}")
-            if name not in self.has_own_fault and not self._condition.may_quarantine(name, size_before):
-                self._findings.report("fair-quarantine", f"{name} is healthy, yet {quarantine.blame.reason}")
+            if name not in self.has_own_fault and not self._gray_state.may_quarantine(name, size_before):
+                self._findings.report("fair-quarantine", f"{name} is healthy, but {quarantine.blame.reason}")
             if member.health.request is not None and member.health.request.step > step + 1:
                 self._findings.report("fair-quarantine", f"{name} holds the only up-to-date state")
 
@@ -233,12 +235,12 @@ class OneQuorum:
     def committed(self, process: TrainerProcess, quorum_id: QuorumId, newest: QuorumId, now: float) -> None:
         if quorum_id >= newest:
             return
-        reachable_since = max(process.machine.well_since, self.stateless_start_at)
+        reachable_since = max(process.machine.healthy_since, self.stateless_start_at)
         if quorum_id.epoch < newest.epoch and reachable_since > now - RECOVERY_S:
             return
         key = process.label, quorum_id
         if key in self._late:
-            text = f"{process.label} commits on in {quorum_id} though {newest} has formed"
+            text = f"{process.label} keeps committing in {quorum_id} after {newest} has formed"
             self._findings.report("one-quorum", text)
         self._late.add(key)
 
@@ -259,7 +261,7 @@ class Standing:
         before = formations - bool(quorum.formation)
         self._over.append(((quorum.quorum_id.epoch, before), now))
 
-    def called_off(self, regroup: Regroup, now: float) -> None:
+    def invalidated(self, regroup: Regroup, now: float) -> None:
         if regroup.is_over or not regroup.at_step:
             self._over.append((regroup.order, now))
 
@@ -268,9 +270,9 @@ class Standing:
         over_at = min([when for named, when in self._over if named >= order], default=now)
         if now > over_at + self._lease_s:
             text = f"{process.label} begins a step in {quorum.quorum_id}, formation {quorum.formation}"
-            self._findings.report("standing", f"{text}, which is over since {over_at:.3f} s")
+            self._findings.report("standing", f"{text}, which was invalidated at {over_at:.3f} s")
         if len({(p.step, p.committed_in) for p in quorum.participants}) > 1:
-            text = f"{process.label} does not ask after {quorum.quorum_id}, in which somebody healed"
+            text = f"{process.label} reuses {quorum.quorum_id}, in which a replica healed"
             self._findings.report("standing", text)
 
 
@@ -291,12 +293,12 @@ class NothingLost:
         if process.commits > 1 and not (committed and seconds < self._limit_s):
             how = "committed" if committed else "lost"
             self._findings.report("nothing-lost", f"{process.label} {how} a step after {seconds:.3f} s")
-        elif seconds > self._limit_s + LET_IN_S:
-            self._findings.report("nothing-lost", f"{process.label} was let in after {seconds:.3f} s only")
+        elif seconds > self._limit_s + ADMISSION_S:
+            self._findings.report("nothing-lost", f"{process.label} took {seconds:.3f} s to be admitted")
 
     def gave_up(self, process: TrainerProcess, error: ProcGuardError) -> None:
         if self._limit_s < inf:
-            self._findings.report("nothing-lost", f"{process.label} gave up: {error}")
+            self._findings.report("nothing-lost", f"{process.label} raised: {error}")
 
 
 class FencedAborts:
@@ -322,7 +324,7 @@ class FencedAborts:
         current = process.fence_current
         named = QuorumId.of_packed(quorum_id)
         if current is None or current.quorum_id.packed != quorum_id:
-            text = f"{process.label} aborts {named}, in use is {current and current.quorum_id}"
+            text = f"{process.label} aborts {named}, but is using {current and current.quorum_id}"
             self._findings.report("abort-inside", text)
             return
         replica = process.replica
@@ -330,20 +332,23 @@ class FencedAborts:
         is_over = any(p.incarnation <= over.get(p.replica_id, p.incarnation._replace(epoch=-1))
                       for p in current.participants)  # fmt: skip
         regrouped = current.formation and (named.epoch, current.formation) <= process.regrouped
-        if not (is_over or process.given_up or failed or regrouped):
+        if not (is_over or process.is_evicted_or_aborted or failed or regrouped):
             self._findings.report("abort-inside", f"{process.label} aborts {named} for no reason")
 
-    def heard(self, process: TrainerProcess, epoch: int, heard: tuple[Notice, ...]) -> None:
+    def received(self, process: TrainerProcess, epoch: int, received: tuple[Notice, ...]) -> None:
         current = process.fence_current
-        for notice in heard:
+        for notice in received:
             end = epoch, notice.incarnation
             for table in (self._heard,) if notice.left_in_good_order else (self._heard, self._failed):
                 ends = table.setdefault(process, {})
                 ends[notice.replica_id] = max(end, ends.get(notice.replica_id, end))
             if current is None or epoch < current.quorum_id.epoch:
                 continue
-            lives = {p.replica_id: p.incarnation for p in current.participants}
-            if lives.get(notice.replica_id, notice.incarnation._replace(epoch=1 << 62)) > notice.incarnation:
+            incarnations = {p.replica_id: p.incarnation for p in current.participants}
+            if (
+                incarnations.get(notice.replica_id, notice.incarnation._replace(epoch=1 << 62))
+                > notice.incarnation
+            ):
                 continue
             assert process.replica is not None
             if not notice.left_in_good_order:
@@ -354,18 +359,18 @@ class FencedAborts:
     def _must_be_aborted(self, process: TrainerProcess, quorum_id: QuorumId, notice: Notice) -> None:
         current = process.fence_current
         in_use = current is not None and current.quorum_id == quorum_id
-        scheduled = process.computer.running and process.machine.well_since < self._clock.now
+        scheduled = process.os_process.running and process.machine.healthy_since < self._clock.now
         if in_use and process.pg.present == quorum_id.packed and quorum_id.packed not in process.pg.aborted:
             if notice.left_in_good_order and not scheduled:
                 return
-            text = f"{process.label} goes on in {quorum_id} though it heard that {notice.replica_id} is over"
+            text = f"{process.label} stays in {quorum_id} despite a notification about {notice.replica_id}"
             self._findings.report("abort-missed", text)
 
     def configures(self, process: TrainerProcess, quorum_id: int) -> None:
         current = process.fence_current
         named = QuorumId.of_packed(quorum_id)
         if current is None or current.quorum_id != named:
-            self._findings.report("abort-missed", f"{process.label} configures {named} past the fence")
+            self._findings.report("abort-missed", f"{process.label} configures {named} without the fence")
             return
         self._must_be_whole(process, current, self._heard.get(process, {}))
 
@@ -385,7 +390,7 @@ class FencedAborts:
             epoch, incarnation = ends.get(member.replica_id, (0, Incarnation(0, 0)))
             if incarnation >= member.incarnation and epoch >= quorum.quorum_id.epoch:
                 named = quorum.quorum_id
-                text = f"{process.label} uses {named} though it heard that {member.replica_id} is over"
+                text = f"{process.label} uses {named} despite a notification about {member.replica_id}"
                 self._findings.report("abort-missed", text)
 
 
@@ -417,24 +422,24 @@ class SameState:
         weights, first = table.setdefault(key, (process.weights, process.label))
         if weights != process.weights:
             where = QuorumId.of_packed(key[1])
-            text = f"{process.label} {verb} step {key[0]} in {where} with another state than {first}"
+            text = f"{process.label} {verb} step {key[0]} in {where} with a different state than {first}"
             self._findings.report("same-state", text)
 
 
-class OneVerdict:
+class OneCommitDecision:
     """The ranks of a group commit the same rounds. Single-rank replicas, which reuse rounds, are exempt."""
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
-        self._verdicts: dict[tuple[Life, int], tuple[bool, str]] = {}
+        self._decisions: dict[tuple[MemberId, int], tuple[bool, str]] = {}
 
     def took(self, process: TrainerProcess, round_: int, committed: bool) -> None:
         if process.plan.ranks == 1:
             return
-        key = (process.name, process.lives[-1]), round_
-        verdict, first = self._verdicts.setdefault(key, (committed, process.label))
-        if verdict is not committed:
-            text = f"{process.label} {_verb(committed)} round {round_}, and {first} {_verb(verdict)} it"
+        key = (process.name, process.incarnations[-1]), round_
+        decision, first = self._decisions.setdefault(key, (committed, process.label))
+        if decision is not committed:
+            text = f"{process.label} {_verb(committed)} round {round_}, and {first} {_verb(decision)} it"
             self._findings.report("one-verdict", text)
 
 
@@ -464,18 +469,18 @@ class StopsTogether:
                 text = f"{process.label} stops after step {step}, and {first} after {last}"
                 self._findings.report("stops-together", text)
 
-    def look_at(self, process: TrainerProcess, now: float) -> None:
+    def check_trainer(self, process: TrainerProcess, now: float) -> None:
         replica = process.replica
         is_late = self._is_gentle and now > process.asked_to_stop_at + STOP_S
         if is_late and replica is not None and not replica.should_stop():
-            self._findings.report("stops-together", f"{process.label} was asked to stop, and trains on")
+            self._findings.report("stops-together", f"{process.label} keeps training after a stop request")
 
 
 def _verb(committed: bool) -> str:
     return "commits" if committed else "loses"
 
 
-class ToldOnce:
+class NotifiedOnce:
     """Each survivor applies each ``(replica_id, incarnation)`` failure exactly once, despite PUB losses.
 
     At most once always applies. At least once applies to everything that the last lighthouse published, for
@@ -485,7 +490,7 @@ class ToldOnce:
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
-        self._told: dict[TrainerProcess, set[Life]] = {}
+        self._told: dict[TrainerProcess, set[MemberId]] = {}
         self._published: list[tuple[float, Notice]] = []
         self._regroup: tuple[float, Regroup] | None = None
 
@@ -494,33 +499,35 @@ class ToldOnce:
         self._published.clear()
         self._regroup = None
 
-    def called_off(self, regroup: Regroup, now: float) -> None:
+    def invalidated(self, regroup: Regroup, now: float) -> None:
         self._regroup = now, regroup
 
     def published(self, notice: Notice, now: float) -> None:
         self._published.append((now, notice))
 
-    def told(self, process: TrainerProcess, notice: Notice) -> None:
-        told = self._told.setdefault(process, set())
-        life = notice.replica_id, notice.incarnation
-        if life in told:
-            self._findings.report("told-once", f"{process.label} was told twice of {life[0]} {life[1]}")
-        told.add(life)
+    def notified(self, process: TrainerProcess, notice: Notice) -> None:
+        notified = self._told.setdefault(process, set())
+        member_id = notice.replica_id, notice.incarnation
+        if member_id in notified:
+            self._findings.report(
+                "told-once", f"{process.label} was notified twice of {member_id[0]} {member_id[1]}"
+            )
+        notified.add(member_id)
 
     def at_end(self, processes: list[TrainerProcess], until: float) -> None:
         """Check that the published notifications were delivered, and the last regroup if before ``until``."""
         for process in processes:
-            if self._regroup is not None and process.first_born_at < self._regroup[0] < until:
+            if self._regroup is not None and process.first_joined_at < self._regroup[0] < until:
                 when, regroup = self._regroup
                 if process.regrouped < regroup.order:
-                    text = f"{process.label} was never told of {regroup}, published at {when:.3f} s"
+                    text = f"{process.label} was not notified of {regroup}, published at {when:.3f} s"
                     self._findings.report("told-once", text)
-            told = self._told.get(process, set())
+            notified = self._told.get(process, set())
             for when, notice in self._published:
-                life = notice.replica_id, notice.incarnation
-                member_then = process.first_born_at < when
-                if member_then and notice.replica_id != process.name and life not in told:
-                    text = f"{process.label} was never told of {life[0]} {life[1]}, published at {when:.3f} s"
+                member_id = notice.replica_id, notice.incarnation
+                member_then = process.first_joined_at < when
+                if member_then and notice.replica_id != process.name and member_id not in notified:
+                    text = f"{process.label} missed {member_id[0]} {member_id[1]}, published at {when:.3f} s"
                     self._findings.report("told-once", text)
 
 
@@ -556,30 +563,30 @@ class NeverFailed:
         is_whole = bool(ranks) and len(ranks) == ranks[0].plan.ranks
         if is_whole and all(self._is_false(notice, process, now) for process in ranks):
             self.false += 1
-            text = f"{ranks[0].label} {notice.incarnation} was failed ({notice.cause}), and is well"
+            text = f"{ranks[0].label} {notice.incarnation} is healthy, but failed ({notice.cause})"
             self._findings.report("never-failed", text)
 
     def _is_false(self, notice: Notice, process: TrainerProcess, now: float) -> bool:
-        if not process.is_alive or process.lives[-1] != notice.incarnation:
+        if not process.is_alive or process.incarnations[-1] != notice.incarnation:
             return False
         kind = notice.cause.kind
         if notice.left:
             replica = process.replica
-            well = replica is None or not (replica.should_stop() or process.loop_is_over)
+            healthy = replica is None or not (replica.should_stop() or process.loop_is_over)
         elif kind is CauseKind.STALLED:
-            well = process.hangs_until < now - process.plan.progress_timeout_s and self._is_well(
+            healthy = process.hangs_until < now - process.plan.progress_timeout_s and self._is_healthy(
                 process, 1.0, now
             )
         else:
-            well = kind not in self._window_s or self._is_well(process, self._window_s[kind], now)
+            healthy = kind not in self._window_s or self._is_healthy(process, self._window_s[kind], now)
             if kind is CauseKind.CONNECTION_LOST:
-                well = well and process.machine.lossless_since < now - self._window_s[kind] - RECOVERY_S
+                healthy = healthy and process.machine.lossless_since < now - self._window_s[kind] - RECOVERY_S
             elif kind is CauseKind.LOST_IN_RESTART:
-                well = well and process.machine.free_since < now - self._window_s[kind] - RECOVERY_S
-        return well
+                healthy = healthy and process.machine.free_since < now - self._window_s[kind] - RECOVERY_S
+        return healthy
 
-    def _is_well(self, process: TrainerProcess, window_s: float, now: float) -> bool:
-        return process.machine.well_since <= now - window_s - RECOVERY_S
+    def _is_healthy(self, process: TrainerProcess, window_s: float, now: float) -> bool:
+        return process.machine.healthy_since <= now - window_s - RECOVERY_S
 
 
 class Answered:
@@ -596,7 +603,7 @@ class Answered:
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
-        self._spoken: dict[bytes, float] = {}
+        self._sent_at: dict[bytes, float] = {}
         self._since: dict[tuple[str, bytes], float] = {}
         """When each wait began, by member and connection. A request on a new connection starts a new wait."""
         self._held_since: float | None = None
@@ -604,16 +611,16 @@ class Answered:
         self.excused_until = 0.0
 
     def started(self) -> None:
-        self._spoken.clear()
+        self._sent_at.clear()
         self._since.clear()
         self._asking.clear()
         self._held_since = None
 
-    def spoke(self, peers: tuple[bytes, ...], now: float) -> None:
+    def sent(self, peers: tuple[bytes, ...], now: float) -> None:
         for peer in peers:
-            self._spoken[peer] = now
+            self._sent_at[peer] = now
 
-    def look(self, core: WatchedCore, job: Job, now: float) -> None:
+    def check(self, core: WatchedCore, job: Job, now: float) -> None:
         live = [member for member in job.members.values() if member.live]
         waiting = {member.replica_id: member for member in live if member.request is not None}
         asks = [(name, member.request_peer) for name, member in waiting.items()]
@@ -627,20 +634,20 @@ class Answered:
         self._asking = {
             name: (member, member.request.round) for name, member in waiting.items() if member.request
         }
-        patience_s = BEACON_INTERVAL_S + ANSWER_SLACK_S
+        limit_s = BEACON_INTERVAL_S + ANSWER_SLACK_S
         for name, member in waiting.items():
-            heard_at = self._spoken.get(member.request_peer, 0.0)
+            heard_at = self._sent_at.get(member.request_peer, 0.0)
             since = self._since[name, member.request_peer]
             held_s = BEACON_INTERVAL_S if member.health.quarantine else 0.0  # until its next trial step
-            if now - max(heard_at, since, self.excused_until, job.health.form_at) > patience_s + held_s:
-                self._findings.report("answered", f"{name} waits, and is not told why")
+            if now - max(heard_at, since, self.excused_until, job.health.form_at) > limit_s + held_s:
+                self._findings.report("answered", f"{name} waits without receiving a reason")
         live = [member for member in live if member.health.quarantine is None]
         asking = sum(member.request is not None for member in live)
         if now < job.health.form_at or not self._should_form(core, job, live, asking):
             self._held_since = None
         elif self._held_since is None:
             self._held_since = now
-        elif now - max(self._held_since, self.excused_until) > patience_s:
+        elif now - max(self._held_since, self.excused_until) > limit_s:
             names = ", ".join(sorted(waiting))
             self._findings.report("answered", f"{names} wait though nothing is missing for a quorum")
             self._held_since = now
@@ -668,7 +675,7 @@ class Answered:
         if asking == len(live):
             return True
         back = bool(incumbents) and all(m.request for m in incumbents)
-        return back and 2 * asking > sum(m.has_asked for m in live)
+        return back and 2 * asking > sum(m.has_requested for m in live)
 
 
 class Bounded:
@@ -677,7 +684,7 @@ class Bounded:
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
 
-    def look(self, core: Core) -> None:
+    def check(self, core: Core) -> None:
         members, joins = core.members, core._joins
         self._limit("jobs", len(members.jobs), admission.JOBS_MAX)
         self._limit("subscribed topics", len(joins._subscribed), join_requests.TOPICS_MAX)
@@ -697,13 +704,13 @@ class Bounded:
             self._limit(f"heap of {name}", len(deadlines._heap), 2 * len(deadlines._ends) + STALE_MAX)
         self._limit("leases", len(core.timers.leases._ends), known)
 
-    def look_at(self, process: TrainerProcess) -> None:
+    def check_trainer(self, process: TrainerProcess) -> None:
         replica = process.replica
         if replica is None:
             return
         fence = replica._abort._fence
-        self._limit("lives told", len(fence._told), fence_rules.LIVES_MAX)
-        self._limit("ends known", len(fence._ends), fence_rules.LIVES_MAX)
+        self._limit("notified incarnations", len(fence._told), fence_rules.LIVES_MAX)
+        self._limit("ended incarnations", len(fence._ends), fence_rules.LIVES_MAX)
         self._limit("failures kept", len(replica.failures()), abort_rules.FAILURES_KEPT_MAX)
 
     def _limit(self, what: str, count: int, limit: int) -> None:
@@ -711,7 +718,7 @@ class Bounded:
             self._findings.report("bounded", f"{count} {what}, more than {limit}")
 
 
-class Watch:
+class JobChecker:
     """Passes every event of one job to all invariants."""
 
     def __init__(
@@ -721,9 +728,9 @@ class Watch:
         settings: Settings,
         findings: Findings,
         step_limit_s: float = inf,
-        condition: Condition | None = None,
+        gray_state: GrayState | None = None,
     ) -> None:
-        self.fair_quarantine = FairQuarantine(findings, condition or Condition())
+        self.fair_quarantine = FairQuarantine(findings, gray_state or GrayState())
         self.findings = findings
         self._job_id = job_id
         self.standing = Standing(findings, settings.standing_lease_s)
@@ -734,22 +741,22 @@ class Watch:
         self.one_quorum = OneQuorum(findings)
         self.aborts_fenced = FencedAborts(findings, clock)
         self.same_state = SameState(findings)
-        self.told_once = ToldOnce(findings)
+        self.notified_once = NotifiedOnce(findings)
         self.never_failed = NeverFailed(findings, settings)
         self.answered = Answered(findings)
         self.bounded = Bounded(findings)
-        self.one_verdict = OneVerdict(findings)
+        self.one_commit_decision = OneCommitDecision(findings)
         self.stops_together = StopsTogether(findings, is_gentle=step_limit_s < inf)
-        self.processes: dict[Life, list[TrainerProcess]] = {}
+        self.processes: dict[MemberId, list[TrainerProcess]] = {}
         """The rank processes of each incarnation."""
         self._over: dict[str, Incarnation] = {}
         """By replica ID, the latest incarnation that any lighthouse has reported as ended."""
         self._over_here: dict[str, Incarnation] = {}
         """Like ``_over``, but for the current lighthouse only."""
-        self._before: tuple[Life, ...] = ()
+        self._before: tuple[MemberId, ...] = ()
         self._core: WatchedCore | None = None
-        self._looked_at = 0.0
-        self._look_now = False
+        self._checked_at = 0.0
+        self._check_now = False
 
     # --- Lighthouse events ---
 
@@ -758,7 +765,7 @@ class Watch:
         if core is not self._core:
             self._core = core
             self._over_here, self._before = {}, ()
-            self.told_once.started()
+            self.notified_once.started()
             self.answered.started()
             if not core.timers.runs(Timer.SETTLE):
                 self.one_quorum.stateless_start_at = now
@@ -769,52 +776,52 @@ class Watch:
                 for notice in effect.message.notices:
                     self._published(notice, now)
                 if effect.message.regroup is not None:
-                    self.standing.called_off(effect.message.regroup, now)
-                    self.told_once.called_off(effect.message.regroup, now)
+                    self.standing.invalidated(effect.message.regroup, now)
+                    self.notified_once.invalidated(effect.message.regroup, now)
             elif isinstance(effect, SendMessage):
                 message = effect.message
                 if isinstance(message, QuorumFormed) and message.quorum.job_id == self._job_id:
                     if not message.quorum.is_trial:
                         self._formed(core, event, message, effects, now)
-                    self.answered.spoke(effect.peers, now)
+                    self.answered.sent(effect.peers, now)
                 elif isinstance(message, QuorumWaiting):
-                    self.answered.spoke(effect.peers, now)
+                    self.answered.sent(effect.peers, now)
 
     def turned(self, core: WatchedCore) -> None:
         """Run the periodic checks after an iteration of the lighthouse's loop."""
         now = self._clock.now
-        if now - self._looked_at < BEACON_INTERVAL_S / 5 and not self._look_now:
+        if now - self._checked_at < BEACON_INTERVAL_S / 5 and not self._check_now:
             return
-        self._looked_at, self._look_now = now, False
+        self._checked_at, self._check_now = now, False
         if job := core.members.jobs.get(self._job_id):
-            self.answered.look(core, job, now)
+            self.answered.check(core, job, now)
             for member in job.members.values():
                 is_over = member.incarnation <= self._over_here.get(member.replica_id, Incarnation(0, 0))
                 if member.live and is_over:
-                    text = f"{member.replica_id} {member.incarnation} is over, and lives again"
+                    text = f"{member.replica_id} {member.incarnation} has ended, but is alive again"
                     self.findings.report("right-members", text)
                 elif not member.live and not is_over and job.job_id not in core.members.changed_jobs:
-                    text = f"{member.replica_id} {member.incarnation} is over, and nobody was told"
+                    text = f"{member.replica_id} {member.incarnation} has ended without a notification"
                     self.findings.report("told-once", text)
-        self.bounded.look(core)
+        self.bounded.check(core)
         bugs = core.counters[OWN_ERRORS] + core.counters["invalid frames"]
         if bugs:
             self.findings.report("no-bug", f"{bugs} steps of the lighthouse failed")
 
     def _published(self, notice: Notice, now: float) -> None:
-        life = notice.replica_id, notice.incarnation
-        self._look_now = True
-        self.findings.line(f"lighthouse: {life[0]} {life[1]} is over: {notice.cause}")
+        member_id = notice.replica_id, notice.incarnation
+        self._check_now = True
+        self.findings.line(f"lighthouse: {member_id[0]} {member_id[1]} has ended: {notice.cause}")
         if notice.incarnation <= self._over_here.get(notice.replica_id, Incarnation(0, 0)):
             known = self._over_here[notice.replica_id]
             if notice.incarnation == known:
-                self.findings.report("told-once", f"{life[0]} {life[1]} was published twice")
-        was_over = life[1] <= self._over.get(life[0], Incarnation(0, 0))
+                self.findings.report("told-once", f"{member_id[0]} {member_id[1]} was published twice")
+        was_over = member_id[1] <= self._over.get(member_id[0], Incarnation(0, 0))
         for table in (self._over, self._over_here):
-            table[life[0]] = max(life[1], table.get(life[0], life[1]))
-        self.told_once.published(notice, now)
+            table[member_id[0]] = max(member_id[1], table.get(member_id[0], member_id[1]))
+        self.notified_once.published(notice, now)
         if not was_over:
-            self.never_failed.published(notice, self.processes.get(life, ()), now)
+            self.never_failed.published(notice, self.processes.get(member_id, ()), now)
 
     def _formed(
         self,
@@ -838,22 +845,22 @@ class Watch:
 
     # --- Trainer events ---
 
-    def born(self, process: TrainerProcess, incarnation: Incarnation) -> None:
+    def joined(self, process: TrainerProcess, incarnation: Incarnation) -> None:
         self.findings.line(f"{process.label}: joined as {incarnation}")
-        life = process.name, incarnation
-        ranks = self.processes.setdefault(life, [])
+        member_id = process.name, incarnation
+        ranks = self.processes.setdefault(member_id, [])
         for known in ranks:
             of_one_run = known.hello.group_run == process.hello.group_run
             if known is not process and (known.group_rank == process.group_rank or not of_one_run):
-                text = f"{life[0]} {incarnation} was given to {known.label} and to {process.label}"
+                text = f"{member_id[0]} {incarnation} was given to {known.label} and to {process.label}"
                 self.findings.report("one-membership", text)
         if process not in ranks:
             ranks.append(process)
 
-    def look_at(self, process: TrainerProcess) -> None:
+    def check_trainer(self, process: TrainerProcess) -> None:
         """Run the periodic checks of a trainer."""
-        self.bounded.look_at(process)
-        self.stops_together.look_at(process, self._clock.now)
+        self.bounded.check_trainer(process)
+        self.stops_together.check_trainer(process, self._clock.now)
 
     def begins(self, process: TrainerProcess, quorum: Quorum) -> None:
         self.standing.begins(process, quorum, self._clock.now)
@@ -861,7 +868,7 @@ class Watch:
     def took(self, process: TrainerProcess, seconds: float, committed: bool) -> None:
         self.nothing_lost.took(process, seconds, committed)
         assert process.replica is not None and process.replica._round is not None
-        self.one_verdict.took(process, process.replica._round.number, committed)
+        self.one_commit_decision.took(process, process.replica._round.number, committed)
 
     def stops(self, process: TrainerProcess) -> None:
         replica = process.replica
@@ -869,11 +876,11 @@ class Watch:
         self.findings.line(f"{process.label}: stops after step {replica.current_step()}")
         self.stops_together.stops(process, replica._round.quorum, replica.current_step())
 
-    def told(self, process: TrainerProcess, notice: Notice) -> None:
-        self.told_once.told(process, notice)
+    def notified(self, process: TrainerProcess, notice: Notice) -> None:
+        self.notified_once.notified(process, notice)
 
-    def heard(self, process: TrainerProcess, epoch: int, heard: tuple[Notice, ...]) -> None:
-        self.aborts_fenced.heard(process, epoch, heard)
+    def received(self, process: TrainerProcess, epoch: int, received: tuple[Notice, ...]) -> None:
+        self.aborts_fenced.received(process, epoch, received)
 
     def configures(self, process: TrainerProcess, quorum_id: int) -> None:
         self.findings.line(f"{process.label}: uses {QuorumId.of_packed(quorum_id)}")
@@ -905,7 +912,7 @@ class Watch:
         self.one_quorum.committed(process, named, self.one_membership.newest, self._clock.now)
 
     def diverged(self, process: TrainerProcess, divergence: Divergence) -> None:
-        self.findings.report("same-state", f"{process.label} was told that {divergence}")
+        self.findings.report("same-state", f"{process.label} was notified that {divergence}")
 
     def raised(self, process: TrainerProcess, error: Exception) -> None:
         if isinstance(error, ProcGuardError):  # an expected error, meant for the user

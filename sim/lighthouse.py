@@ -119,8 +119,8 @@ class Lighthouse:
 
     def drain(self, process: TrainerProcess, scope: StopScope) -> None:
         """Drain a replica as an operator, if it has joined and the lighthouse is up."""
-        if self.core is not None and process.lives:
-            asks = Drain(process.hello.job_id, process.name, process.lives[-1], scope, "")
+        if self.core is not None and process.incarnations:
+            asks = Drain(process.hello.job_id, process.name, process.incarnations[-1], scope, "")
             self.core.step(MessageReceived(b"operator", asks, "ann"), self._clock.now)
 
     def kill(self) -> None:
@@ -144,16 +144,16 @@ class Lighthouse:
         """Stop scheduling the process, as in a suspension or CPU starvation."""
         self._is_paused = True
 
-    def go_on(self, deaf_s: float) -> None:
-        """Resume the process. Its network returns ``deaf_s`` later, as after a machine suspension."""
+    def resume(self, offline_s: float) -> None:
+        """Resume the process. Its network returns ``offline_s`` later, as after a machine suspension."""
         self._is_paused = False
-        if deaf_s and self.end is not None:
-            self.end.is_deaf = True
-            self._clock.after(deaf_s, self._hear_again, self.end)
+        if offline_s and self.end is not None:
+            self.end.is_offline = True
+            self._clock.after(offline_s, self._reconnect, self.end)
         self._input()
 
-    def _hear_again(self, end: LighthouseEnd) -> None:
-        end.is_deaf = False
+    def _reconnect(self, end: LighthouseEnd) -> None:
+        end.is_offline = False
         self._input()
 
     def lose_notices(self, share: float) -> None:

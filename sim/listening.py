@@ -26,7 +26,7 @@ from procguard.wire.listener_messages import LinkMessage, Stop
 from procguard.wire.messages import Cause, Phase, StopScope, listener_topic
 from sim.clock import Alarm, VirtualClock
 from sim.network import MemberEnd, Network, Path
-from sim.tasks import Computer, Task
+from sim.tasks import OsProcess, Task
 
 LINK_S = 0.00005
 BOOT_FIRST_S, BOOT_LAST_S = 0.03, 0.45
@@ -110,7 +110,7 @@ class Status:
 class Watched(Protocol):
     """The trainer's process as its sessions see it."""
 
-    computer: Computer
+    os_process: OsProcess
     status: Status
     is_stopped: bool
     cause: Cause | None
@@ -160,7 +160,7 @@ class SimListener:
     """A session and its loop, in a separate process or in a thread of the trainer.
 
     Args:
-        heard: Called when the trainer's end of the link becomes readable.
+        on_readable: Called when the trainer's end of the link becomes readable.
         open_server: Opens the group's server, given a callback for input.
     """
 
@@ -173,15 +173,15 @@ class SimListener:
         numbers: Callable[[], int],
         *,
         threaded: bool,
-        heard: Callable[[], None],
+        on_readable: Callable[[], None],
         open_server: Callable[[Callable[[], None]], RankServer] | None = None,
     ) -> None:
         clock = network.clock
-        self.computer = trainer.computer if threaded else Computer(clock)
+        self.os_process = trainer.os_process if threaded else OsProcess(clock)
         self.pid = None if threaded else numbers()
         self.end_fd: int | None = None  # closing the link signals the exit
         self.is_over = False
-        ours, self._theirs = Link(clock, numbers(), heard), Link(clock, numbers(), self.wake)
+        ours, self._theirs = Link(clock, numbers(), on_readable), Link(clock, numbers(), self.wake)
         ours.other, self._theirs.other = self._theirs, ours
         self.link = ours
         topic = listener_topic(random.randbytes(_NONCE_BYTES))
@@ -194,7 +194,7 @@ class SimListener:
         self._alarm: Alarm | None = None
         self._is_due = False
         boot_s = 0.0 if threaded else random.uniform(BOOT_FIRST_S, BOOT_LAST_S)
-        clock.after(boot_s, self.computer.do, self._boot)
+        clock.after(boot_s, self.os_process.do, self._boot)
 
     def close(self) -> None:
         """Stop the listener from the trainer's side."""
@@ -206,7 +206,7 @@ class SimListener:
 
     def kill(self) -> None:
         """Simulate SIGKILL of a listener process."""
-        self.computer.die()
+        self.os_process.die()
         self._end()
         self._group_service.close()
 
@@ -219,10 +219,10 @@ class SimListener:
         """Schedule a loop iteration to check for input."""
         if not self._is_due:
             self._is_due = True
-            self._clock.after(0.0, self.computer.do, self._turn)
+            self._clock.after(0.0, self.os_process.do, self._turn)
 
     def _serve(self, open_server: Callable[[Callable[[], None]], RankServer] | None) -> RankServer:
-        assert open_server is not None, "a group of one rank is served by nobody"
+        assert open_server is not None, "a single-rank group has no server"
         return open_server(self.wake)
 
     def _boot(self) -> None:
@@ -295,7 +295,7 @@ class _Links(selectors.BaseSelector):
         return self._keys
 
 
-class AtOnce:
+class InlineExecutor:
     """An executor that runs jobs inline, so starting and stopping a listener takes no time."""
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
@@ -311,15 +311,20 @@ class SimListenerKeeper(ListenerKeeper):
 
     def __init__(
         self,
-        computer: Computer,
+        os_process: OsProcess,
         start_thread: Callable[[], Listener],
         start_process: Callable[[], Listener] | None,
         observer: FailureObserver,
     ) -> None:
         super().__init__(
-            start_thread, start_process, observer, AtOnce(), computer.clock, selector=_Links(self._link)
+            start_thread,
+            start_process,
+            observer,
+            InlineExecutor(),
+            os_process.clock,
+            selector=_Links(self._link),
         )
-        self._computer = computer
+        self._os_process = os_process
         self._alarm: Alarm | None = None
         self._is_due = False
 
@@ -345,7 +350,7 @@ class SimListenerKeeper(ListenerKeeper):
     def drop(self) -> None:
         """Close the descriptors without sending anything, because the process has died."""
         self._closing = True
-        self._computer.clock.cancel(self._alarm)
+        self._os_process.clock.cancel(self._alarm)
         self._wakeup.close()
 
     def listeners(self) -> list[SimListener]:
@@ -355,7 +360,7 @@ class SimListenerKeeper(ListenerKeeper):
     def _wake(self) -> None:
         if not self._is_due and not self._closing:
             self._is_due = True
-            self._computer.clock.after(0.0, self._computer.do, self._run_turn)
+            self._os_process.clock.after(0.0, self._os_process.do, self._run_turn)
 
     def _run_turn(self) -> None:
         self._is_due = False
@@ -365,9 +370,9 @@ class SimListenerKeeper(ListenerKeeper):
         self._fill_slots()  # as its loop does before it waits again
         if any(listener.link.readable for listener in self.listeners()):
             self._wake()  # descriptors stay readable until all data and the EOF are read
-        self._computer.clock.cancel(self._alarm)
+        self._os_process.clock.cancel(self._alarm)
         due_at = self.next_deadline()
-        self._alarm = self._computer.clock.at(due_at, self._wake) if due_at < inf else None
+        self._alarm = self._os_process.clock.at(due_at, self._wake) if due_at < inf else None
 
     def _link(self, number: int) -> Link | None:
         return next(

@@ -34,9 +34,9 @@ class Range(click.ParamType[Any]):
         try:
             bounds = int(low), int(high or low)
         except ValueError:
-            self.fail(f"{value!r} is no range such as 2-64", param, ctx)
+            self.fail(f"{value!r} is not a range such as 2-64", param, ctx)
         if not 2 <= bounds[0] <= bounds[1]:
-            self.fail(f"{value!r}: from 2 members on, the lower bound first", param, ctx)
+            self.fail(f"{value!r}: expected LOW-HIGH with 2 <= LOW <= HIGH", param, ctx)
         return bounds
 
 

@@ -44,13 +44,13 @@ from procguard.wire.messages import (
 )
 from sim.clock import VirtualClock
 from sim.collective import Fabric, Gradient, SimCheckpoints, SimGroup
-from sim.gray import Ailment
-from sim.groups import HOST, GroupEnd, Places
+from sim.gray import GrayKind
+from sim.groups import HOST, GroupEnd, GroupNetworks
 from sim.listening import BOOT_LAST_S, SimListener, SimListenerKeeper, Status
 from sim.network import MemberEnd, Network, Path
-from sim.tasks import Computer, Task, TaskWorker
+from sim.tasks import OsProcess, Task, TaskWorker
 
-WITNESS_FIRST_S, WITNESS_LAST_S = 0.0002, 0.002
+EXIT_VISIBLE_MIN_S, EXIT_VISIBLE_MAX_S = 0.0002, 0.002
 CONNECT_TIMEOUT_S = 60.0
 LATE_TIMEOUTS = 1.5
 SLOWER_S_MAX = 0.5
@@ -97,7 +97,7 @@ class Plan(Protocol):
     def job_of(self, name: str) -> str: ...
 
 
-class Sees(Protocol):
+class Checker(Protocol):
     """The observer of trainer events, implemented by the invariants."""
 
     def begins(self, process: TrainerProcess, quorum: Quorum) -> None: ...
@@ -106,11 +106,11 @@ class Sees(Protocol):
 
     def stops(self, process: TrainerProcess) -> None: ...
 
-    def born(self, process: TrainerProcess, incarnation: Incarnation) -> None: ...
+    def joined(self, process: TrainerProcess, incarnation: Incarnation) -> None: ...
 
-    def told(self, process: TrainerProcess, notice: Notice) -> None: ...
+    def notified(self, process: TrainerProcess, notice: Notice) -> None: ...
 
-    def heard(self, process: TrainerProcess, epoch: int, notices: tuple[Notice, ...]) -> None: ...
+    def received(self, process: TrainerProcess, epoch: int, notices: tuple[Notice, ...]) -> None: ...
 
     def configures(self, process: TrainerProcess, quorum_id: int) -> None: ...
 
@@ -134,7 +134,7 @@ class World:
 
     Args:
         fabrics: One per group rank, because a rank communicates only with the same rank of its peers.
-        places: The servers of groups with several ranks.
+        group_networks: The servers of groups with several ranks.
     """
 
     def __init__(
@@ -142,16 +142,16 @@ class World:
         clock: VirtualClock,
         network: Network,
         fabrics: Sequence[Fabric],
-        places: Places,
+        group_networks: GroupNetworks,
         numbers: Callable[[], int],
-        sees: Sees,
+        checker: Checker,
     ) -> None:
         self.clock = clock
         self.network = network
         self.fabrics = fabrics
-        self.places = places
+        self.group_networks = group_networks
         self.numbers = numbers
-        self.sees = sees
+        self.checker = checker
 
 
 class Machine:
@@ -160,12 +160,12 @@ class Machine:
     def __init__(self, clock: VirtualClock, path: Path) -> None:
         self.path = path
         self._clock = clock
-        self._troubles = 0
+        self._faults = 0
         self._held = 0
         self._free_since = 0.0
         self._disturbed_at = 0.0
-        self._held_up_until = -inf
-        self._speechless_until = -inf
+        self._paused_until = -inf
+        self._listener_down_until = -inf
         self.lossless_since = 0.0
         path.disturb = self.disturb
         path.lost_packet = self._lost_packet
@@ -177,41 +177,41 @@ class Machine:
         """Record a momentary fault."""
         self._disturbed_at = self._clock.now
 
-    def held_up(self, length_s: float) -> None:
+    def paused(self, length_s: float) -> None:
         """Record a short pause, which counts as a fault only while the listener is down."""
-        self._held_up_until = self._clock.now + length_s
-        if self._clock.now < self._speechless_until:
+        self._paused_until = self._clock.now + length_s
+        if self._clock.now < self._listener_down_until:
             self.disturb()
 
     def listener_died(self) -> None:
         """Record a listener crash, which counts as a fault only while the trainer is paused."""
-        self._speechless_until = self._clock.now + 2 * BOOT_LAST_S
-        if self._clock.now < self._held_up_until:
+        self._listener_down_until = self._clock.now + 2 * BOOT_LAST_S
+        if self._clock.now < self._paused_until:
             self.disturb()
 
     def hold(self, change: int) -> None:
         """Record that a connection is blocked (1) or released (-1). Only two at once count as a fault."""
         if self._held == 1 and change > 0:
-            self.trouble(1)
+            self.count_fault(1)
         self._held += change
         self._free_since = self._clock.now
         if self._held == 1 and change < 0:
-            self.trouble(-1)
+            self.count_fault(-1)
 
     @property
     def free_since(self) -> float:
         """The time since which no connection has been blocked."""
         return self._clock.now if self._held else self._free_since
 
-    def trouble(self, change: int) -> None:
+    def count_fault(self, change: int) -> None:
         """Record the start (1) or end (-1) of a fault."""
-        self._troubles += change
+        self._faults += change
         self.disturb()
 
     @property
-    def well_since(self) -> float:
+    def healthy_since(self) -> float:
         """The time since which the machine has been scheduled and connected within the delay bound."""
-        troubled = self._troubles or self.path.stuck_streams
+        troubled = self._faults or self.path.stuck_streams
         return self._clock.now if troubled else self._disturbed_at
 
 
@@ -227,14 +227,14 @@ class SimMembership:
         self._group_loss: ReplicaGroupLost | None = None
         self._process = process
         self._observer = observer
-        self._keeper = SimListenerKeeper(process.computer, self._start_thread, self._start_process, self)
+        self._keeper = SimListenerKeeper(process.os_process, self._start_thread, self._start_process, self)
         self._client = process.client
         process.membership = self
         self._keeper.start_listeners(Joining(process.hello))
         self._client.join(CONNECT_TIMEOUT_S)
         if self.group_world_size > 1:
             self._group = GroupEnd(
-                self.replica_id, self.group_rank, process.world.places, self._find_group, self._client
+                self.replica_id, self.group_rank, process.world.group_networks, self._find_group, self._client
             )
         self._probed: tuple[str, ...] = ()
         self._diagnostics = Diagnostics(process.hello.token, self._keeper.send, self._probe, self._run_probe)
@@ -315,13 +315,13 @@ class SimMembership:
 
     def _run_probe(self, probe: Callable[[], None]) -> None:
         if self._probe(self._probed):
-            self._process.world.clock.after(ATTEMPTS * ATTEMPT_INTERVAL_S, self._process.computer.do, probe)
+            self._process.world.clock.after(ATTEMPTS * ATTEMPT_INTERVAL_S, self._process.os_process.do, probe)
         else:
             probe()
 
     def _abort(self, abort: Abort) -> None:
-        self._process.sees.line(f"{self._process.label}: told to abort {abort.quorum_id}: {abort.reason}")
-        self._process.given_up = True
+        self._process.checker.line(f"{self._process.label}: told to abort {abort.quorum_id}: {abort.reason}")
+        self._process.is_evicted_or_aborted = True
         cast("Any", self._observer).aborted(abort)
 
     def report_uncaught(self, error: BaseException) -> None:
@@ -343,26 +343,26 @@ class SimMembership:
 
     def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         self._observer.peers_over(epoch, notices)
-        self._process.sees.heard(self._process, epoch, notices)
+        self._process.checker.received(self._process, epoch, notices)
 
     def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
-        self._process.sees.line(f"{self._process.label}: told that {incarnation} is over: {cause}")
-        self._process.given_up = True
+        self._process.checker.line(f"{self._process.label}: notified that {incarnation} has ended: {cause}")
+        self._process.is_evicted_or_aborted = True
         Membership.incarnation_over(cast("Membership", self), epoch, incarnation, cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
-        self._process.sees.line(f"{self._process.label}: left out by {quorum_id}")
-        self._process.given_up = True
+        self._process.checker.line(f"{self._process.label}: excluded by {quorum_id}")
+        self._process.is_evicted_or_aborted = True
         self._observer.excluded(quorum_id)
 
     def regroup(self, regroup: Regroup) -> None:
         named = f"{regroup.quorum_id}, formation {regroup.formation}"
-        self._process.sees.line(f"{self._process.label}: asks again from step {regroup.at_step} on: {named}")
+        self._process.checker.line(f"{self._process.label}: regroups at step {regroup.at_step}: {named}")
         self._process.regrouped = max(self._process.regrouped, regroup.order)
         self._observer.regroup(regroup)
 
-    def reborn(self, welcome: Welcome) -> None:
-        self._process.sees.born(self._process, welcome.incarnation)
+    def on_new_incarnation(self, welcome: Welcome) -> None:
+        self._process.checker.joined(self._process, welcome.incarnation)
         self._keeper.joined(self._joined_as(welcome))
 
     def _joined_as(self, welcome: Welcome) -> Joined:
@@ -394,8 +394,8 @@ class SimMembership:
             process.random,
             process.world.numbers,
             threaded=threaded,
-            heard=keeper._wake,
-            open_server=process.world.places.open,
+            on_readable=keeper._wake,
+            open_server=process.world.group_networks.open,
         )
         process.listeners.append(listener)
         return listener
@@ -406,7 +406,7 @@ class TrainerProcess:
 
     Attributes:
         key: The replica's name, plus the rank in a group of several.
-        given_up: Whether it was notified of its eviction, its exclusion or an abort.
+        is_evicted_or_aborted: Whether it was notified of its eviction, its exclusion or an abort.
         weights: The model, as one number.
     """
 
@@ -422,16 +422,16 @@ class TrainerProcess:
         group_run: str = "",
     ) -> None:
         self.world, self.machine, self.name, self.plan, self.random = world, machine, name, plan, random
-        self.sees = world.sees
+        self.checker = world.checker
         self.number = world.numbers()
         self.group_rank = group_rank
         self.key = key_of(name, group_rank, plan.ranks)
         self.label = f"{self.key}#{self.number}"
-        self.computer = Computer(world.clock)
+        self.os_process = OsProcess(world.clock)
         self.status = Status()
         self.is_stopped = False
         self.cause: Cause | None = None
-        self.given_up = False
+        self.is_evicted_or_aborted = False
         self.has_left = False
         self.departure = DepartureFile(None, None)
         self.regrouped = (0, 0)
@@ -447,8 +447,8 @@ class TrainerProcess:
         self.weights = self.number
         self.commits = 0
         self.last_commit_at = -1.0
-        self.first_born_at = inf
-        self.lives: list[Incarnation] = []
+        self.first_joined_at = inf
+        self.incarnations: list[Incarnation] = []
         self.listeners: list[SimListener] = []
         self.membership: SimMembership | None = None
         self.replica: Replica | None = None
@@ -472,11 +472,11 @@ class TrainerProcess:
         )
         handle = self.label
         fabric = world.fabrics[group_rank]
-        self.pg = SimGroup(fabric, self.computer, handle, plan.timeout_s, name)
-        self.pg.aborting = lambda quorum_id: self.sees.aborts(self, quorum_id)
-        self.pg.configuring = lambda quorum_id: self.sees.configures(self, quorum_id)
-        self._checkpoints = SimCheckpoints(fabric, self.computer, f"state of {handle}", name)
-        self.task = Task(self.computer, self._train, self._raised)
+        self.pg = SimGroup(fabric, self.os_process, handle, plan.timeout_s, name)
+        self.pg.aborting = lambda quorum_id: self.checker.aborts(self, quorum_id)
+        self.pg.configuring = lambda quorum_id: self.checker.configures(self, quorum_id)
+        self._checkpoints = SimCheckpoints(fabric, self.os_process, f"state of {handle}", name)
+        self.task = Task(self.os_process, self._train, self._raised)
 
     @property
     def is_alive(self) -> bool:
@@ -505,7 +505,7 @@ class TrainerProcess:
         if self._is_gone:
             return
         self._is_gone = True
-        self.computer.die()
+        self.os_process.die()
         keeper = self.membership.keeper if self.membership else None
         listeners = keeper.listeners() if keeper else []
         if keeper:
@@ -520,8 +520,8 @@ class TrainerProcess:
             self.membership.hang_up()
         self._ended(self)
         if not vanished:
-            delay_s = self.random.uniform(WITNESS_FIRST_S, WITNESS_LAST_S)
-            self.world.clock.after(delay_s, self._show_death, cause)
+            delay_s = self.random.uniform(EXIT_VISIBLE_MIN_S, EXIT_VISIBLE_MAX_S)
+            self.world.clock.after(delay_s, self._reveal_exit, cause)
 
     def kill_listeners(self) -> None:
         """Simulate SIGKILL of the listener processes."""
@@ -534,19 +534,19 @@ class TrainerProcess:
         """Stop scheduling the process, because of SIGSTOP or an overloaded machine."""
         self._holds += 1
         self.is_stopped = self.is_stopped or by_signal
-        self.computer.stop()
+        self.os_process.stop()
         if listeners:
             for listener in self.listeners:
-                listener.computer.stop()
+                listener.os_process.stop()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self._holds -= 1
         if self._holds:
             return
         self.is_stopped = False
-        self.computer.go_on()
+        self.os_process.resume()
         for listener in self.listeners:
-            listener.computer.go_on()
+            listener.os_process.resume()
 
     def shrink(self, until: float) -> None:
         """Request shrink-only quorums until the given time."""
@@ -566,7 +566,7 @@ class TrainerProcess:
         """Block the training loop until the given time, while the other threads keep running."""
         self.hangs_until = until
 
-    def _show_death(self, cause: Cause) -> None:
+    def _reveal_exit(self, cause: Cause) -> None:
         self.cause = cause
         for listener in self.listeners:
             if listener.pid is not None:
@@ -587,12 +587,12 @@ class TrainerProcess:
         )
         replica = Replica(
             rules, self.name, "host", cast("Any", self.pg), cast("Any", self._checkpoints),
-            self._load, self._save, self._join, lambda name: TaskWorker(self.computer),
+            self._load, self._save, self._join, lambda name: TaskWorker(self.os_process),
             StateCheck(self.plan.check_state_every, heals=True), self.world.clock,
         )  # fmt: skip
         self.replica = replica
-        replica.on_failure(lambda notice: self.sees.told(self, notice))
-        replica.on_divergence(lambda divergence: self.sees.diverged(self, divergence))
+        replica.on_failure(lambda notice: self.checker.notified(self, notice))
+        replica.on_divergence(lambda divergence: self.checker.diverged(self, divergence))
         return replica
 
     def _train(self) -> None:
@@ -603,7 +603,7 @@ class TrainerProcess:
             if self.plan.evaluate_every and replica.current_step() % self.plan.evaluate_every == 0:
                 self.task.sleep(EVALUATION_S)
             self._step(replica)
-        self.sees.stops(self)
+        self.checker.stops(self)
         if not self.loop_is_over:  # otherwise peers that began another step would wait for it
             self.task.sleep(SAVING_S)
         replica.shutdown()
@@ -615,38 +615,38 @@ class TrainerProcess:
         began_at = clock.now
         replica.start_quorum(shrink_only=began_at < self.shrinks_until)
         if replica._round is not None and replica._round.standing and replica._round.quorum is not None:
-            self.sees.begins(self, replica._round.quorum)
+            self.checker.begins(self, replica._round.quorum)
         self.task.sleep(self.plan.step_s * self.random.uniform(0.8, 1.2))
-        self._suffer(replica)
+        self._apply_gray_failure(replica)
         if self.hangs_until > clock.now:
             self.task.sleep(self.hangs_until - clock.now)
         extra, self.extra_collectives = self.extra_collectives, 0
         gradients = [self._reduce(replica) for _ in range(1 + extra)]
         commits = replica.should_commit()
-        self.sees.took(self, clock.now - began_at, commits)
+        self.checker.took(self, clock.now - began_at, commits)
         if commits:
-            self.sees.applies(self, {step for gradient in gradients for step in gradient.steps})
+            self.checker.applies(self, {step for gradient in gradients for step in gradient.steps})
             self.weights = _mixed(self.weights, sum(gradient.value for gradient in gradients))
             self.commits += 1
             self.last_commit_at = clock.now
             assert replica._round is not None and replica._round.quorum is not None
-            self.sees.commits(self, replica._round.quorum.quorum_id.packed)
+            self.checker.commits(self, replica._round.quorum.quorum_id.packed)
 
-    def _suffer(self, replica: Replica) -> None:
+    def _apply_gray_failure(self, replica: Replica) -> None:
         """Apply the gray failure, if there is one."""
-        condition = self.pg.fabric.condition
-        ailment = condition.of(self.name) if self.group_rank == self.plan.ranks - 1 else None
-        if ailment is Ailment.ERROR:
+        gray_state = self.pg.fabric.gray_state
+        gray_kind = gray_state.of(self.name) if self.group_rank == self.plan.ranks - 1 else None
+        if gray_kind is GrayKind.ERROR:
             replica.report_error(RuntimeError("uncorrectable ECC error"))
-        elif ailment is Ailment.NONFINITE:
+        elif gray_kind is GrayKind.NONFINITE:
             replica.report_nonfinite()
-        elif ailment is Ailment.SLOW:
+        elif gray_kind is GrayKind.SLOW:
             self.task.sleep(min(self.plan.step_s, SLOWER_S_MAX))
-        elif ailment is Ailment.LATE:
+        elif gray_kind is GrayKind.LATE:
             self.hang(self.world.clock.now + LATE_TIMEOUTS * self.plan.timeout_s)
-        elif condition.has_bad_batch and (batch := replica.batch_number()) is not None:
+        elif gray_state.has_bad_batch and (batch := replica.batch_number()) is not None:
             replica.report_samples([batch])
-            if condition.is_bad(batch) and batch not in replica.bad_batches(suspected=True):
+            if gray_state.is_bad(batch) and batch not in replica.bad_batches(suspected=True):
                 replica.report_error(ValueError("corrupt sample"))
 
     def _reduce(self, replica: Replica) -> Gradient:
@@ -656,7 +656,7 @@ class TrainerProcess:
         work = replica.allreduce(gradient, "sum")
         quorum = self.fence_current
         if gradient.value and quorum is not None and replica.errored() is None:
-            self.sees.contributes(self, quorum.quorum_id.packed)
+            self.checker.contributes(self, quorum.quorum_id.packed)
         work.wait()
         return gradient
 
@@ -664,11 +664,11 @@ class TrainerProcess:
         return cast("Membership", SimMembership(self, observer))
 
     def _new_incarnation(self, welcome: Welcome) -> None:
-        self.lives.append(welcome.incarnation)
-        self.first_born_at = min(self.first_born_at, self.world.clock.now)
-        self.given_up = False
+        self.incarnations.append(welcome.incarnation)
+        self.first_joined_at = min(self.first_joined_at, self.world.clock.now)
+        self.is_evicted_or_aborted = False
         assert self.membership is not None
-        self.membership.reborn(welcome)
+        self.membership.on_new_incarnation(welcome)
 
     def _heartbeats_lost(self) -> None:
         keeper = self.membership.keeper if self.membership else None
@@ -683,8 +683,8 @@ class TrainerProcess:
 
     def _raised(self, error: Exception) -> None:
         """An exception ends the process, as it would a real one."""
-        self.sees.line(f"{self.label}: ends by {type(error).__name__}: {error}")
-        self.sees.raised(self, error)
+        self.checker.line(f"{self.label}: exits with {type(error).__name__}: {error}")
+        self.checker.raised(self, error)
         if self.membership is not None:
             self.membership.report_uncaught(error)
         self.world.clock.after(0.0, self.die, RAISED)
@@ -699,7 +699,7 @@ class TrainerProcess:
         task = Task.current
         assert task is not None
         self._waits = task
-        incoming = self._transport.talking.incoming
+        incoming = self._transport.request_socket.incoming
         task.wait_until(lambda: bool(incoming), self.world.clock.now + timeout_s)
         self._waits = None
         return []

@@ -23,9 +23,9 @@ from typing import Any, NamedTuple
 
 import click
 
-from sim.crowd import graveyard
+from sim.crowd import check_failed_members_expire
 from sim.fleet import run
-from sim.gray import Ailment
+from sim.gray import GrayKind
 from sim.invariants import Violation
 from sim.jobs import cluster, plan
 from sim.rounds import violations as violations_of_rounds
@@ -36,9 +36,9 @@ from sim.schedule import (
     Fault,
     Kind,
     Schedule,
-    mass_death,
+    mass_crash,
     one_hangs,
-    out_of_reach,
+    partitioned,
     schedule_of,
     undisturbed,
     with_gray,
@@ -66,8 +66,8 @@ class Mutant(NamedTuple):
     """A scenario that exposes the mutant and returns the violations, if random schedules rarely do."""
 
 
-def _mass_death() -> list[Violation]:
-    return run(mass_death(40, 30)).violations
+def _mass_crash() -> list[Violation]:
+    return run(mass_crash(40, 30)).violations
 
 
 def _only_replica_is_cut_off() -> list[Violation]:
@@ -86,17 +86,17 @@ def _one_hangs() -> list[Violation]:
     return run(one_hangs()).violations
 
 
-def _gray(ailment: Ailment) -> list[Violation]:
+def _gray(gray_kind: GrayKind) -> list[Violation]:
     """Inject a gray failure. The join timeout is long, so that a late replica is not simply excluded."""
-    calm = undisturbed(4)
-    patient = replace(calm, settings=calm.settings._replace(join_timeout_s=15.0))
-    return run(with_gray(patient, ailment, Random(1))).violations
+    base = undisturbed(4)
+    patient = replace(base, settings=base.settings._replace(join_timeout_s=15.0))
+    return run(with_gray(patient, gray_kind, Random(1))).violations
 
 
 def _extra_collective() -> list[Violation]:
-    calm = undisturbed(2)
-    fault = Fault(6.0, Kind.EXTRA_COLLECTIVE, calm.names[:1], 0.0, 0.0, "")
-    return run(replace(calm, faults=(fault,), check_state_every=0)).violations
+    base = undisturbed(2)
+    fault = Fault(6.0, Kind.EXTRA_COLLECTIVE, base.names[:1], 0.0, 0.0, "")
+    return run(replace(base, faults=(fault,), check_state_every=0)).violations
 
 
 def _split_commit() -> list[Violation]:
@@ -106,15 +106,15 @@ def _split_commit() -> list[Violation]:
     the lighthouse.
     """
     for seed in range(1, SEEDS + 1):
-        calm = replace(undisturbed(3, seed), step_s=1.5)
-        for when, first in _first_commits(calm)[:-4:2]:
-            victim = next(name for name in calm.names if name != first)
+        base = replace(undisturbed(3, seed), step_s=1.5)
+        for when, first in _first_commits(base)[:-4:2]:
+            victim = next(name for name in base.names if name != first)
             faults = (
                 Fault(when + 0.0001, Kind.CRASH, (victim,), 5.0, 0.0, ""),
                 Fault(when + 0.0002, Kind.PARTITION, (first,), 0.5, 0.0, "both"),
                 Fault(when + 0.0003, Kind.CUT, (first,), 0.5, 1.0, "heard"),
             )
-            violations = run(replace(calm, faults=faults)).violations
+            violations = run(replace(base, faults=faults)).violations
             if violations:
                 return violations
     return []
@@ -122,14 +122,14 @@ def _split_commit() -> list[Violation]:
 
 def _late_answer() -> list[Violation]:
     """Delay a quorum reply, and crash a member of that quorum meanwhile."""
-    calm = undisturbed(3)
-    for when, first in _first_commits(calm)[4:-8:2]:
-        victim = next(name for name in calm.names if name != first)
+    base = undisturbed(3)
+    for when, first in _first_commits(base)[4:-8:2]:
+        victim = next(name for name in base.names if name != first)
         faults = (
             Fault(when + 0.0004, Kind.HOLD, (first,), 0.5, 0.0, OLDEST),
             Fault(when + 0.05, Kind.CRASH, (victim,), 5.0, 0.0, ""),
         )
-        violations = run(replace(calm, faults=faults)).violations
+        violations = run(replace(base, faults=faults)).violations
         if violations:
             return violations
     return []
@@ -137,48 +137,48 @@ def _late_answer() -> list[Violation]:
 
 def _leaves_between_steps() -> list[Violation]:
     """Make a replica leave unannounced while its peers evaluate or are in their next step."""
-    calm = replace(undisturbed(3), evaluate_every=EVALUATE_EVERY)
+    base = replace(undisturbed(3), evaluate_every=EVALUATE_EVERY)
     for nth in range(EVALUATE_EVERY):
-        leaves = Fault(4.0 + nth * calm.step_s, Kind.LEAVE, calm.names[:1], 2.0, 0.0, UNANNOUNCED)
-        violations = run(replace(calm, faults=(leaves,))).violations
+        leaves = Fault(4.0 + nth * base.step_s, Kind.LEAVE, base.names[:1], 2.0, 0.0, UNANNOUNCED)
+        violations = run(replace(base, faults=(leaves,))).violations
         if violations:
             return violations
     return []
 
 
-def _out_of_reach() -> list[Violation]:
+def _partitioned() -> list[Violation]:
     """Let unreachable members keep training, with a lease that expires and one that does not."""
-    return run(out_of_reach(2.0)).violations + run(out_of_reach(20.0)).violations
+    return run(partitioned(2.0)).violations + run(partitioned(20.0)).violations
 
 
-def _forgotten() -> list[Violation]:
+def _state_lost_in_partition() -> list[Violation]:
     """Restart the lighthouse without its state during a partition, so that it forms a second quorum."""
-    apart = out_of_reach(20.0)
-    amnesia = Fault(9.0, Kind.LIGHTHOUSE_KILL, (), 0.1, 0.0, "at once, none state")
-    return run(replace(apart, faults=(*apart.faults, amnesia))).violations
+    apart = partitioned(20.0)
+    restart = Fault(9.0, Kind.LIGHTHOUSE_KILL, (), 0.1, 0.0, "at once, none state")
+    return run(replace(apart, faults=(*apart.faults, restart))).violations
 
 
 def _gentle() -> list[Violation]:
     """Inject only faults that must cost no step: departures, lighthouse restarts and a full partition."""
     kinds = Kind.LEAVE, Kind.LIGHTHOUSE_KILL, Kind.LEAVE, Kind.PARTITION, Kind.LEAVE
-    calm = replace(undisturbed(4), is_gentle=True, check_state_every=0)
+    base = replace(undisturbed(4), is_gentle=True, check_state_every=0)
     faults = []
     for nth, kind in enumerate(kinds):
-        who = calm.names if kind is Kind.PARTITION else calm.names[nth % 4 : nth % 4 + 1]
+        who = base.names if kind is Kind.PARTITION else base.names[nth % 4 : nth % 4 + 1]
         mode = {Kind.LIGHTHOUSE_KILL: "at once, own state", Kind.PARTITION: "both"}.get(kind, "")
         faults.append(Fault(4.0 + 8 * nth, kind, who, 2.5, 0.0, mode))
-    return run(replace(calm, faults=tuple(faults), length_s=45.0)).violations
+    return run(replace(base, faults=tuple(faults), length_s=45.0)).violations
 
 
 def _groups_stop() -> list[Violation]:
     """Stop two-rank groups in turn, by signal or drain. No peer may lose a step or wait."""
-    calm = replace(undisturbed(3), is_gentle=True, check_state_every=0, ranks=2)
-    calm = replace(calm, settings=calm.settings._replace(join_timeout_s=60.0))
+    base = replace(undisturbed(3), is_gentle=True, check_state_every=0, ranks=2)
+    base = replace(base, settings=base.settings._replace(join_timeout_s=60.0))
     modes = "", "drain", ""
     faults = [
-        Fault(6.0 + 8 * n, Kind.LEAVE, calm.names[n : n + 1], 1.0, 0.0, mode) for n, mode in enumerate(modes)
+        Fault(6.0 + 8 * n, Kind.LEAVE, base.names[n : n + 1], 1.0, 0.0, mode) for n, mode in enumerate(modes)
     ]
-    return run(replace(calm, faults=tuple(faults), length_s=32.0)).violations
+    return run(replace(base, faults=tuple(faults), length_s=32.0)).violations
 
 
 def _groups() -> list[Violation]:
@@ -190,7 +190,7 @@ def _groups() -> list[Violation]:
     return []
 
 
-def _newcomers() -> list[Violation]:
+def _frequent_joins() -> list[Violation]:
     """Let many replicas join a job with short steps, so that a new request arrives in every step."""
     for seed in range(1, SEEDS + 1):
         quick = replace(undisturbed(12, seed), step_s=0.05, length_s=5.0, check_state_every=0, is_gentle=True)
@@ -202,19 +202,19 @@ def _newcomers() -> list[Violation]:
 
 def _first_commits(schedule: Schedule) -> list[tuple[float, str]]:
     """Return the time and the replica of each step's first commit."""
-    told: list[str] = []
-    run(schedule, told.append)
-    commits = [line.split() for line in told if "commits step" in line]
+    trace: list[str] = []
+    run(schedule, trace.append)
+    commits = [line.split() for line in trace if "commits step" in line]
     firsts = {int(words[4]): (float(words[0]), words[1].partition("#")[0]) for words in reversed(commits)}
     return [firsts[step] for step in sorted(firsts)]
 
 
-def _held_up() -> list[Violation]:
+def _blocked_connections() -> list[Violation]:
     """Block one connection after another for longer than a lease."""
-    calm = undisturbed(3)
-    whom = [(name,) for name in calm.names] * 4
+    base = undisturbed(3)
+    whom = [(name,) for name in base.names] * 4
     faults = tuple([Fault(4.0 + 3 * n, Kind.HOLD, who, 1.8, 0.0, "") for n, who in enumerate(whom)])
-    return run(replace(calm, faults=faults, length_s=40.0)).violations
+    return run(replace(base, faults=faults, length_s=40.0)).violations
 
 
 def _rounds() -> list[Violation]:
@@ -229,14 +229,14 @@ def _rounds_of_cut_off() -> list[Violation]:
 
 MUTANTS = (
     Mutant(
-        "a round has more nodes than it may",
+        "a round exceeds max_nodes",
         "lighthouse.rendezvous.formation:decide",
         "incumbents_first[: limits.max_nodes]",
         "incumbents_first",
         _rounds,
     ),
     Mutant(
-        "fewer nodes than the least form a round",
+        "a round forms below min_nodes",
         "lighthouse.rendezvous.formation:decide",
         "if have < limits.min_nodes:",
         "if have < 1:",
@@ -251,9 +251,9 @@ MUTANTS = (
     ),
     Mutant(
         "a run succeeds when the surviving nodes have finished",
-        "lighthouse.rendezvous.run:Run.look",
+        "lighthouse.rendezvous.run:Run.update",
         "all(node.name in self.finished for node in self.round.nodes)",
-        "left and all(name in self.finished for name in left)",
+        "survivors and all(name in self.finished for name in survivors)",
         _rounds,
     ),
     Mutant(
@@ -264,28 +264,28 @@ MUTANTS = (
         _rounds,
     ),
     Mutant(
-        "a round outlives its nodes",
-        "lighthouse.rendezvous.run:Run.look",
-        "if node.name not in left and node.name not in self.finished:",
+        "losing a node does not cancel the round",
+        "lighthouse.rendezvous.run:Run.update",
+        "if node.name not in survivors and node.name not in self.finished:",
         "if False:",
         _rounds,
     ),
     Mutant(
-        "no newcomer ends a round that has room",
-        "lighthouse.rendezvous.formation:is_wanted",
-        "newcomers > 0 and nodes < limits.max_nodes",
+        "a joining node does not restart a round that is not full",
+        "lighthouse.rendezvous.formation:should_grow",
+        "joining > 0 and nodes < limits.max_nodes",
         "False",
         _rounds,
     ),
     Mutant(
-        "nodes that do not come are waited for for ever",
-        "lighthouse.rendezvous.requests:RendezvousRequests.has_waited",
-        "run.has_waited = True",
+        "the wait for missing nodes never times out",
+        "lighthouse.rendezvous.requests:RendezvousRequests.wait_expired",
+        "run.wait_expired = True",
         "pass",
         _rounds,
     ),
     Mutant(
-        "a restarted lighthouse is not told of the round",
+        "nodes do not report their round to a restarted lighthouse",
         "client.rendezvous.session:NodeSession._status",
         "claim = self.round if is_forgotten else None",
         "claim = None",
@@ -318,13 +318,13 @@ MUTANTS = (
         "if False:",
     ),
     Mutant(
-        "a suspect is a candidate",
+        "a suspect member can enter a quorum",
         "lighthouse.quorum.rules:decide",
         "if m.request and not m.suspect]",
         "if m.request]",
     ),
     Mutant(
-        "a restarted lighthouse counts from the same epoch",
+        "a restarted lighthouse reuses its epoch",
         "lighthouse.epoch_file:first_epoch",
         "return max((stored or 0) + 1, clock)",
         "return stored or clock",
@@ -343,41 +343,41 @@ MUTANTS = (
         _one_hangs,
     ),
     Mutant(
-        "who is left out is not told",
+        "an excluded member is not notified",
         "lighthouse.quorum.requests:QuorumRequests._exclude",
         "for slot in member.slots.values():",
         "for slot in ():",
     ),
     Mutant(
-        "a failure clears all waiters",
+        "a failure drops all pending quorum requests",
         "lighthouse.member_list:MemberList.end",
         "    member.request = None\n",
         "    for each in self.jobs[member.job_id].members.values():\n        each.request = None\n",
     ),
     Mutant(
-        "a late heartbeat resurrects",
+        "a late heartbeat revives a failed member",
         "lighthouse.leases:Leases.heartbeat",
-        "    if member.incarnation != beat.incarnation or member.state > _SUSPECT:\n",
+        "    if member.incarnation != heartbeat.incarnation or member.state > _SUSPECT:\n",
         "    if member.state > _SUSPECT:\n"
         "        member.state = MemberState.ALIVE\n"
         "        self._start(slot, now)\n"
-        "    if member.incarnation != beat.incarnation:\n",
+        "    if member.incarnation != heartbeat.incarnation:\n",
     ),
     Mutant(
-        "of 17 notices the oldest is dropped",
+        "a batch keeps only its last 16 notifications",
         "lighthouse.notices:NoticeLog.flush",
         "tuple(self._pending)",
         "tuple(self._pending[-16:])",
-        _mass_death,
+        _mass_crash,
     ),
     Mutant(
-        "a disconnect is a verdict",
+        "a disconnect fails a member without a grace period",
         "lighthouse.leases:Leases.connection_lost",
         "self._settings.disconnect_grace_s",
         "0.0",
     ),
     Mutant(
-        "the loop forgets its own stall",
+        "a stall of the lighthouse does not extend leases",
         "lighthouse.timers:Timers.prolong_all",
         "self.leases.prolong_all(now, stalled_s)",
         "pass",
@@ -390,12 +390,12 @@ MUTANTS = (
     ),
     Mutant(
         "a repeated Hello gets a fresh incarnation",
-        "lighthouse.admission:_admit_newcomer",
+        "lighthouse.admission:_admit_without_claim",
         "return Admission.RESUME",
         "return Admission.SUPERSEDE_AND_JOIN",
     ),
     Mutant(
-        "a quorum is said once, and not given again",
+        "a lost quorum answer is not resent",
         "lighthouse.quorum.requests:QuorumRequests.request",
         "    self._outbox.send(peer, QuorumFormed(self._ids.epoch, member.answer))\n",
         "    pass\n",
@@ -403,120 +403,120 @@ MUTANTS = (
     Mutant(
         "an old answer is given to a new round",
         "lighthouse.quorum.requests:QuorumRequests.request",
-        "if asks.round == member.answered_round and member.answer is not None:",
+        "if participant.round == member.answered_round and member.answer is not None:",
         "if member.answer is not None:",
     ),
     Mutant(
-        "waiters are not told why",
-        "lighthouse.quorum.requests:QuorumRequests.tell_waiting",
+        "waiting members are not sent the reason",
+        "lighthouse.quorum.requests:QuorumRequests.notify_waiting",
         "if job.waiting:",
         "if False:",
     ),
     Mutant(
-        "leases are never over",
+        "leases never expire",
         "lighthouse.timers:Timers.expired",
         "for slot in self.leases.due(now):",
         "for slot in ():",
     ),
     Mutant(
-        "who came back in time is lost all the same",
+        "a member that reconnects in time is still marked as failed",
         "lighthouse.member_list:MemberList._forget",
         "    self._timers.stop_all_of(member)\n",
         "    pass\n",
     ),
     Mutant(
-        "members of a forgotten quorum are lost at once",
+        "members get no time to reconnect after a lighthouse restart",
         "lighthouse.timers:return_timeout_s",
         "RETURN_TIMEOUTS * settings.heartbeat_timeout_s",
         "0.0",
     ),
     Mutant(
-        "the dead are never forgotten",
+        "failed members are never removed",
         "lighthouse.member_list:MemberList.forget_ended",
         "if index < surplus or now - member.state_since > ENDED_KEPT_S:",
         "if False:",
-        graveyard,
+        check_failed_members_expire,
     ),
     Mutant(
-        "of the dead only those of an hour ago are forgotten",
+        "the number of failed members kept is unbounded",
         "lighthouse.member_list:MemberList.forget_ended",
         "surplus = len(ended) - ENDED_KEPT_MAX",
         "surplus = 0",
-        graveyard,
+        check_failed_members_expire,
     ),
     Mutant(
-        "any notice aborts",
+        "any notification aborts the quorum",
         "client.step.fence:_ends_quorum",
         "return epoch >= quorum.quorum_id.epoch and any(",
         "return bool(quorum) or any(",
     ),
     Mutant(
-        "a notice that precedes its quorum is ignored",
+        "a notification that arrives before its quorum is ignored",
         "client.step.fence:Fence.install",
         "if end and end.incarnation >= member.incarnation and end.epoch >= quorum.quorum_id.epoch:",
         "if False:",
         _late_answer,
     ),
     Mutant(
-        "a notice after its quorum is ignored",
+        "a notification that arrives after its quorum is ignored",
         "client.step.fence:Fence.receive",
         "if self.current is None or not _ends_quorum(notice, epoch, self.current):",
         "if True:",
     ),
     Mutant(
-        "a notice heard twice is told twice",
+        "a duplicate notification is delivered twice",
         "client.step.fence:Fence.receive",
         "news = (notice.replica_id, notice.incarnation) not in self._told",
         "news = True",
     ),
     Mutant(
-        "a late abort hits the quorum that came after",
+        "a late abort hits the next quorum",
         "client.step.abort:FencedAbort.end",
         "if current is None or current.quorum_id != quorum_id:",
         "if False:",
         _leaves_between_steps,
     ),
     Mutant(
-        "a gap in the notices is not closed",
+        "missed notifications are not requested again",
         "client.membership.session:Session._check_for_gap",
         "if epoch == self._epoch and seq > self._seq and self._hello is not None:",
         "if False:",
     ),
     Mutant(
-        "a listener beats on for the life before",
+        "a listener sends heartbeats for the previous incarnation",
         "client.membership.session:Session._joined",
         "    self._incarnation, self._quorum = joined.hello.claim\n",
         "    if self.state is SessionState.NEW:\n"
         "        self._incarnation, self._quorum = joined.hello.claim\n",
     ),
     Mutant(
-        "a listener that ended is not replaced",
+        "a listener that exited is not replaced",
         "client.membership.listener_supervisor:ListenerKeeper._fill_slots",
         "elif slot.listener is None and not slot.is_starting and slot.due_at <= now:",
         "elif False:",
     ),
     Mutant(
-        "heartbeats go one way only",
+        "heartbeats use only one connection",
         "client.membership.session:Session._beat",
         "self._beats_one_way = not self._beats_one_way",
         "pass",
-        _held_up,
+        _blocked_connections,
     ),
     Mutant(
-        "heartbeats on the notice connection are not taken",
+        "heartbeats on the notification connection are ignored",
         "lighthouse.service:Service._receive",
         "if type(message) is Heartbeat:",
         "if False:",
-        _held_up,
+        _blocked_connections,
     ),
     Mutant(
-        "the listener is not told of a new life",
+        "the listener is not informed of a new incarnation",
         "client.membership.listener_supervisor:ListenerKeeper.joined",
         "    self.send(joined)\n",
         "    pass\n",
     ),
     Mutant(
-        "who is up to date is told by the step alone",
+        "replicas at the same step count as having the same state",
         "client.step.heal_plan:_state_of",
         "return participant.step, participant.committed_in",
         "return participant.step, 0",
@@ -546,113 +546,113 @@ MUTANTS = (
         "client.step.machine:StepMachine.next_round",
         " and is_valid",
         "",
-        _out_of_reach,
+        _partitioned,
     ),
     Mutant(
-        "a member's standing lease never ends",
+        "a member's standing lease never expires",
         "client.membership.listener_supervisor:ListenerKeeper.may_go_on",
         "self._clock() < self._heard_at + last.quorum.lease_s",
         "True",
-        _out_of_reach,
+        _partitioned,
     ),
     Mutant(
         "the lighthouse does not wait for the end of a standing lease",
-        "lighthouse.quorum.standing:StandingQuorum.may_go_on",
+        "lighthouse.quorum.standing:StandingQuorum.may_be_training",
         "now < self._renewed_at + self._lease_s",
         "False",
-        _out_of_reach,
+        _partitioned,
     ),
     Mutant(
-        "all members of a standing quorum are failed when they are out of reach",
-        "lighthouse.leases:Leases._is_out_of_reach",
-        "if standing is None or standing.is_told",
-        "if True or standing.is_told",
+        "all members of an unreachable standing quorum are marked as failed",
+        "lighthouse.leases:Leases._is_quorum_unreachable",
+        "if standing is None or standing.is_end_published",
+        "if True or standing.is_end_published",
         _gentle,
     ),
     Mutant(
-        "a rank that is to stop does so by itself",
+        "a rank stops without the rest of its group",
         "client.step.stop:StopAgreement.step_over",
         "and is_alone",
         "",
         _groups_stop,
     ),
     Mutant(
-        "all go on in a quorum in which one stops",
+        "a quorum with a stopping member is reused",
         "lighthouse.quorum.requests:_can_stand",
         " or each.stops",
         "",
         _groups_stop,
     ),
     Mutant(
-        "all wait while one that stops writes its last checkpoint",
+        "peers wait while a stopping member writes its last checkpoint",
         "lighthouse.quorum.requests:QuorumRequests._statuses",
         "if not member.is_leaving",
         "",
         _groups_stop,
     ),
     Mutant(
-        "nobody in a standing quorum is asked when one is to stop",
-        "lighthouse.quorum.requests:QuorumRequests.call_off_standing",
-        "or _one_is_to_end(job, standing)",
+        "a scheduled stop does not end a standing quorum",
+        "lighthouse.quorum.requests:QuorumRequests.invalidate_standing",
+        "or _has_departing_member(job, standing)",
         "",
         _groups_stop,
     ),
     Mutant(
-        "nobody in a standing quorum is told of a newcomer",
-        "lighthouse.quorum.requests:QuorumRequests.call_off_standing",
-        "standing.change_wanted(_step_of(job, standing), now)",
+        "a joining replica does not end a standing quorum",
+        "lighthouse.quorum.requests:QuorumRequests.invalidate_standing",
+        "standing.schedule_regroup(_step_of(job, standing), now)",
         "None",
         _gentle,
     ),
     Mutant(
-        "the step at which members take in a newcomer is ignored",
+        "the announced regroup step is ignored",
         "client.step.fence:_ends",
         "step >= regroup.at_step",
         "False",
         _gentle,
     ),
     Mutant(
-        "newcomers that ask all the time keep the length of a step unknown",
-        "lighthouse.quorum.standing:StandingQuorum.see",
-        " and now - self._steps[1][0] >= WATCHED_S_MIN",
+        "frequent join requests prevent estimating the step time",
+        "lighthouse.quorum.standing:StandingQuorum.observe_step",
+        " and now - self._steps[1][0] >= OBSERVED_S_MIN",
         "",
-        _newcomers,
+        _frequent_joins,
     ),
     Mutant(
-        "a listener that has ended still speaks for its rank",
+        "a listener that exited still represents its rank",
         "lighthouse.join_requests:JoinRequests.unsubscribed",
-        "self._take_back(slot)",
+        "self._restore_listener(slot)",
         "pass",
         _groups,
     ),
     Mutant(
-        "the end of a standing quorum is told once, and not again",
+        "a resync omits the end of a standing quorum",
         "lighthouse.notices:NoticeLog.since",
         "self._regroup if is_new else None",
         "None",
     ),
     Mutant(
-        "a quorum stands in which somebody heals",
+        "a quorum with a healing member is reused",
         "lighthouse.quorum.requests:_can_stand",
         " or each.step != step or each.committed_in != committed_in",
         "",
     ),
     Mutant(
-        "a restarted lighthouse does not know that a quorum stands",
+        "a restarted lighthouse does not restore the standing quorum",
         "lighthouse.join_requests:JoinRequests._learn_standing",
         "if quorum.formation:",
         "if False:",
         _gentle,
     ),
     Mutant(
-        "who is still in an earlier quorum is not told of the later one",
-        "lighthouse.join_requests:JoinRequests._call_off",
+        "an outdated standing quorum is not invalidated",
+        "lighthouse.join_requests:JoinRequests._invalidate",
         "if quorum.formation:",
         "if False:",
-        _forgotten,
+        _state_lost_in_partition,
     ),
     Mutant(
-        "a step whose peer has left is not begun anew",
+        "a step is not restarted after a peer has left",
         "client.step.abort:FencedAbort.peers_over",
         "outcome.abort is not None and self._asks_instead_of(outcome.abort)",
         "False",
@@ -663,39 +663,39 @@ MUTANTS = (
         "lighthouse.health.review:Review._failed_step",
         "record.errors += 1",
         "pass",
-        partial(_gray, Ailment.ERROR),
+        partial(_gray, GrayKind.ERROR),
     ),
     Mutant(
         "a late replica is not recognized",
         "lighthouse.health.attribution:attribute",
         "or late(reports)",
         "",
-        partial(_gray, Ailment.LATE),
+        partial(_gray, GrayKind.LATE),
     ),
     Mutant(
         "failed probes are ignored",
         "lighthouse.health.attribution:attribute",
         "_unreachable(failed_probes,",
         "_unreachable((),",
-        partial(_gray, Ailment.CUT),
+        partial(_gray, GrayKind.CUT),
     ),
     Mutant(
         "a replica is blamed for a collective that its peer broke",
         "client.step.recorder:failure_of",
         "is_reported and not isinstance(error, CollectiveError)",
         "not is_reported",
-        partial(_gray, Ailment.ERROR),
+        partial(_gray, GrayKind.ERROR),
     ),
     Mutant(
         "a bad batch is blamed on its replica",
         "lighthouse.health.batches:Batches.review",
         "elif batch is None or not can_rotate:",
         "elif True:",
-        partial(_gray, Ailment.BAD_BATCH),
+        partial(_gray, GrayKind.BAD_BATCH),
     ),
     Mutant(
         "a silent node is evicted with the only state",
-        "lighthouse.rendezvous.requests:RendezvousRequests._spares",
+        "lighthouse.rendezvous.requests:RendezvousRequests._postpones_node_eviction",
         "holder.launch.depends_on(holder)",
         "False",
         _only_replica_is_cut_off,
@@ -719,7 +719,7 @@ class Caught(NamedTuple):
     seconds: float
 
 
-def make(mutant: Mutant) -> None:
+def apply_mutant(mutant: Mutant) -> None:
     """Replace the original function with the mutant, including in modules that imported it by name."""
     module_name, _, qualified = mutant.where.partition(":")
     module = importlib.import_module(f"{PACKAGE}.{module_name}")
@@ -730,7 +730,7 @@ def make(mutant: Mutant) -> None:
     original = getattr(owner, name)
     source = textwrap.dedent(inspect.getsource(original))
     assert source.count(mutant.text) == 1, (
-        f"{mutant.where} holds {mutant.text!r} {source.count(mutant.text)} times"
+        f"{mutant.where} contains {mutant.text!r} {source.count(mutant.text)} times"
     )
     indented = source.replace(mutant.text, mutant.instead)
     made: dict[str, Any] = {}
@@ -741,27 +741,27 @@ def make(mutant: Mutant) -> None:
             setattr(other, name, made[name])
 
 
-def hunt(name: str) -> Caught:
+def run_mutant(name: str) -> Caught:
     """Apply the mutant and run schedules until an invariant fails. Call this in a fresh process."""
     began_at = time.monotonic()
     mutant = next((each for each in MUTANTS if each.name == name), None)
     if mutant is not None:
-        make(mutant)
+        apply_mutant(mutant)
     scenarios: list[Callable[[], list[Violation]]] = []
     if mutant is None:
         scenarios = [
-            _mass_death,
+            _mass_crash,
             _one_hangs,
             _extra_collective,
             _split_commit,
             _late_answer,
             _leaves_between_steps,
-            _held_up,
-            _newcomers,
+            _blocked_connections,
+            _frequent_joins,
             _groups,
             _groups_stop,
-            *[partial(_gray, ailment) for ailment in Ailment],
-            graveyard,
+            *[partial(_gray, gray_kind) for gray_kind in GrayKind],
+            check_failed_members_expire,
             _rounds,
             _only_replica_is_cut_off,
             _job_is_drained,
@@ -770,9 +770,9 @@ def hunt(name: str) -> Caught:
         scenarios = [mutant.scenario]
     seeds = range(1, (SCHEDULES_MAX if mutant is not None else UNBROKEN_SCHEDULES) + 1)
     done = 0
-    for look in scenarios + [partial(_violations, seed) for seed in seeds]:
+    for scenario in scenarios + [partial(_violations, seed) for seed in seeds]:
         done += 1
-        violations = look()
+        violations = scenario()
         if violations:
             first = violations[0]
             return Caught(name, first.invariant, first.text, done, time.monotonic() - began_at)
@@ -784,11 +784,14 @@ def _violations(seed: int) -> list[Violation]:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--only", default="", help="Only those whose name contains this.")
+@click.option("--only", default="", help="Run only the mutants whose name contains this text.")
 @click.option(
-    "--jobs", type=click.IntRange(1), default=os.cpu_count() or 1, help="Processes.  [default: one a core]"
+    "--jobs",
+    type=click.IntRange(1),
+    default=os.cpu_count() or 1,
+    help="Number of processes.  [default: one per core]",
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of text.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 def main(only: str, jobs: int, as_json: bool) -> None:
     """Inject known bugs and print which invariant catches each. Exits with 1 if one is missed."""
     began_at = time.monotonic()
@@ -796,7 +799,7 @@ def main(only: str, jobs: int, as_json: bool) -> None:
     spawn = multiprocessing.get_context("spawn")
     with spawn.Pool(jobs, maxtasksperchild=1) as pool:
         results = []
-        for row in pool.imap(_hunt_elsewhere, names):
+        for row in pool.imap(_run_in_worker, names):
             caught = Caught(*row)
             results.append(caught)
             if not as_json:
@@ -807,13 +810,13 @@ def main(only: str, jobs: int, as_json: bool) -> None:
         rows = [each._asdict() for each in results]
         click.echo(json.dumps({"seconds": seconds, "missed": missed, "mutants": rows}, indent=2))
     else:
-        click.echo(f"{len(results) - 1} mutants in {seconds} s; not as they should be: {missed or 'none'}")
+        click.echo(f"{len(results) - 1} mutants in {seconds} s; missed: {missed or 'none'}")
     sys.exit(bool(missed))
 
 
-def _hunt_elsewhere(name: str) -> tuple[Any, ...]:
-    """``hunt`` in a worker process, which knows this module by its name and not as ``__main__``."""
-    return tuple(importlib.import_module("sim.mutants").hunt(name))
+def _run_in_worker(name: str) -> tuple[Any, ...]:
+    """``run_mutant`` in a worker process, which knows this module by its name and not as ``__main__``."""
+    return tuple(importlib.import_module("sim.mutants").run_mutant(name))
 
 
 def _line(caught: Caught) -> str:

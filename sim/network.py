@@ -38,7 +38,7 @@ _END = b""
 """Marks the end of a connection. Real frames are never empty."""
 
 
-class Weather(Counter[str]):
+class EventCounts(Counter[str]):
     """Counts of network events by name, for traces and tests."""
 
 
@@ -73,7 +73,7 @@ class Path:
         """Return the transit time of a packet that is not lost."""
         return self.delay_s + self.jitter_s * self._random.random()
 
-    def swallows(self, direction: int) -> bool:
+    def drops_packet(self, direction: int) -> bool:
         """Whether a packet sent now is lost."""
         if self.blocked[direction] or self.vanished:
             return True
@@ -100,18 +100,18 @@ class Stream:
         self.lost_from = float("inf")
         """Frames sent at or after this time never arrive."""
         self._held_until = 0.0
-        self._blameless_until = 0.0
+        self._excused_until = 0.0
         """Frames sent until this time may be late without counting as a fault of the path."""
 
     def hold(self, length_s: float) -> None:
         """Block this stream for ``length_s``. That alone does not justify failing the member."""
-        self._held_until = self._blameless_until = self._clock.now + length_s
+        self._held_until = self._excused_until = self._clock.now + length_s
 
     def send(self, frame: bytes) -> None:
         now = self._clock.now
         if self._stuck:
             self._stuck.append((now, frame))
-        elif now < self._held_until or self._path.swallows(self._direction):
+        elif now < self._held_until or self._path.drops_packet(self._direction):
             self._stuck.append((now, frame))
             self._clock.after(self._retry_s, self._retry)
         else:
@@ -129,7 +129,7 @@ class Stream:
 
     def _arrive(self, sent_at: float, frame: bytes) -> None:
         if sent_at < self.lost_from:
-            if self._clock.now - sent_at > DELAY_BOUND_S and sent_at > self._blameless_until:
+            if self._clock.now - sent_at > DELAY_BOUND_S and sent_at > self._excused_until:
                 self._path.disturb()
             self._deliver(frame)
 
@@ -138,17 +138,17 @@ class Stream:
             return
         now, first_at = self._clock.now, self._stuck[0][0]
         is_held = now < self._held_until
-        if now - first_at > DELAY_BOUND_S / 2 and first_at > self._blameless_until:
+        if now - first_at > DELAY_BOUND_S / 2 and first_at > self._excused_until:
             self._path.disturb()
-        if is_held or self._path.swallows(self._direction):
+        if is_held or self._path.drops_packet(self._direction):
             self._note_stuck(not is_held)
             self._retry_s = min(2 * self._retry_s, RETRANSMIT_LAST_S)
             self._clock.after(self._retry_s, self._retry)
             return
         self._retry_s = RETRANSMIT_FIRST_S
         self._note_stuck(False)
-        if first_at <= self._blameless_until:
-            self._blameless_until = now
+        if first_at <= self._excused_until:
+            self._excused_until = now
         while self._stuck:
             self._go(*self._stuck.popleft())
 
@@ -174,17 +174,17 @@ class Connection:
         self.down = Stream(network.clock, self.path, DOWN, self._at_member)
         end.connections[self.peer] = self
 
-    def cut(self, lighthouse_hears_s: float | None, member_hears_s: float) -> None:
+    def cut(self, lighthouse_detects_s: float | None, member_detects_s: float) -> None:
         """Break the connection now. Each side notices after its delay, or never if that is None."""
         clock = self._network.clock
         self.up.close()
         self.down.close()
         self._end.lose_unread(self.peer)
         self.path.disturb()
-        if lighthouse_hears_s is not None:
-            clock.after(lighthouse_hears_s, self._end.forget, self)
+        if lighthouse_detects_s is not None:
+            clock.after(lighthouse_detects_s, self._end.forget, self)
         if self._socket is not None:
-            clock.after(member_hears_s, self._socket.lost, self)
+            clock.after(member_detects_s, self._socket.lost, self)
 
     def hold(self, length_s: float) -> None:
         """Block both directions of this connection only, as a faulty switch might."""
@@ -238,7 +238,7 @@ class LighthouseEnd:
         self.sending: Callable[[], None] = lambda: None
         """Called before each frame that is sent or published."""
         self.waiting: Callable[[float], None] = lambda timeout_s: None
-        self.is_deaf = False
+        self.is_offline = False
         """Whether arrived frames are withheld from the process."""
         self._network = network
         self._on_input = on_input
@@ -252,10 +252,10 @@ class LighthouseEnd:
     @property
     def has_input(self) -> bool:
         """Whether there is something to drain."""
-        return bool(self._inbox) and not self.is_deaf
+        return bool(self._inbox) and not self.is_offline
 
     def drain(self, count_max: int) -> list[Inbound]:
-        if self.is_deaf:
+        if self.is_offline:
             return []
         return [self._inbox.popleft()[1] for _ in range(min(count_max, len(self._inbox)))]
 
@@ -273,7 +273,7 @@ class LighthouseEnd:
         for connection in self.connections.values():
             if frame.startswith(connection.topics):
                 if self.notice_loss and random.random() < self.notice_loss:
-                    self._network.weather["notices dropped"] += 1
+                    self._network.counts["notices dropped"] += 1
                 else:
                     connection.down.send(frame)
 
@@ -317,7 +317,7 @@ class LighthouseEnd:
     def lose_unread(self, peer: bytes) -> None:
         """Drop the unread frames of a connection."""
         kept = deque(at for at in self._inbox if at[0] != peer)
-        self._network.weather["frames lost though accepted"] += len(self._inbox) - len(kept)
+        self._network.counts["frames lost though accepted"] += len(self._inbox) - len(kept)
         self._inbox = kept
 
     def _hold(self, connection: Connection, topic: bytes) -> None:
@@ -443,22 +443,22 @@ class MemberEnd:
         self._network = network
         self._path = path
         self._on_input = on_input
-        self.talking = MemberSocket(network, path, (), on_input)
-        self.hearing: MemberSocket | None = None
+        self.request_socket = MemberSocket(network, path, (), on_input)
+        self.notice_socket: MemberSocket | None = None
         self.waiting: Callable[[float, tuple[int, ...]], list[int]] = lambda timeout_s, fds: []
         """The implementation of ``wait``, set by the owner of the descriptors."""
 
     def send(self, frame: bytes) -> bool:
-        return self.talking.send(frame)
+        return self.request_socket.send(frame)
 
     def send_one_way(self, frame: bytes) -> bool:
-        return self.send(frame) if self.hearing is None else self.hearing.send(frame)
+        return self.send(frame) if self.notice_socket is None else self.notice_socket.send(frame)
 
     def listen(self, notice_port: int, topics: Iterable[bytes]) -> None:
-        if self.hearing is not None:
-            self.hearing.close()
+        if self.notice_socket is not None:
+            self.notice_socket.close()
         subscriptions = [b"\1" + topic for topic in sorted(set(topics))]
-        self.hearing = MemberSocket(self._network, self._path, subscriptions, self._on_input)
+        self.notice_socket = MemberSocket(self._network, self._path, subscriptions, self._on_input)
 
     def reconnect(self) -> None:
         for socket in self.sockets():
@@ -468,13 +468,13 @@ class MemberEnd:
         return self.waiting(timeout_s, tuple(fds))
 
     def receive(self, count_max: int) -> list[bytes]:
-        incoming = self.talking.incoming
+        incoming = self.request_socket.incoming
         return [incoming.popleft() for _ in range(min(count_max, len(incoming)))]
 
     def notices(self, count_max: int) -> list[bytes]:
-        if self.hearing is None:
+        if self.notice_socket is None:
             return []
-        incoming = self.hearing.incoming
+        incoming = self.notice_socket.incoming
         return [incoming.popleft() for _ in range(min(count_max, len(incoming)))]
 
     def explain(self) -> str:
@@ -486,7 +486,9 @@ class MemberEnd:
             socket.close()
 
     def sockets(self) -> list[MemberSocket]:
-        return [self.talking] if self.hearing is None else [self.talking, self.hearing]
+        return (
+            [self.request_socket] if self.notice_socket is None else [self.request_socket, self.notice_socket]
+        )
 
 
 class Network:
@@ -495,7 +497,7 @@ class Network:
     def __init__(self, clock: VirtualClock, random: Random) -> None:
         self.clock = clock
         self.random = random
-        self.weather = Weather()
+        self.counts = EventCounts()
         self.lighthouse: LighthouseEnd | None = None
         self.sockets: list[MemberSocket] = []
         self._peers = count(1)

@@ -22,16 +22,16 @@ from procguard.wire.rendezvous_messages import Finish, NodeOffer, Round, RoundId
 from sim.clock import Alarm, VirtualClock
 from sim.listening import SimListener, Status
 from sim.network import MemberEnd, Network, Path
-from sim.tasks import Computer
+from sim.tasks import OsProcess
 
 JOB = "rdzv/run"
-WITNESS_FIRST_S, WITNESS_LAST_S = 0.0002, 0.002
+EXIT_VISIBLE_MIN_S, EXIT_VISIBLE_MAX_S = 0.0002, 0.002
 STOPPING_LAST_S = 3.0
 """The maximum time that workers take to stop."""
 RECEIVE_MAX = 1_000
 
 
-class Doing(Enum):
+class NodeState(Enum):
     JOINING = "joins"
     WAITING = "waits for a round"
     WORKING = "works"
@@ -40,7 +40,7 @@ class Doing(Enum):
     GONE = "is gone"
 
 
-class Sees(Protocol):
+class Checker(Protocol):
     """The observer of agent events."""
 
     def line(self, text: str) -> None: ...
@@ -63,73 +63,73 @@ class SimNode:
         random: Random,
         numbers: Callable[[], int],
         offer: NodeOffer,
-        sees: Sees,
+        checker: Checker,
     ) -> None:
         self.name = name
         self.path = path
-        self.doing = Doing.JOINING
+        self.state = NodeState.JOINING
         self.place: Round | None = None
         """The round in which its workers run, or ran last."""
         self.finished_in: list[Round | None] = []
-        self.computer = Computer(network.clock)
+        self.os_process = OsProcess(network.clock)
         self.status = Status()
         self.is_stopped = False
         self.cause: Cause | None = None
         self._clock: VirtualClock = network.clock
-        self._network, self._random, self._numbers, self._sees = network, random, numbers, sees
+        self._network, self._random, self._numbers, self._checker = network, random, numbers, checker
         self._offer = offer
         self._session: NodeSession | None = None
         self._restarts_at = inf
         self._alarm: Alarm | None = None
         self._is_due = False
-        self._asks = MemberEnd(network, path, self.wake)
-        self._talks = MemberEnd(network, path, self.wake)
+        self._membership_end = MemberEnd(network, path, self.wake)
+        self._session_end = MemberEnd(network, path, self.wake)
         self._become_member()
 
     @property
-    def believes_in_round(self) -> RoundId:
+    def active_round(self) -> RoundId:
         """The round in which its workers run, or (0, 0) if none does or the agent is cut off or paused."""
-        can_hear = self.computer.running and self.path.is_open
-        works = self.doing in (Doing.WORKING, Doing.FINISHED)
+        can_hear = self.os_process.running and self.path.is_open
+        works = self.state in (NodeState.WORKING, NodeState.FINISHED)
         return self.place.id if self.place and works and can_hear else RoundId(0, 0)
 
     # --- Faults and worker events ---
 
     def kill(self, *, vanished: bool = False) -> None:
         """Simulate SIGKILL or, if ``vanished``, a silent host failure."""
-        self.doing = Doing.GONE
-        self.computer.die()
-        self._asks.close()
-        self._talks.close()
+        self.state = NodeState.GONE
+        self.os_process.die()
+        self._membership_end.close()
+        self._session_end.close()
         self.listener.link.close()
         if vanished:
             self.path.vanished = True
             self.listener.kill()
         else:
-            delay_s = self._random.uniform(WITNESS_FIRST_S, WITNESS_LAST_S)
-            self._clock.after(delay_s, self._show_death)
+            delay_s = self._random.uniform(EXIT_VISIBLE_MIN_S, EXIT_VISIBLE_MAX_S)
+            self._clock.after(delay_s, self._reveal_exit)
 
     def stop(self) -> None:
         """Simulate SIGSTOP."""
         self.is_stopped = True
-        self.computer.stop()
+        self.os_process.stop()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.is_stopped = False
-        self.computer.go_on()
+        self.os_process.resume()
 
     def fail(self) -> None:
         """Simulate a worker failure."""
-        if self.doing is Doing.WORKING and self._session is not None and self.computer.running:
+        if self.state is NodeState.WORKING and self._session is not None and self.os_process.running:
             self._session.workers_failed("exit code 1", self._clock.now)
             self._stop_workers("its workers have failed")
             self.wake()
 
     def finish(self) -> None:
         """Simulate the workers finishing successfully."""
-        if self.doing is Doing.WORKING and self._session is not None and self.computer.running:
+        if self.state is NodeState.WORKING and self._session is not None and self.os_process.running:
             self._session.finished(Finish.FOR_NOW, self._clock.now)
-            self.doing = Doing.FINISHED
+            self.state = NodeState.FINISHED
             self.finished_in.append(self.place)
             self.wake()
 
@@ -137,9 +137,9 @@ class SimNode:
         """Schedule a loop iteration to check for input and deadlines."""
         if not self._is_due:
             self._is_due = True
-            self._clock.after(0.0, self.computer.do, self._turn)
+            self._clock.after(0.0, self.os_process.do, self._turn)
 
-    def _show_death(self) -> None:
+    def _reveal_exit(self) -> None:
         self.cause = Cause(CauseKind.PROCESS_EXIT, signal=9)
         self.listener.wake()
 
@@ -151,16 +151,22 @@ class SimNode:
         hello = Hello(JOB, self.name, self._random.randbytes(16), Process(self.name, "boot", number, number))
         self._requests = Requests(hello)
         self.listener = SimListener(
-            self, self._network, self.path, self._random, self._numbers, threaded=False, heard=self._hear
+            self,
+            self._network,
+            self.path,
+            self._random,
+            self._numbers,
+            threaded=False,
+            on_readable=self._hear,
         )
         self.listener.link.send(Joining(hello))
-        self._perform(self._asks, self._requests.join(self._clock.now))
-        self.doing = Doing.JOINING
+        self._perform(self._membership_end, self._requests.join(self._clock.now))
+        self.state = NodeState.JOINING
         self.wake()
 
     def _hear(self) -> None:
         """Handle input from the listener."""
-        self.computer.do(self._read_listener)
+        self.os_process.do(self._read_listener)
 
     def _read_listener(self) -> None:
         for message in self.listener.link.receive() or ():
@@ -171,15 +177,15 @@ class SimNode:
     def _turn(self) -> None:
         self._is_due = False
         now = self._clock.now
-        for frame in self._asks.receive(RECEIVE_MAX):
-            self._perform(self._asks, self._requests.receive(codec.decode(frame), now))
-        self._perform(self._asks, self._requests.time_passed(now))
+        for frame in self._membership_end.receive(RECEIVE_MAX):
+            self._perform(self._membership_end, self._requests.receive(codec.decode(frame), now))
+        self._perform(self._membership_end, self._requests.time_passed(now))
         session = self._session
         if session is not None:
-            for frame in self._talks.receive(RECEIVE_MAX):
+            for frame in self._session_end.receive(RECEIVE_MAX):
                 session.receive(codec.decode(frame), now)
             self._act(session, now)
-            self._perform(self._talks, session.time_passed(now))
+            self._perform(self._session_end, session.time_passed(now))
         self._clock.cancel(self._alarm)
         due_at = min(
             self._requests.next_deadline(), session.next_deadline() if session else inf, self._restarts_at
@@ -187,28 +193,28 @@ class SimNode:
         self._alarm = self._clock.at(due_at, self.wake) if due_at < inf else None
 
     def _act(self, session: NodeSession, now: float) -> None:
-        if self.doing is Doing.WAITING and session.place is not None:
+        if self.state is NodeState.WAITING and session.place is not None:
             self.place = session.place
-            self.doing = Doing.WORKING
-            self._sees.works(self, session.place)
-        if self.doing in (Doing.WORKING, Doing.FINISHED) and session.called_off:
+            self.state = NodeState.WORKING
+            self._checker.works(self, session.place)
+        if self.state in (NodeState.WORKING, NodeState.FINISHED) and session.called_off:
             self._stop_workers(session.called_off)
-        if self.doing is Doing.STOPPING and now >= self._restarts_at:
+        if self.state is NodeState.STOPPING and now >= self._restarts_at:
             self._restarts_at = inf
-            self.doing = Doing.WAITING
+            self.state = NodeState.WAITING
             session.ask_place(self._offer, now)
-        if session.gone is not None and self.doing is Doing.WAITING:
+        if session.gone is not None and self.state is NodeState.WAITING:
             self.listener.close()
             self._become_member()
-        if session.end is not RunEnd.OPEN and self.doing in (Doing.WAITING, Doing.FINISHED):
-            self._sees.line(f"{self.name} ends with its run")
+        if session.end is not RunEnd.OPEN and self.state in (NodeState.WAITING, NodeState.FINISHED):
+            self._checker.line(f"{self.name} ends with its run")
             if session.has_succeeded:
-                self._sees.succeeds(self)
+                self._checker.succeeds(self)
             self.kill()
 
     def _stop_workers(self, why: str) -> None:
-        self._sees.stops(self, why)
-        self.doing = Doing.STOPPING
+        self._checker.stops(self, why)
+        self.state = NodeState.STOPPING
         self._restarts_at = self._clock.now + self._random.uniform(0.0, STOPPING_LAST_S)
 
     def _perform(self, end: MemberEnd, effects: tuple[object, ...]) -> None:
@@ -228,5 +234,5 @@ class SimNode:
             self._session = NodeSession(self.name, hello.token, welcome.incarnation, now)
         else:
             self._session.is_member_again(hello.token, welcome.incarnation)
-        self.doing = Doing.WAITING
+        self.state = NodeState.WAITING
         self._session.ask_place(self._offer, now)

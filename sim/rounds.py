@@ -24,7 +24,7 @@ from sim.invariants import OWN_ERRORS, Findings, Violation
 from sim.lighthouse import Disk, Lighthouse, WatchedCore
 from sim.listening import numbering
 from sim.network import Network, Path
-from sim.nodes import JOB, Doing, SimNode
+from sim.nodes import JOB, NodeState, SimNode
 
 SETTINGS = Settings(0.1, 1.0, 5.0, 0.3, 2.0)
 NODES_MAX = 8
@@ -36,7 +36,7 @@ ANY = (
 LAST_FAULT_S = 15.0
 LAST_CALL_S = 2.0
 KEEP_ALIVE_S = 15.0
-CALM_S = STOP_S + 15.0
+SETTLE_S = STOP_S + 15.0
 """The time after the last fault by which every wait for a missing node has timed out."""
 
 
@@ -60,7 +60,7 @@ class Rounds:
         self.nodes: dict[str, SimNode] = {}
         self._numbers = numbering()
         self._formed: dict[RoundId, Round] = {}
-        self._unwell: set[str] = set()
+        self._faulty: set[str] = set()
         """The nodes that may legitimately be reported as lost."""
 
     def run(self) -> list[Violation]:
@@ -79,8 +79,8 @@ class Rounds:
             self.clock.after(self.random.uniform(0.0, 3.0), self.start_node)
         for _ in range(self.random.randint(FAULTS_MIN, FAULTS_MAX)):
             self.clock.after(self.random.uniform(1.0, LAST_FAULT_S), self.random.choice(self._faults))
-        self.clock.run_until(LAST_FAULT_S + CALM_S)
-        self.check_calm()
+        self.clock.run_until(LAST_FAULT_S + SETTLE_S)
+        self.check_settled()
         if self.random.random() < 0.5:
             self.lose_last_node()
         self.finish()
@@ -99,23 +99,23 @@ class Rounds:
     def kill(self) -> None:
         for node in self.some_node():
             self.line(f"{node.name} is killed")
-            self._unwell.add(node.name)
+            self._faulty.add(node.name)
             node.kill()
 
     def vanish(self) -> None:
         for node in self.some_node():
             self.line(f"{node.name} vanishes")
-            self._unwell.add(node.name)
+            self._faulty.add(node.name)
             node.kill(vanished=True)
 
     def stop(self) -> None:
         for node in self.some_node():
             length_s = self.random.uniform(0.2, 4.0)
             if not self.keep_alive_s:
-                self._unwell.add(node.name)
+                self._faulty.add(node.name)
             self.line(f"{node.name} is stopped for {length_s:.2f} s")
             node.stop()
-            self.clock.after(length_s, node.go_on)
+            self.clock.after(length_s, node.resume)
 
     def fail(self) -> None:
         for node in self.some_node():
@@ -133,7 +133,7 @@ class Rounds:
         for node in self.some_node():
             length_s = self.random.uniform(0.1, 3.0)
             if not self.keep_alive_s:
-                self._unwell.add(node.name)
+                self._faulty.add(node.name)
             self.line(f"{node.name} is cut off for {length_s:.2f} s")
             self.block(node, 1)
             self.clock.after(length_s, self.block, node, -1)
@@ -153,7 +153,7 @@ class Rounds:
         return [self.random.choice(living)] if living else []
 
     def living(self) -> list[SimNode]:
-        return [node for node in self.nodes.values() if node.doing is not Doing.GONE]
+        return [node for node in self.nodes.values() if node.state is not NodeState.GONE]
 
     # --- Invariants ---
 
@@ -176,10 +176,8 @@ class Rounds:
         names = [node.name for node in formed.nodes]
         self.line(f"round {formed.id.number} of {', '.join(names)}")
         for node in self.nodes.values():
-            if node.believes_in_round >= formed.id:
-                text = (
-                    f"round {formed.id.number} forms while {node.name} works in one of that number or a later"
-                )
+            if node.active_round >= formed.id:
+                text = f"round {formed.id.number} forms while {node.name} runs in the same or a later round"
                 self.findings.report("one-incarnation", text)
         self._formed[formed.id] = formed
         if not self.limits.min_nodes <= len(set(names)) == len(names) <= self.limits.max_nodes:
@@ -188,19 +186,23 @@ class Rounds:
         for each in formed.nodes:
             member = members[each.name]
             if member.incarnation != each.incarnation or member.state is not MemberState.ALIVE:
-                self.findings.report("known-dead", f"{each.name} has a rank, and is {member.state.name}")
+                self.findings.report("known-dead", f"{each.name} has a rank, but is {member.state.name}")
 
     def works(self, node: SimNode, place: Round) -> None:
         """Check that a node starts its workers in a round that the lighthouse formed."""
         if self._formed.get(place.id) != place:
-            self.findings.report("one-rank", f"{node.name} works in a round {place.id.number} of its own")
+            self.findings.report(
+                "one-rank", f"{node.name} runs in round {place.id.number}, which never formed"
+            )
 
     def stops(self, node: SimNode, why: str) -> None:
         """Check that no healthy node is reported as lost, whatever happens to the lighthouse."""
         self.line(f"{node.name} stops its workers: {why}")
         lost, is_gone, _ = why.partition(" was lost")
-        if is_gone and lost not in self._unwell:
-            self.findings.report("never-lost", f"{node.name} stops its workers, for {why}; it is well")
+        if is_gone and lost not in self._faulty:
+            self.findings.report(
+                "never-lost", f"{node.name} stops its workers because {why}, but it is healthy"
+            )
 
     def succeeds(self, node: SimNode) -> None:
         """A node reports success only if every node of one round has finished in that round."""
@@ -212,7 +214,7 @@ class Rounds:
 
     def lose_last_node(self) -> None:
         """All nodes but one finish, and that one is lost. The others must run again."""
-        working = [node for node in self.living() if node.doing is Doing.WORKING]
+        working = [node for node in self.living() if node.state is NodeState.WORKING]
         if not working:
             return
         lost = working.pop(self.random.randrange(len(working)))
@@ -220,31 +222,33 @@ class Rounds:
             node.finish()
         self.clock.run_until(self.clock.now + self.random.uniform(0.0, 1.0))
         self.line(f"{lost.name} is lost after the others have finished")
-        self._unwell.add(lost.name)
+        self._faulty.add(lost.name)
         lost.kill(vanished=self.random.random() < 0.5)
         self.clock.run_until(self.clock.now + self.keep_alive_s + 12.0)
-        self.check_calm()
+        self.check_settled()
 
-    def check_calm(self) -> None:
+    def check_settled(self) -> None:
         """Check that as many nodes as allowed are working, all in the same round."""
         living = self.living()
-        working = [node for node in living if node.doing is Doing.WORKING]
+        working = [node for node in living if node.state is NodeState.WORKING]
         enough = len(living) >= self.limits.min_nodes
         expected = min(len(living), self.limits.max_nodes) if enough else 0
         rounds = {node.place.id for node in working if node.place}
         if len(working) != expected or len(rounds) > 1:
-            doing = ", ".join(f"{node.name} {node.doing.value}" for node in living)
-            self.findings.report("stuck", f"{len(working)} of {expected} work, in rounds {rounds}: {doing}")
+            state = ", ".join(f"{node.name} {node.state.value}" for node in living)
+            self.findings.report("stuck", f"{len(working)} of {expected} work, in rounds {rounds}: {state}")
 
     def finish(self) -> None:
         """Let all workers finish, and check that every node exits, including the spares."""
-        working = [node for node in self.living() if node.doing is Doing.WORKING]
+        working = [node for node in self.living() if node.state is NodeState.WORKING]
         for node in working:
             self.clock.after(self.random.uniform(0.0, 2.0), node.finish)
         self.clock.run_until(self.clock.now + 5.0)
         if working and (left := self.living()):
-            doing = ", ".join(f"{node.name} {node.doing.value}" for node in left)
-            self.findings.report("end", f"all have finished, and some are still there: {doing}")
+            state = ", ".join(f"{node.name} {node.state.value}" for node in left)
+            self.findings.report(
+                "end", f"all workers have finished, but these nodes have not exited: {state}"
+            )
 
 
 def violations(seeds: range, *faults: str) -> list[Violation]:
@@ -253,9 +257,11 @@ def violations(seeds: range, *faults: str) -> list[Violation]:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--schedules", type=click.IntRange(1), default=1, show_default=True, help="How many.")
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the first; the others follow.")
-@click.option("--trace", is_flag=True, help="Tell all that happens in it.")
+@click.option(
+    "--schedules", type=click.IntRange(1), default=1, show_default=True, help="Number of schedules."
+)
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed of the first schedule.")
+@click.option("--trace", is_flag=True, help="Print the events of each schedule.")
 def main(*, schedules: int, seed: int, trace: bool) -> None:
     """Run agents and their lighthouse through faults. Exits with 1 if an invariant is violated."""
     failed = 0

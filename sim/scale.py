@@ -13,7 +13,7 @@ import click
 from sim.crowd import DEFAULTS, Crowd
 
 
-def crowded(members: int, seconds: float, dying: float, seed: int) -> tuple[Crowd, int]:
+def run_with_crashes(members: int, seconds: float, dying: float, seed: int) -> tuple[Crowd, int]:
     """Run for ``seconds`` while the fraction ``dying`` crashes. Return the crowd and the crash count."""
     crowd = Crowd(members, DEFAULTS)
     random = Random(f"scale {seed}")
@@ -31,17 +31,17 @@ def crowded(members: int, seconds: float, dying: float, seed: int) -> tuple[Crow
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--members", type=click.IntRange(1), default=100_000, show_default=True)
-@click.option("--seconds", type=float, default=60.0, show_default=True, help="Virtual ones.")
+@click.option("--seconds", type=float, default=60.0, show_default=True, help="Virtual time to simulate.")
 @click.option(
-    "--dying", type=click.FloatRange(0.0, 1.0), default=0.01, show_default=True, help="Share of them."
+    "--dying", type=click.FloatRange(0.0, 1.0), default=0.01, show_default=True, help="Fraction that crashes."
 )
 @click.option("--seed", type=int, default=1, show_default=True)
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of text.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 def main(members: int, seconds: float, dying: float, seed: int, as_json: bool) -> None:
     """Measure time and memory. Exits with 1 unless each crash is reported exactly once."""
     began_at = time.monotonic()
-    crowd, died = crowded(members, seconds, dying, seed)
-    told = len({notice.replica_id for notice in crowd.notices})
+    crowd, died = run_with_crashes(members, seconds, dying, seed)
+    notified = len({notice.replica_id for notice in crowd.notices})
     report = {
         "members": members,
         "virtual_s": seconds,
@@ -54,7 +54,7 @@ def main(members: int, seconds: float, dying: float, seed: int, as_json: bool) -
     click.echo(
         json.dumps(report) if as_json else ", ".join(f"{value} {key}" for key, value in report.items())
     )
-    sys.exit(not told == len(crowd.notices) == died)
+    sys.exit(not notified == len(crowd.notices) == died)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from random import Random
 from typing import NamedTuple
 
 from procguard.wire.messages import Settings
-from sim.gray import Ailment, GrayFault
+from sim.gray import GrayFault, GrayKind
 from sim.lighthouse import Disk
 
 LENGTH_S = 20.0
@@ -26,7 +26,7 @@ LEASES_S = (0.0, 2.0, 5.0, 45.0)
 """Standing leases: none, one that ends within a fault, one that ends within a run, and the default."""
 OTHER_LEASE = 0.3
 """The probability that the lighthouse restarts with a newly drawn standing lease."""
-ASKS_ALWAYS = 0.1
+NO_REUSE_PROBABILITY = 0.1
 """The probability that one member cannot reuse a standing quorum."""
 STEPS_S = (0.4, 1.0)
 QUICK_STEPS_S = (0.02, 0.1)
@@ -46,7 +46,7 @@ MEMBERS_A_JOB_MIN = 2
 GENTLE = 0.2
 """The fraction of schedules that are gentle, so that no step may be lost."""
 GENTLE_AT_S = (6.0, 18.0)
-OUT_OF_REACH_S_MIN = 1.3
+PARTITION_S_MIN = 1.3
 """A partition shorter than the heartbeat timeout could let one member return in time and another not."""
 GENTLE_S = 2.0
 """The maximum duration of a gentle fault. A replica joins, heals and asks again in the meantime."""
@@ -65,7 +65,7 @@ class Kind(Enum):
     CRASH = "crash"
     MASS_CRASH = "mass crash"
     VANISH = "vanish"
-    GONE = "gone for good"
+    GONE = "remove permanently"
     LEAVE = "leave"
     STOP = "stop the trainer"
     STOP_BOTH = "stop trainer and listener"
@@ -73,12 +73,12 @@ class Kind(Enum):
     HANG = "hang"
     EXTRA_COLLECTIVE = "call one collective too many"
     LISTENER = "kill the listener"
-    SHRINK = "take nobody in"
+    SHRINK = "request shrink-only quorums"
     PARTITION = "partition"
     FLAP = "flapping partition"
     CUT = "cut connections"
-    HOLD = "hold up one connection"
-    NOTICE_LOSS = "lose notices"
+    HOLD = "block one connection"
+    NOTICE_LOSS = "drop notifications"
     LIGHTHOUSE_KILL = "kill the lighthouse"
     LIGHTHOUSE_PAUSE = "stop the lighthouse"
 
@@ -144,7 +144,7 @@ class Schedule:
     loss: float
     faults: tuple[Fault, ...]
     length_s: float = LENGTH_S
-    asks_always: tuple[str, ...] = ()
+    never_reuse: tuple[str, ...] = ()
     """Members that request a quorum for each step, as a trainer without a listener does."""
     check_state_every: int = 5
     evaluate_every: int = 0
@@ -165,7 +165,7 @@ class Schedule:
 
     def can_stand(self, name: str) -> bool:
         """Return whether a member can reuse a standing quorum."""
-        return name not in self.asks_always
+        return name not in self.never_reuse
 
     def job_of(self, name: str) -> str:
         """Return a member's job ID. All jobs share the lighthouse, and their IDs share a prefix."""
@@ -199,7 +199,7 @@ def schedule_of(seed: int, low: int = 2, high: int = 64) -> Schedule:
         jitter_s=random.choice([0.0001, 0.005, 0.04]),
         loss=random.choice([0.0, 0.0, 0.01]),
         faults=_faults(random, names, min_replicas),
-        asks_always=names[:1] if standing.random() < ASKS_ALWAYS else (),
+        never_reuse=names[:1] if standing.random() < NO_REUSE_PROBABILITY else (),
         check_state_every=standing.choice([0, 5, 20]),
     )
     if len(names) >= 2 * MEMBERS_A_JOB_MIN and standing.random() < SEVERAL_JOBS:
@@ -221,18 +221,18 @@ def schedule_of(seed: int, low: int = 2, high: int = 64) -> Schedule:
             schedule, faults=tuple(sorted([*schedule.faults, fault], key=lambda each: each.at))
         )
     if (chance := Random(f"gray {seed}")).random() < GRAY:
-        schedule = with_gray(schedule, chance.choice(list(Ailment)), chance)
+        schedule = with_gray(schedule, chance.choice(list(GrayKind)), chance)
     if standing.random() < OTHER_LEASE:
         return replace(schedule, next_lease_s=standing.choice(LEASES_S))
     return schedule
 
 
-def with_gray(schedule: Schedule, ailment: Ailment, random: Random) -> Schedule:
+def with_gray(schedule: Schedule, gray_kind: GrayKind, random: Random) -> Schedule:
     """Add a gray failure to a schedule. A replica that cannot heal also crashes, so that it must try."""
     victim, peer = random.sample(schedule.names, 2)
-    gray = GrayFault(random.uniform(FIRST_FAULT_S, LAST_FAULT_S), ailment, victim, peer)
+    gray = GrayFault(random.uniform(FIRST_FAULT_S, LAST_FAULT_S), gray_kind, victim, peer)
     faults = schedule.faults
-    if ailment is Ailment.CANNOT_HEAL:
+    if gray_kind is GrayKind.CANNOT_HEAL:
         faults = tuple(
             sorted([*faults, Fault(gray.at, Kind.CRASH, (victim,), 0.5, 0.0, "")], key=lambda f: f.at)
         )
@@ -260,7 +260,7 @@ def gentle(schedule: Schedule, random: Random) -> Schedule:
         some = random.sample(schedule.names, random.randint(1, len(schedule.names) - 1))
         who = schedule.names if kind is Kind.PARTITION else tuple(some)
         mode = {Kind.LIGHTHOUSE_KILL: "at once, own state", Kind.PARTITION: "both"}.get(kind, "")
-        least_s = OUT_OF_REACH_S_MIN if kind is Kind.PARTITION else 0.0
+        least_s = PARTITION_S_MIN if kind is Kind.PARTITION else 0.0
         faults.append(Fault(at + random.random(), kind, who, random.uniform(least_s, GENTLE_S), 0.0, mode))
     return replace(
         schedule,
@@ -271,7 +271,7 @@ def gentle(schedule: Schedule, random: Random) -> Schedule:
         loss=0.0,
         progress_timeout_s=0.0,
         faults=tuple(faults),
-        asks_always=(),
+        never_reuse=(),
         check_state_every=0,
         is_gentle=True,
         gray=None,
@@ -333,42 +333,42 @@ def _fault(random: Random, kind: Kind, at: float, names: tuple[str, ...]) -> Fau
     return Fault(at, kind, who, length_s, amount, random.choice(modes.get(kind, ("",))))
 
 
-def mass_death(members: int, dying: int, seed: int = 1) -> Schedule:
+def mass_crash(members: int, dying: int, seed: int = 1) -> Schedule:
     """Return a schedule in which ``dying`` members crash permanently while the lighthouse is paused.
 
     The lighthouse then processes all of the failures in one batch.
     """
-    calm = undisturbed(members, seed)
-    deaths = [Fault(12.1, Kind.GONE, (name,), 0.1, 0.0, "crash") for name in calm.names[:dying]]
+    base = undisturbed(members, seed)
+    deaths = [Fault(12.1, Kind.GONE, (name,), 0.1, 0.0, "crash") for name in base.names[:dying]]
     faults = (
         Fault(12.0, Kind.LIGHTHOUSE_PAUSE, (), 0.5, 0.0, "stop"),
         *deaths,
         Fault(12.2, Kind.NOTICE_LOSS, (), 1.0, 0.5, ""),
     )
-    return replace(calm, faults=faults, step_s=max(1.0, members / 250), timeout_s=8.0)
+    return replace(base, faults=faults, step_s=max(1.0, members / 250), timeout_s=8.0)
 
 
 def undisturbed(members: int, seed: int = 1) -> Schedule:
     """Return a schedule with a reliable network and no faults."""
-    calm = gentle(schedule_of(seed, members, members), Random(0))
+    base = gentle(schedule_of(seed, members, members), Random(0))
     return replace(
-        calm, faults=(), step_s=0.5, check_state_every=5, evaluate_every=0, is_gentle=False, jobs=1, ranks=1
+        base, faults=(), step_s=0.5, check_state_every=5, evaluate_every=0, is_gentle=False, jobs=1, ranks=1
     )
 
 
-def out_of_reach(lease_s: float) -> Schedule:
+def partitioned(lease_s: float) -> Schedule:
     """Return a schedule in which one member rejoins while the other two are partitioned."""
-    calm = undisturbed(3)
+    base = undisturbed(3)
     faults = (
-        Fault(4.0, Kind.LEAVE, calm.names[2:], 3.0, 0.0, ""),
-        Fault(6.5, Kind.PARTITION, calm.names[:2], 8.0, 0.0, "both"),
+        Fault(4.0, Kind.LEAVE, base.names[2:], 3.0, 0.0, ""),
+        Fault(6.5, Kind.PARTITION, base.names[:2], 8.0, 0.0, "both"),
     )
-    settings = calm.settings._replace(standing_lease_s=lease_s, join_timeout_s=1.0)
-    return replace(calm, faults=faults, settings=settings, check_state_every=0)
+    settings = base.settings._replace(standing_lease_s=lease_s, join_timeout_s=1.0)
+    return replace(base, faults=faults, settings=settings, check_state_every=0)
 
 
 def one_hangs() -> Schedule:
     """Return a schedule in which one of three members hangs until its peers' collective times out."""
-    calm = undisturbed(3)
-    settings = calm.settings._replace(join_timeout_s=15.0)
-    return replace(calm, faults=(Fault(6.0, Kind.HANG, calm.names[:1], 5.5, 0.0, ""),), settings=settings)
+    base = undisturbed(3)
+    settings = base.settings._replace(join_timeout_s=15.0)
+    return replace(base, faults=(Fault(6.0, Kind.HANG, base.names[:1], 5.5, 0.0, ""),), settings=settings)

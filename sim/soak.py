@@ -11,7 +11,7 @@ from random import Random
 
 import click
 
-from sim.crowd import DEFAULTS, Crowd, Luck, soaked
+from sim.crowd import DEFAULTS, Crowd, NetworkNoise, run_with_noise
 
 MEMBERS = 500
 
@@ -20,15 +20,19 @@ def soak(seed: int, hours: float, timeout_ms: int, loss: float, pause_every_s: f
     """Simulate ``hours`` replica-hours. Return the false failure count and the longest silence."""
     settings = DEFAULTS._replace(heartbeat_timeout_s=timeout_ms / 1000)
     crowd = Crowd(MEMBERS, settings)
-    luck = Luck(Random(f"soak {seed}"), loss, pause_every_s, settings.heartbeat_interval_s)
+    noise = NetworkNoise(Random(f"soak {seed}"), loss, pause_every_s, settings.heartbeat_interval_s)
     ticks = round(hours * 3600 / MEMBERS / settings.heartbeat_interval_s)
-    return sum(soaked(crowd, luck, ticks)), luck.longest_s
+    return sum(run_with_noise(crowd, noise, ticks)), noise.longest_s
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--hours", type=click.FloatRange(0.1), default=6000.0, show_default=True, help="Replica-hours.")
 @click.option(
-    "--loss", type=click.FloatRange(0.0, 0.5), default=0.01, show_default=True, help="Packets lost."
+    "--loss",
+    type=click.FloatRange(0.0, 0.5),
+    default=0.01,
+    show_default=True,
+    help="Fraction of lost packets.",
 )
 @click.option(
     "--pause-every", type=float, default=60.0, show_default=True, help="Seconds between 300 ms pauses."
@@ -36,9 +40,12 @@ def soak(seed: int, hours: float, timeout_ms: int, loss: float, pause_every_s: f
 @click.option("--timeout-ms", type=int, default=1000, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option(
-    "--jobs", type=click.IntRange(1), default=os.cpu_count() or 1, help="Processes.  [default: one a core]"
+    "--jobs",
+    type=click.IntRange(1),
+    default=os.cpu_count() or 1,
+    help="Number of processes.  [default: one per core]",
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of text.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 def main(
     hours: float, loss: float, pause_every: float, timeout_ms: int, seed: int, jobs: int, as_json: bool
 ) -> None:
@@ -52,7 +59,7 @@ def main(
     share = hours / jobs
     work = [(seed * 1000 + number, share, timeout_ms, loss, pause_every) for number in range(jobs)]
     with multiprocessing.get_context("spawn").Pool(jobs) as pool:
-        results = pool.starmap(_soak_elsewhere, work)
+        results = pool.starmap(_soak_in_worker, work)
     false = sum(failures for failures, _ in results)
     report = {
         "replica_hours": hours,
@@ -67,7 +74,7 @@ def main(
     sys.exit(bool(false))
 
 
-def _soak_elsewhere(
+def _soak_in_worker(
     seed: int, hours: float, timeout_ms: int, loss: float, pause_every_s: float
 ) -> tuple[int, float]:
     """``soak`` in a worker process."""

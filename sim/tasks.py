@@ -67,7 +67,7 @@ class _Thread:
             self.back.release()
 
 
-class Computer:
+class OsProcess:
     """A simulated process, which is running, suspended or dead. Its tasks share that state."""
 
     def __init__(self, clock: VirtualClock) -> None:
@@ -87,7 +87,7 @@ class Computer:
     def stop(self) -> None:
         self.running = False
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         if self.dead or self.running:
             return
         self.running = True
@@ -109,21 +109,21 @@ class Task:
     current: Task | None = None
     """The task that is currently running, if any."""
 
-    def __init__(self, computer: Computer, run: Callable[[], None], failed: Callable[[Exception], None]):
-        self.computer = computer
+    def __init__(self, os_process: OsProcess, run: Callable[[], None], failed: Callable[[Exception], None]):
+        self.os_process = os_process
         self._run = run
         self._failed = failed
         self._thread: _Thread | None = None
         self._killed = False
         self._is_woken = False
-        computer.tasks.append(self)
+        os_process.tasks.append(self)
         self.wake()
 
     def wake(self) -> None:
         """Make the task recheck its wait condition. This may be called from anywhere."""
         if not self._is_woken:
             self._is_woken = True
-            self.computer.clock.after(0.0, self.computer.do, self._go)
+            self.os_process.clock.after(0.0, self.os_process.do, self._go)
 
     def kill(self) -> None:
         self._killed = True
@@ -132,7 +132,7 @@ class Task:
 
     def wait_until(self, ready: Callable[[], bool], until: float = inf) -> bool:
         """Block this task until ``ready()`` or the time ``until``, and return whether it is ready."""
-        clock = self.computer.clock
+        clock = self.os_process.clock
         alarm = None
         while not (done := ready()) and clock.now < until:
             if alarm is None and until < inf:
@@ -143,7 +143,7 @@ class Task:
 
     def sleep(self, seconds: float) -> None:
         """Block this task for ``seconds`` of virtual time."""
-        until = self.computer.clock.now + seconds
+        until = self.os_process.clock.now + seconds
         self.wait_until(lambda: False, until)
 
     def _pause(self) -> None:
@@ -163,14 +163,14 @@ class Task:
         if self._thread is None:
             self._thread = _Thread.take()
             self._thread.run = self._body
-        assert Task.current is None, "no task runs inside another"
+        assert Task.current is None, "tasks must not nest"
         self._thread.resume()
         Task.current = None
         if self._thread.run is None:
             _Thread.idle.append(self._thread)
             self._thread = None
             self._killed = True
-            self.computer.tasks.remove(self)
+            self.os_process.tasks.remove(self)
 
     def _body(self) -> None:
         Task.current = self
@@ -204,8 +204,8 @@ class TaskFuture(Future[None]):
 class TaskWorker:
     """The simulated quorum thread, which runs jobs in order in virtual time."""
 
-    def __init__(self, computer: Computer) -> None:
-        self._computer = computer
+    def __init__(self, os_process: OsProcess) -> None:
+        self._os_process = os_process
         self._jobs: list[tuple[Callable[[], None], Future[None]]] = []
         self._task: Task | None = None
         self._is_idle = True
@@ -214,7 +214,7 @@ class TaskWorker:
         future: Future[None] = TaskFuture()
         self._jobs.append((job, future))
         if self._task is None:
-            self._task = Task(self._computer, self._run, _never)
+            self._task = Task(self._os_process, self._run, _never)
         elif self._is_idle:
             self._task.wake()
         return future

@@ -54,12 +54,12 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     """
     live = holder if holder is not None and holder.live else None
     if hello.claim is None:
-        return _admit_newcomer(hello, live)
+        return _admit_without_claim(hello, live)
     claimed = hello.claim.incarnation
     if live is not None and _has_its_slot(hello, live) and claimed <= live.incarnation:
         return Admission.RESUME if claimed == live.incarnation else Admission.REJOIN
-    given_here = claimed.epoch >= epoch  # assigned in this epoch but no longer known, so it has ended
-    if given_here or (last_notice is not None and claimed <= last_notice.incarnation):
+    is_from_this_epoch = claimed.epoch >= epoch  # assigned in this epoch but no longer known, so it has ended
+    if is_from_this_epoch or (last_notice is not None and claimed <= last_notice.incarnation):
         return Admission.REJOIN
     if live is None:
         return Admission.ADOPT
@@ -71,12 +71,14 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     return Admission.JOIN_GROUP if live.slots else Admission.ADOPT
 
 
-def _admit_newcomer(hello: Hello, live: Member | None) -> Admission:
+def _admit_without_claim(hello: Hello, live: Member | None) -> Admission:
     if live is None:
         return Admission.JOIN
     if _has_its_slot(hello, live):
         return Admission.RESUME
-    gathering = bool(live.slots) and not live.has_asked  # a group that has requested a quorum was complete
+    gathering = (
+        bool(live.slots) and not live.has_requested
+    )  # a group that has requested a quorum was complete
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
         # Ranks that have trained never combine with a new process. A group's ranks are at most one round
@@ -103,7 +105,7 @@ def rejection(admission: Admission, hello: Hello, holder: Member | None) -> Reje
     if admission is Admission.JOIN_GROUP:
         assert holder is not None
         same = hello.group_world_size == holder.group_world_size
-        return None if same else other_size(hello, holder)
+        return None if same else size_mismatch(hello, holder)
     return None
 
 
@@ -115,7 +117,7 @@ def id_in_use(hello: Hello, holder: Member) -> Rejected:
     return Rejected(Rejection.ID_IN_USE, text, slot.process.host, slot.process.pid)
 
 
-def other_size(hello: Hello, holder: Member) -> Rejected:
+def size_mismatch(hello: Hello, holder: Member) -> Rejected:
     """Reject a rank that disagrees with its group about the group's size."""
     return _rejected(
         Rejection.UNSUPPORTED,
@@ -147,11 +149,11 @@ def full(what: str, limit: int) -> Rejected:
     return _rejected(Rejection.FULL, f"the lighthouse has reached its limit of {limit} {what}")
 
 
-def min_replicas_conflict(job_id: str, asked: int, holds: int) -> Rejected:
+def min_replicas_conflict(job_id: str, requested: int, current: int) -> Rejected:
     """Reject a member whose ``min_replicas`` differs from its job's."""
     return _rejected(
         Rejection.MIN_REPLICAS_CONFLICT,
-        f"min_replicas is {asked}, but job {job_id!r} uses {holds}; set the same value on all replicas",
+        f"min_replicas is {requested}, but job {job_id!r} uses {current}; set the same value on all replicas",
     )
 
 

@@ -169,8 +169,8 @@ def _serve(config: LighthouseConfig) -> None:
         service = Service(core, transport, state.persist if state else lambda epoch: None, alert=alert)
         with _stop_signals(transport.wake) as received:
             _announce(config, transport, epoch)
-            folder = state.path.parent if state else None
-            with page_process(config, transport.port, folder):
+            directory = state.path.parent if state else None
+            with page_process(config, transport.port, directory):
                 service.run(stop=lambda: bool(received))
         logger.info("Lighthouse stopped by %s", signal.Signals(received[0]).name)
 
@@ -178,7 +178,7 @@ def _serve(config: LighthouseConfig) -> None:
 def _open_state(config: LighthouseConfig) -> EpochFile | None:
     """Open the state directory. An unusable one is an error if it was configured, and a warning otherwise."""
     if config.state_dir is not None:
-        return _opened(config.state_dir)
+        return _open_epoch_file(config.state_dir)
     if config.port == 0:  # the port changes on every start, so no member can reconnect
         return None
     directory = default_directory(config.port, os.environ)
@@ -186,13 +186,13 @@ def _open_state(config: LighthouseConfig) -> EpochFile | None:
         logger.warning("No home directory; deriving the epoch from the clock. Set --state-dir to persist it")
         return None
     try:
-        return _opened(directory)
+        return _open_epoch_file(directory)
     except StateError as error:
         logger.warning("Continuing without a state directory; deriving the epoch from the clock: %s", error)
         return None
 
 
-def _opened(directory: Path) -> EpochFile:
+def _open_epoch_file(directory: Path) -> EpochFile:
     state = EpochFile(directory, _wall_clock_ms())
     if state.set_aside:
         logger.warning("%s could not be parsed and was moved to %s", state.path, state.set_aside)
@@ -245,8 +245,8 @@ def _stop_signals(wake: Callable[[], None]) -> Iterator[list[int]]:
 
 
 def _announce(config: LighthouseConfig, transport: ZmqLighthouseTransport, epoch: int) -> None:
-    everywhere = ipaddress.ip_address(config.bind).is_unspecified
-    address = Address(socket.gethostname() if everywhere else config.bind, transport.port)
+    is_wildcard = ipaddress.ip_address(config.bind).is_unspecified
+    address = Address(socket.gethostname() if is_wildcard else config.bind, transport.port)
     fields = {"address": str(address), "port": transport.port, "notice_port": transport.notice_port}
     logger.info(
         "Lighthouse listening on %s, notifications on port %d, epoch %d",

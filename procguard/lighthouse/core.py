@@ -103,7 +103,7 @@ class Core:
             QuorumRequest: self._quorums.request,
             AnswerWanted: self._quorums.repeat_answer,
             Leave: self.members.leave,
-            Obituary: self.members.obituary,
+            Obituary: self.members.exit_report,
             Blocked: self.members.blocked,
             LaunchReport: launchers.report,
             Resync: self._resync,
@@ -125,8 +125,8 @@ class Core:
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
         """Process one event and return its effects. ``now`` is in monotonic seconds and must not decrease."""
-        if self._outbox.put_off and not (type(event) is BatchEnded and self.members.changed_jobs):
-            self._outbox.catch_up()
+        if self._outbox.deferred and not (type(event) is BatchEnded and self.members.changed_jobs):
+            self._outbox.run_deferred()
         if type(event) is MessageReceived:
             if type(event.message) is Heartbeat:
                 self._leases.heartbeat(event.peer, event.message, now)
@@ -146,9 +146,9 @@ class Core:
         return self._outbox.take() if self._outbox.effects else ()
 
     @property
-    def awaits_end(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Whether recent messages left work pending for ``BatchEnded`` or ``TurnEnded``."""
-        return bool(self.members.changed_jobs) or self._outbox.holds_back
+        return bool(self.members.changed_jobs) or self._outbox.has_pending
 
     def next_deadline(self) -> float:
         """Return the latest time for the next ``TurnEnded``. It may turn out that no timer is due then."""
@@ -156,7 +156,7 @@ class Core:
 
     def snapshot(self, job_id: str, now: float) -> Snapshot:
         """Return the state of one job, or of all jobs if ``job_id`` is empty."""
-        self._outbox.catch_up()
+        self._outbox.run_deferred()
         jobs = [job for job in self.members.jobs.values() if job_id in ("", job.job_id)]
         for job in jobs:
             self._health.refresh(job, now)
@@ -179,7 +179,7 @@ class Core:
         if handle is not None:
             handle(event.peer, message, now)
         elif isinstance(message, (Kill, Drain)):
-            self.members.operator_asks(event.peer, message, event.operator, now)
+            self.members.operator_request(event.peer, message, event.operator, now)
         else:
             self.counters["messages that only a lighthouse sends"] += 1
 
@@ -189,8 +189,8 @@ class Core:
             return
         member = slot.member
         job = self.members.jobs[member.job_id]
-        is_all = job.job_id not in self.members.changed_jobs  # no notification is pending
-        asked_at = resync.asked_at if is_all else 0.0
+        is_complete = job.job_id not in self.members.changed_jobs  # no notification is pending
+        asked_at = resync.asked_at if is_complete else 0.0
         self._outbox.send(
             peer, job.notices.since(resync.seq, self.epoch, resync.epoch == self.epoch, asked_at)
         )
@@ -206,7 +206,7 @@ class Core:
             peer_step = member.launch.replaceable_below(member) if member.launch else 0
             self._outbox.send(peer, LookedUp(member.incarnation, member.group_address, peer_step))
         else:
-            self.members.tell_to_rejoin(peer, slot, member.incarnation)
+            self.members.send_rejoin(peer, slot, member.incarnation)
 
     def _snapshot_request(self, peer: bytes, request: SnapshotRequest, now: float) -> None:
         self._outbox.send(peer, self.snapshot(request.job_id, now))
@@ -247,12 +247,12 @@ class Core:
         elif timer is Timer.JOIN:
             subject.join_timeout_expired = not self._health.extends_join_timeout(subject, now)
             self.members.changed(subject.job_id)
-        elif timer is Timer.CALL_OFF:
-            self._quorums.call_off(subject)
+        elif timer is Timer.CLAIMED_QUORUM:
+            self._quorums.invalidate_claimed(subject)
         elif timer is Timer.NODES_AWAITED:
-            self.rendezvous.has_waited(subject)
-        elif timer is Timer.TRIAL:
-            self.rendezvous.judge(subject)
+            self.rendezvous.wait_expired(subject)
+        elif timer is Timer.RESTART_LIMIT:
+            self.rendezvous.confirm_failure(subject)
         elif timer is Timer.NODES_RETURN or timer is Timer.BACKOFF:
             self.members.changed(subject.job_id)
         elif timer is Timer.RETURN:
@@ -268,11 +268,11 @@ class Core:
             del self.members.changed_jobs[job_id]
             job = self.members.jobs[job_id]
             if job.standing is not None:
-                self._quorums.call_off_standing(job, job.standing, now)
+                self._quorums.invalidate_standing(job, job.standing, now)
             batch = job.notices.flush(self._ids.epoch, now)
             if batch:
                 self._outbox.effects.append(Publish(job_id, batch))
-                self._outbox.later(self.members.note_incidents, job, batch, job.previous, now)
+                self._outbox.defer(self.members.note_incidents, job, batch, job.previous, now)
             self._quorums.decide(job, now)
             if self.rendezvous.runs:
                 self.rendezvous.decide(job, now)
@@ -284,4 +284,4 @@ class Core:
             self.members.forget_ended(job, now)
             if job.members:
                 self._outbox.effects.append(Publish(job.job_id, Beacon(self.epoch, job.notices.seq)))
-                self._quorums.tell_waiting(job, now)
+                self._quorums.notify_waiting(job, now)

@@ -64,7 +64,7 @@ class EpochFile:
     def __init__(self, directory: Path, wall_clock_ms: int) -> None:
         self._directory = directory
         self.path = directory / FILE_NAME
-        with self._or_state_error():
+        with self._as_state_error():
             directory.mkdir(parents=True, exist_ok=True)
             self._lock = self._locked()
         try:
@@ -84,7 +84,7 @@ class EpochFile:
     def persist(self, epoch: int) -> None:
         """Store ``epoch`` durably. Raises ``StateError``."""
         content = json.dumps({"version": VERSION, "epoch": epoch}).encode() + b"\n"
-        with self._or_state_error():
+        with self._as_state_error():
             replace_file(self.path, content, mode=0o644, sync=True, sync_folder=True)
 
     def close(self) -> None:
@@ -102,7 +102,7 @@ class EpochFile:
 
     def _read(self, wall_clock_ms: int) -> int | None:
         """Return the stored epoch, or None if the file is missing or unparsable."""
-        with self._or_state_error():
+        with self._as_state_error():
             try:
                 # Opening must not block if the path is a FIFO.
                 with opened(self.path, os.O_RDONLY) as file:
@@ -111,7 +111,7 @@ class EpochFile:
                 return None
         epoch = self._parsed(content)
         if epoch is None:
-            with self._or_state_error():
+            with self._as_state_error():
                 self.set_aside = self._renamed(wall_clock_ms)
         return epoch
 
@@ -137,7 +137,7 @@ class EpochFile:
         return self.path.rename(free)
 
     @contextlib.contextmanager
-    def _or_state_error(self) -> Iterator[None]:
+    def _as_state_error(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

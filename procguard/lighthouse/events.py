@@ -108,7 +108,7 @@ class Outbox:
         self.effects: list[Effect] = []
         self.counters: Counter[str] = Counter()
         self._acks: list[SendMessage] = []
-        self.put_off: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
+        self.deferred: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
 
     def send(self, peer: bytes, message: Message) -> None:
         """Send a message to one connection. Do nothing if the address is empty."""
@@ -136,23 +136,23 @@ class Outbox:
         fields = {"event": event, "job_id": job_id, "replica_id": replica_id, "step": step, "text": text}
         self.effects.append(Log(level, text, job_id, replica_id, {**fields, **more}))
 
-    def later(self, work: Callable[..., None], *arguments: Any) -> None:
+    def defer(self, work: Callable[..., None], *arguments: Any) -> None:
         """Defer work until the next step, so that it delays no member.
 
         If that step publishes the results of a message batch, the work waits for the one after it.
         """
-        self.put_off.append((work, arguments))
+        self.deferred.append((work, arguments))
 
-    def catch_up(self) -> None:
+    def run_deferred(self) -> None:
         """Run the deferred work in order."""
-        while self.put_off:
-            work, arguments = self.put_off.pop(0)
+        while self.deferred:
+            work, arguments = self.deferred.pop(0)
             work(*arguments)
 
     @property
-    def holds_back(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether any acknowledgments or deferred work are pending."""
-        return bool(self._acks or self.put_off)
+        return bool(self._acks or self.deferred)
 
     def release_acks(self) -> None:
         """Append the pending acknowledgments to the effects."""

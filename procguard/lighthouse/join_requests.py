@@ -89,10 +89,10 @@ class JoinRequests:
         if job is None:
             full = len(self._members.jobs) >= admission.JOBS_MAX
             return admission.full("jobs", admission.JOBS_MAX) if full else None
-        asked = self._min_replicas(hello)
+        requested = self._min_replicas(hello)
         others = any(m.live and m.replica_id != hello.replica_id for m in job.members.values())
-        if others and hello.min_replicas and asked != job.min_replicas:
-            return admission.min_replicas_conflict(job.job_id, asked, job.min_replicas)
+        if others and hello.min_replicas and requested != job.min_replicas:
+            return admission.min_replicas_conflict(job.job_id, requested, job.min_replicas)
         if hello.replica_id not in job.members and len(job.members) >= admission.MEMBERS_MAX:
             return admission.full("members of this job", admission.MEMBERS_MAX)
         return None
@@ -154,16 +154,16 @@ class JoinRequests:
         """Add a rank to its member. The member has joined once all of its ranks have."""
         slot = member.slots[hello.group_rank] = Slot(member, hello, now)
         self._members.by_token[hello.token] = slot
-        came_back = hello.claim is not None
-        if came_back:
-            self._timers.came_back(now, return_timeout_s(self._options.settings))
+        reconnected = hello.claim is not None
+        if reconnected:
+            self._timers.reconnected(now, return_timeout_s(self._options.settings))
         if member.complete:
             self._timers.stop(Timer.RETURN, member)
-            verb = "reconnected as" if came_back else "joined as"
+            verb = "reconnected as" if reconnected else "joined as"
             size = f", {member.group_world_size} ranks" if member.group_world_size > 1 else ""
             text = f"Replica {member.replica_id} {verb} incarnation {member.incarnation}{size}"
             self._outbox.log(text, member.job_id, member.replica_id)
-        elif came_back and not self._timers.runs(Timer.RETURN, member):
+        elif reconnected and not self._timers.runs(Timer.RETURN, member):
             self._await_return(member, now)
         return slot
 
@@ -174,30 +174,33 @@ class JoinRequests:
         would direct the group's other ranks to an address that no longer serves the group.
         """
         if hello.topic:
-            is_heard, other_is_heard = hello.topic in self._subscribed, slot.topic in self._subscribed
-            if any(speaker.topic == hello.topic for speaker in slot.earlier):
-                if is_heard and not other_is_heard:
-                    self._take_back(slot)
+            is_subscribed, current_is_subscribed = (
+                hello.topic in self._subscribed,
+                slot.topic in self._subscribed,
+            )
+            if any(listener.topic == hello.topic for listener in slot.earlier):
+                if is_subscribed and not current_is_subscribed:
+                    self._restore_listener(slot)
                 return
-            if other_is_heard and not is_heard:
+            if current_is_subscribed and not is_subscribed:
                 return
             self._members.set_topic(slot, hello.topic)
         slot.update(hello, peer)
         if hello.group_address:
             slot.member.group_address = hello.group_address
 
-    def _take_back(self, slot: Slot) -> None:
+    def _restore_listener(self, slot: Slot) -> None:
         """Restore an earlier listener of a rank, if one is still subscribed.
 
         When a listener dies, a temporary thread and a new process replace it. The Hello of the process may
         arrive before that of the thread.
         """
         while slot.earlier:
-            speaker = slot.earlier.pop()
-            if speaker.topic in self._subscribed:
-                self._members.set_topic(slot, speaker.topic)
-                slot.topic, slot.listener_peer = speaker.topic, speaker.peer
-                slot.member.group_address = speaker.group_address or slot.member.group_address
+            listener = slot.earlier.pop()
+            if listener.topic in self._subscribed:
+                self._members.set_topic(slot, listener.topic)
+                slot.topic, slot.listener_peer = listener.topic, listener.peer
+                slot.member.group_address = listener.group_address or slot.member.group_address
                 return
 
     # --- the answer
@@ -237,34 +240,34 @@ class JoinRequests:
         self._subscribed.pop(topic, None)
         slot = self._members.by_topic.get(topic)
         if slot is not None:
-            self._take_back(slot)
+            self._restore_listener(slot)
 
     # --- after a restart of the lighthouse
 
     def _learn_quorum(self, job: Job, quorum: QuorumClaim, claimant: Member, now: float) -> None:
         """Learn the last quorum before the restart from one of its members."""
-        if not claimant.has_asked and claimant.launch is not None and not claimant.launch.has_trained:
+        if not claimant.has_requested and claimant.launch is not None and not claimant.launch.has_trained:
             claimant.launch.holders[claimant.replica_id] = claimant
-        claimant.has_asked = True
+        claimant.has_requested = True
         known = job.previous or QuorumClaim(QuorumId(0, 0), ())
         if quorum.quorum_id.epoch >= self._ids.epoch:
             return
         if quorum.quorum_id < known.quorum_id:
-            self._call_off(job, quorum)
+            self._invalidate(job, quorum)
             return
         if quorum.quorum_id == known.quorum_id:
             if quorum.formation > known.formation:
                 self._learn_standing(job, quorum, now)
             return
         if known.formation:
-            self._call_off(job, known)
+            self._invalidate(job, known)
         job.claimed = True
-        job.called_off = False
+        job.claim_invalidated = False
         job.formed_at = now
         self._learn_standing(job, quorum, now)
         for replica_id, incarnation in quorum.members:
-            given_here = incarnation.epoch >= self._ids.epoch
-            if not given_here and not job.has_ended(replica_id, incarnation):
+            is_from_this_epoch = incarnation.epoch >= self._ids.epoch
+            if not is_from_this_epoch and not job.has_ended(replica_id, incarnation):
                 self._learn_member(job, replica_id, incarnation, claimant, now)
 
     def _learn_standing(self, job: Job, quorum: QuorumClaim, now: float) -> None:
@@ -272,9 +275,9 @@ class JoinRequests:
         job.previous, job.standing = quorum, None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
-            job.standing.is_told = any(job.has_ended(*member) for member in quorum.members)
+            job.standing.is_end_published = any(job.has_ended(*member) for member in quorum.members)
 
-    def _call_off(self, job: Job, quorum: QuorumClaim) -> None:
+    def _invalidate(self, job: Job, quorum: QuorumClaim) -> None:
         """Invalidate a standing quorum that a later one has replaced, so that its members request another."""
         if quorum.formation:
             job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, 0, is_over=True))
@@ -298,7 +301,7 @@ class JoinRequests:
         if holder is None and len(job.members) >= admission.MEMBERS_MAX:
             return
         absent = Member(job.job_id, replica_id, incarnation, MemberState.SUSPECT, now)
-        absent.has_asked = True
+        absent.has_requested = True
         self._members.add(absent)
         self._await_return(absent, now)
 

@@ -44,41 +44,41 @@ class Leases:
         self._recover(slot, Trigger.HELLO, now)
         self._start(slot, now)
 
-    def heartbeat(self, peer: bytes, beat: Heartbeat, now: float) -> None:
+    def heartbeat(self, peer: bytes, heartbeat: Heartbeat, now: float) -> None:
         """Handle ``Heartbeat``. This is the lighthouse's hot path and must stay cheap."""
-        slot = self._members.find(peer, beat.token)
+        slot = self._members.find(peer, heartbeat.token)
         if slot is None:
             return
         member = slot.member
-        if member.incarnation != beat.incarnation or member.state > _SUSPECT:
-            self._members.tell_to_rejoin(peer, slot, beat.incarnation)
+        if member.incarnation != heartbeat.incarnation or member.state > _SUSPECT:
+            self._members.send_rejoin(peer, slot, heartbeat.incarnation)
             return
         if now - slot.heartbeat_at > self._settings.heartbeat_timeout_s:
             slot.returned_at = now
         slot.heartbeat_at = now
-        slot.step = beat.step
-        if slot.group_rank == 0 and beat.step != member.step:
-            member.step = beat.step
+        slot.step = heartbeat.step
+        if slot.group_rank == 0 and heartbeat.step != member.step:
+            member.step = heartbeat.step
             job = self._members.jobs[member.job_id]
-            job.incidents.stepped(member.replica_id, beat.step, member.answer, now)
-            job.saw_step(member, beat.step, now)
+            job.incidents.stepped(member.replica_id, heartbeat.step, member.answer, now)
+            job.saw_step(member, heartbeat.step, now)
         if peer:
             slot.listener_peer = peer
         if member.state is _SUSPECT:
             self._recover(slot, Trigger.HEARTBEAT, now)
-        if beat.threaded is slot.threaded:
+        if heartbeat.threaded is slot.threaded:
             self._timers.leases.renew(slot, now)
         else:
-            slot.threaded = beat.threaded
+            slot.threaded = heartbeat.threaded
             self._start(slot, now)
-        if beat.stopped is not slot.stopped:
-            slot.stopped, slot.returned_at = beat.stopped, now
+        if heartbeat.stopped is not slot.stopped:
+            slot.stopped, slot.returned_at = heartbeat.stopped, now
             length_s = self._stopped_s(slot)
-            self._timers.run_while(beat.stopped, Timer.STOPPED, slot, now, length_s)
-        if beat.stops > member.stops:
-            self._members.stop_wanted(member, beat.stops)
-        if beat.progress != slot.progress or beat.phase is not slot.phase:
-            self._progress(slot, beat, now)
+            self._timers.run_while(heartbeat.stopped, Timer.STOPPED, slot, now, length_s)
+        if heartbeat.stops > member.stops:
+            self._members.stop_wanted(member, heartbeat.stops)
+        if heartbeat.progress != slot.progress or heartbeat.phase is not slot.phase:
+            self._progress(slot, heartbeat, now)
 
     def connection_lost(self, topic: bytes, now: float) -> None:
         """Mark the rank whose listener subscribed to this topic as suspect."""
@@ -104,8 +104,8 @@ class Leases:
         if self.postpones(slot, now):
             self._postpone(timer, slot, now)
             return
-        if timer in (Timer.LEASE, Timer.GRACE) and self._is_out_of_reach(slot, now):
-            self._hold(slot, now)
+        if timer in (Timer.LEASE, Timer.GRACE) and self._is_quorum_unreachable(slot, now):
+            self._keep_suspect(slot, now)
             return
         if timer is Timer.LEASE:
             trigger, kind = Trigger.LEASE_EXPIRED, CauseKind.HEARTBEAT_TIMEOUT
@@ -128,28 +128,28 @@ class Leases:
 
     # --- an unreachable standing quorum
 
-    def _is_out_of_reach(self, slot: Slot, now: float) -> bool:
+    def _is_quorum_unreachable(self, slot: Slot, now: float) -> bool:
         """Return whether all members of a standing quorum went silent together.
 
         That indicates a network partition, so they may still be training.
         """
         job = self._members.jobs[slot.member.job_id]
         standing = job.standing
-        if standing is None or standing.is_told or not standing.may_go_on(now):
+        if standing is None or standing.is_end_published or not standing.may_be_training(now):
             return False
         if not standing.has(slot.member.replica_id, slot.member.incarnation):
             return False
         together_until = slot.heartbeat_at + INTERVALS_TOGETHER * self._settings.heartbeat_interval_s
-        return standing.is_held or (
+        return standing.is_unreachable or (
             now > together_until and all(s.heartbeat_at <= together_until for s in self._standing_ranks(job))
         )
 
-    def _hold(self, slot: Slot, now: float) -> None:
+    def _keep_suspect(self, slot: Slot, now: float) -> None:
         """Keep the rank suspect until a member of its quorum reconnects or the quorum's lease expires."""
         job = self._members.jobs[slot.member.job_id]
         assert job.standing is not None
-        if not job.standing.is_held:
-            job.standing.is_held = True
+        if not job.standing.is_unreachable:
+            job.standing.is_unreachable = True
             names = listed(job.standing.members)
             text = (
                 f"No heartbeats from any member of the standing quorum ({names}); they may still be training"
@@ -160,14 +160,14 @@ class Leases:
         self._start(slot, now)
         self._members.changed(job.job_id)
 
-    def _release(self, job: Job, now: float) -> None:
+    def _extend_quorum_leases(self, job: Job, now: float) -> None:
         """Extend the leases of a standing quorum's ranks, because one of them has reconnected.
 
         The others may need as much time to reconnect as they were cut off, since their retransmission and
         reconnect intervals have grown in the meantime.
         """
         assert job.standing is not None
-        job.standing.is_held = False
+        job.standing.is_unreachable = False
         for slot in self._standing_ranks(job):
             self._start(slot, now, min(now - slot.heartbeat_at, RETURN_S_MAX))
 
@@ -193,10 +193,10 @@ class Leases:
     def _stopped_s(self, slot: Slot) -> float:
         return max(self._settings.heartbeat_timeout_s, slot.min_timeout_s)
 
-    def _start(self, slot: Slot, now: float, more_s: float = 0.0) -> None:
+    def _start(self, slot: Slot, now: float, extra_s: float = 0.0) -> None:
         settings = self._settings
         length_s = settings.thread_heartbeat_timeout_s if slot.threaded else settings.heartbeat_timeout_s
-        self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + more_s)
+        self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + extra_s)
 
     def _recover(self, slot: Slot, trigger: Trigger, now: float) -> None:
         """Mark a rank as no longer suspect.
@@ -205,8 +205,12 @@ class Leases:
         """
         member = slot.member
         standing = self._members.jobs[member.job_id].standing
-        if standing is not None and standing.is_held and standing.has(member.replica_id, member.incarnation):
-            self._release(self._members.jobs[member.job_id], now)
+        if (
+            standing is not None
+            and standing.is_unreachable
+            and standing.has(member.replica_id, member.incarnation)
+        ):
+            self._extend_quorum_leases(self._members.jobs[member.job_id], now)
         if slot.suspect:
             slot.suspect = False
             self._timers.stop(Timer.GRACE, slot)
@@ -217,17 +221,17 @@ class Leases:
             self._members.changed(member.job_id)
         member.transition(trigger, now)
 
-    def _progress(self, slot: Slot, beat: Heartbeat, now: float) -> None:
+    def _progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
         """Update the member's watchdog. A fixed progress timeout has a timer for each rank that computes."""
-        if beat.phase is not slot.phase:
-            slot.member.watchdog.step(PHASE_SIGNALS[beat.phase], now, slot.group_rank)
-        elif beat.phase is Phase.HEAL:
+        if heartbeat.phase is not slot.phase:
+            slot.member.watchdog.step(PHASE_SIGNALS[heartbeat.phase], now, slot.group_rank)
+        elif heartbeat.phase is Phase.HEAL:
             slot.healed_at = now
         slot.member.watchdog.step(Signal.ARM, now)
-        slot.progress, slot.phase = beat.progress, beat.phase
+        slot.progress, slot.phase = heartbeat.progress, heartbeat.phase
         if not slot.progress_timeout_s or slot.member.has_auto_timeout:
             return
-        if beat.phase is Phase.COMPUTE:
+        if heartbeat.phase is Phase.COMPUTE:
             self._timers.start(Timer.STALLED, slot, now, slot.progress_timeout_s)
         else:
             self._timers.stop(Timer.STALLED, slot)

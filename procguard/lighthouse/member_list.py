@@ -95,7 +95,7 @@ class MemberList:
         """Schedule a job's notifications and quorum decision for the end of the batch."""
         self.changed_jobs[job_id] = None
 
-    def tell_to_rejoin(self, peer: bytes, slot: Slot, claimed: Incarnation) -> None:
+    def send_rejoin(self, peer: bytes, slot: Slot, claimed: Incarnation) -> None:
         """Notify a process that its claimed incarnation has ended."""
         cause = self.jobs[slot.member.job_id].cause_of_end(slot.member.replica_id, claimed)
         self._outbox.send(peer, Rejoin(slot.token, claimed, cause))
@@ -131,65 +131,67 @@ class MemberList:
         if len(self.jobs[slot.member.job_id].live()) > 1:
             self.end_rank(slot, Trigger.STALLED, Cause(CauseKind.STALLED, text=blocked.text), now)
 
-    def obituary(self, peer: bytes, obituary: Obituary, now: float) -> None:
+    def exit_report(self, peer: bytes, exit_report: Obituary, now: float) -> None:
         """Handle an exit report. The token is remembered, because the process's Hello may be in flight."""
-        cause = obituary.cause
+        cause = exit_report.cause
         if cause.kind is CauseKind.OPERATOR:
             self._outbox.counters["obituaries in an operator's name"] += 1
             return
         trigger = Trigger.LEAVE if cause.kind is CauseKind.LEFT else Trigger.OBITUARY
-        for slot in self._named_by(obituary):
+        for slot in self._named_by(exit_report):
             member = slot.member
             if not member.has_exited:
-                member.step = max(member.step, obituary.step)
+                member.step = max(member.step, exit_report.step)
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
             elif (standing := self.jobs[member.job_id].standing) is not None:  # it had already timed out
                 standing.ended(member.replica_id, member.incarnation, cause.kind)
-        if obituary.token:
-            self.dead_tokens[obituary.token] = cause
+        if exit_report.token:
+            self.dead_tokens[exit_report.token] = cause
             drop_oldest(self.dead_tokens, DEAD_TOKENS_MAX)
-        self._outbox.acknowledge(peer, Ack(KIND_OF[Obituary], obituary.token))
+        self._outbox.acknowledge(peer, Ack(KIND_OF[Obituary], exit_report.token))
 
-    def _named_by(self, obituary: Obituary) -> list[Slot]:
+    def _named_by(self, exit_report: Obituary) -> list[Slot]:
         """Find ranks by token, or else by process. After an exec, one process can be a different member."""
-        if obituary.token:
-            slot = self.by_token.get(obituary.token)
+        if exit_report.token:
+            slot = self.by_token.get(exit_report.token)
             return [slot] if slot else []
-        job = self.jobs.get(obituary.job_id)
-        dead = obituary.process
+        job = self.jobs.get(exit_report.job_id)
+        dead = exit_report.process
         if job is None or not dead.boot_id or not dead.start_time:
             return []
         slots = [slot for member in job.members.values() for slot in member.slots.values()]
         return [slot for slot in slots if slot.process[1:] == dead[1:]]
 
-    def operator_asks(self, peer: bytes, asks: Kill | Drain, operator: str, now: float) -> None:
+    def operator_request(self, peer: bytes, command: Kill | Drain, operator: str, now: float) -> None:
         """Handle ``Kill`` and ``Drain``. Both apply only to the incarnation that they name."""
         if not operator:
-            self._outbox.counters[f"{type(asks).__name__.lower()}s asked for without an operator's key"] += 1
+            self._outbox.counters[
+                f"{type(command).__name__.lower()}s asked for without an operator's key"
+            ] += 1
             result = OperatorResult.NOT_ALLOWED
         else:
-            result = self._obey(asks, operator, now)
-        self._outbox.acknowledge(peer, OperatorAnswer(asks.replica_id, asks.incarnation, result))
+            result = self._apply_command(command, operator, now)
+        self._outbox.acknowledge(peer, OperatorAnswer(command.replica_id, command.incarnation, result))
 
-    def _obey(self, asks: Kill | Drain, operator: str, now: float) -> OperatorResult:
-        job = self.jobs.get(asks.job_id)
-        member = job.members.get(asks.replica_id) if job else None
-        if member is None or member.incarnation < asks.incarnation:
+    def _apply_command(self, command: Kill | Drain, operator: str, now: float) -> OperatorResult:
+        job = self.jobs.get(command.job_id)
+        member = job.members.get(command.replica_id) if job else None
+        if member is None or member.incarnation < command.incarnation:
             return OperatorResult.UNKNOWN
-        if not member.live or member.incarnation != asks.incarnation:
+        if not member.live or member.incarnation != command.incarnation:
             return OperatorResult.DONE
-        if isinstance(asks, Kill):
+        if isinstance(command, Kill):
             self.end(member, Trigger.OPERATOR, Cause(CauseKind.OPERATOR, text=operator), now)
-        elif asks.scope > member.stops:
-            reason = f"{operator}: {asks.reason}" if asks.reason else f"requested by {operator}"
-            self.stop_wanted(member, asks.scope, reason[:TEXT_MAX])
+        elif command.scope > member.stops:
+            reason = f"{operator}: {command.reason}" if command.reason else f"requested by {operator}"
+            self.stop_wanted(member, command.scope, reason[:TEXT_MAX])
         return OperatorResult.DONE
 
     def stop_wanted(self, member: Member, scope: StopScope, reason: str = "") -> None:
         """Schedule a member, or its whole job, to stop. The next quorum carries the request."""
-        member.stops, member.stop_reason, member.stop_told_at = scope, reason, None
+        member.stops, member.stop_reason, member.stop_sent_step = scope, reason, None
         self.changed(member.job_id)
         who = f"Replica {member.replica_id} is" if scope is StopScope.GROUP else "All replicas are"
         why = f": {reason}" if reason else ""
@@ -220,7 +222,7 @@ class MemberList:
         self.changed(member.job_id)
         self._outbox.counters["members that left" if notice.left else "members that failed"] += 1
         slot = slot or next(iter(member.slots.values()), None)
-        self._outbox.later(self._log_end, member, cause, slot, member.step)
+        self._outbox.defer(self._log_end, member, cause, slot, member.step)
 
     def _log_end(self, member: Member, cause: Cause, slot: Slot | None, step: int) -> None:
         name = f"Replica {member.replica_id}"
@@ -268,8 +270,8 @@ class MemberList:
                 self._forget(member)
                 del job.members[member.replica_id]
         if not job.members:
-            job.incidents.all_ended(in_good_order=True, now=now)  # the next member starts a new run
-            if len(self.jobs) > ENDED_JOBS_MAX or not job.incidents.may_be_asked_for(now):
+            job.incidents.all_ended(gracefully=True, now=now)  # the next member starts a new run
+            if len(self.jobs) > ENDED_JOBS_MAX or not job.incidents.is_worth_keeping(now):
                 del self.jobs[job.job_id]
 
     def _forget(self, member: Member) -> None:

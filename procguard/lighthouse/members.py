@@ -41,7 +41,7 @@ from procguard.wire.snapshot_messages import MemberState
 if TYPE_CHECKING:
     from procguard.lighthouse.outcome.launch import Launch
 
-SPEAKERS_REMEMBERED_MAX = 8
+LISTENERS_KEPT_MAX = 8
 STEPS_OVERDUE = 10
 """A member is overdue after this many times its longest step without a quorum request."""
 
@@ -95,7 +95,7 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
 }
 
 
-class Speaker(NamedTuple):
+class ListenerInfo(NamedTuple):
     """A listener that represents a rank, as described by its Hello."""
 
     topic: bytes
@@ -140,7 +140,7 @@ class Slot:
         self.progress_timeout_s = hello.progress_timeout_s
         self.listener_peer = b""
         self.topic = b""
-        self.earlier: deque[Speaker] = deque(maxlen=SPEAKERS_REMEMBERED_MAX)
+        self.earlier: deque[ListenerInfo] = deque(maxlen=LISTENERS_KEPT_MAX)
         """Listeners that were replaced, oldest first."""
         self.suspect = False
         self.min_timeout_s = self.min_grace_s = 0.0
@@ -166,7 +166,7 @@ class Slot:
         if hello.topic:
             if self.topic and self.topic != hello.topic:
                 address = self.member.group_address if self.group_rank == 0 else ""
-                self.earlier.append(Speaker(self.topic, self.listener_peer, address))
+                self.earlier.append(ListenerInfo(self.topic, self.listener_peer, address))
             self.listener_peer = peer
             self.topic = hello.topic
 
@@ -183,13 +183,13 @@ class Member:
         "group_address",
         "group_run",
         "group_world_size",
-        "has_asked",
         "has_auto_timeout",
         "has_exited",
+        "has_requested",
         "health",
         "idle_since",
         "incarnation",
-        "is_condemned",
+        "is_restarting",
         "job_id",
         "launch",
         "longest_step_s",
@@ -205,7 +205,7 @@ class Member:
         "step",
         "step_seen",
         "stop_reason",
-        "stop_told_at",
+        "stop_sent_step",
         "stops",
         "watchdog",
     )
@@ -239,7 +239,7 @@ class Member:
         """The pending quorum request."""
         self.request_peer = b""
         """The connection of the last quorum request, to which the answer is sent."""
-        self.has_asked = False
+        self.has_requested = False
         """Whether it has requested a quorum at least once."""
         self.idle_since = now
         """When it last had a pending request or was seen to take a step. Only valid without a request."""
@@ -256,7 +256,7 @@ class Member:
         self.stops = StopScope.NONE
         """What stops after its next step, at its own request or an operator's."""
         self.stop_reason = ""
-        self.stop_told_at: int | None = None
+        self.stop_sent_step: int | None = None
         """The step at which a quorum told all its ranks to stop, or at which it stopped without a quorum."""
         self.health = MemberHealth()
         self.watchdog = Watchdog(now)
@@ -268,7 +268,7 @@ class Member:
         self.launch: Launch | None = None
         self.has_exited = False
         """Whether a rank is known to have exited or left. An evicted member may still hold its state."""
-        self.is_condemned = False
+        self.is_restarting = False
         """Whether one of its nodes was evicted, so that its agents are about to restart it."""
 
     @property
@@ -279,7 +279,7 @@ class Member:
     @property
     def is_regathering(self) -> bool:
         """Whether it is rejoining without a restart, and some of its ranks are still missing."""
-        return self.rounds > 0 and not self.has_asked and not self.complete
+        return self.rounds > 0 and not self.has_requested and not self.complete
 
     @property
     def compute_s(self) -> float:
@@ -308,22 +308,22 @@ class Member:
             self.state = state
             self.state_since = now
 
-    def starts_asking(self, asks: Participant, now: float) -> None:
+    def begin_request(self, participant: Participant, now: float) -> None:
         """Update the longest step time when a new quorum request arrives."""
-        steps = max(1, asks.step - self.step_seen)
+        steps = max(1, participant.step - self.step_seen)
         self.longest_step_s = max(self.longest_step_s, (now - self.idle_since) / steps)
 
     @property
-    def stop_to_tell(self) -> StopScope:
+    def unsent_stop(self) -> StopScope:
         """The scope of a scheduled stop that the member may not know about yet."""
-        return self.stops if self.stop_told_at is None else StopScope.NONE
+        return self.stops if self.stop_sent_step is None else StopScope.NONE
 
     @property
     def is_leaving(self) -> bool:
         """Whether it knows that it has taken its last step. It may still be saving a checkpoint."""
-        return self.stops is not StopScope.NONE and self.stop_told_at is not None and self.request is None
+        return self.stops is not StopScope.NONE and self.stop_sent_step is not None and self.request is None
 
-    def stops_asking(self, now: float) -> None:
+    def end_request(self, now: float) -> None:
         """Clear the pending request, which was answered, withdrawn or has expired."""
         self.request = None
         self.idle_since, self.step_seen = now, self.step
@@ -355,7 +355,7 @@ class Job:
         """The last quorum."""
         self.claimed = False
         """Whether ``previous`` was learned from members' claims after a lighthouse restart."""
-        self.called_off = False
+        self.claim_invalidated = False
         """Whether the claimed quorum's members without a request were told that it is invalid."""
         self.formed_at = 0.0
         """When ``previous`` was formed or, if claimed, learned."""

@@ -80,7 +80,7 @@ FAST_RATE_PER_S = 2_000
 COLLECT_S = 0.001
 """How long to let heartbeats accumulate during a burst."""
 LOG_INTERVAL_S = 1.0
-REST_S = 0.003
+YIELD_S = 0.003
 """How long the loop idles so that members can process what it has sent."""
 REFUSALS_KEPT_MAX = 100
 FILES_RUN_OUT = (
@@ -126,14 +126,14 @@ class Service:
         self._turned_at = clock()
         self._rate = _Rate(self._turned_at)
         self._invalid_frames, self._failed_handshakes = _LimitedLog(), _LimitedLog()
-        self._refused_keys, self._own_errors = _LimitedLog(), _LimitedLog()
+        self._refused_keys, self._internal_errors = _LimitedLog(), _LimitedLog()
         self._levels = PeerLevels()
         self._refused: dict[str, None] = {}
         """The rejection messages that were already logged, oldest first."""
         self._log_lines: list[Log] = []
         self._saw_invalid = False
-        self._has_told = False
-        """Whether a message was sent since the last call of ``_rest``."""
+        self._has_sent = False
+        """Whether a message was sent since the last call of ``_yield_cpu``."""
         self._perform: dict[type, Callable[[Any], None]] = {
             SendMessage: self._send,
             Publish: self._publish,
@@ -158,18 +158,18 @@ class Service:
             self._transport.wait(0.0)  # refresh the poll result from before the pause
         else:
             self._transport.wait(wait_s)
-        now = self._look_at_clock(wait_s)
+        now = self._check_clock(wait_s)
         self._turned_at = now
         if not self._rate.fast:
-            if self._takes_heartbeat(now, deadline):
+            if self._handle_first_frame(now, deadline):
                 return
-            now = self._look_at_clock()
+            now = self._check_clock()
         now = self._read_inbox(now)
         self._step(TurnEnded(), now)
-        self._rest()
+        self._yield_cpu()
         self._write_log()
 
-    def _look_at_clock(self, waited_s: float = 0.0) -> float:
+    def _check_clock(self, waited_s: float = 0.0) -> float:
         """Return the current time, and report to the core if this process stalled in or before this turn."""
         now = self._clock()
         gap_s = now - self._turned_at - waited_s
@@ -178,7 +178,7 @@ class Service:
             self._step(LoopStalled(gap_s), now)
         return now
 
-    def _takes_heartbeat(self, now: float, deadline: float) -> bool:
+    def _handle_first_frame(self, now: float, deadline: float) -> bool:
         """Process the first frame of a turn, send its effects, and return whether the turn is complete.
 
         Normally that frame is a heartbeat that changes nothing. Then nothing needs checking before the next
@@ -189,11 +189,11 @@ class Service:
         for inbound in batch:
             is_heartbeat = self._receive(inbound, now)
         self._rate.count(is_heartbeat, now)
-        has_effects = self._has_told or self._log_lines or self._core.awaits_end
+        has_effects = self._has_sent or self._log_lines or self._core.has_pending_work
         if is_heartbeat and now < deadline and not has_effects:
             return True
         self._step(BatchEnded(), now)
-        self._rest()
+        self._yield_cpu()
         return False
 
     def _read_inbox(self, now: float) -> float:
@@ -211,15 +211,15 @@ class Service:
                 return now
             self._step(BatchEnded(), now)
             if not self._saw_invalid:  # yielding the CPU in a flood only lets the backlog grow
-                self._rest()
-            now = self._look_at_clock()
+                self._yield_cpu()
+            now = self._check_clock()
 
-    def _rest(self) -> None:
+    def _yield_cpu(self) -> None:
         """Yield the CPU to the recipients of recent messages, unless there is more to read."""
-        if self._has_told:
-            self._has_told = False
+        if self._has_sent:
+            self._has_sent = False
             os.sched_yield()  # the transport's I/O thread may need this core to send the messages
-            self._transport.wait(REST_S)
+            self._transport.wait(YIELD_S)
 
     def _receive(self, inbound: Inbound, now: float) -> bool:
         """Handle one inbound event, and return whether it was a heartbeat."""
@@ -296,17 +296,17 @@ class Service:
         except Exception as error:  # noqa: BLE001 - a bug, logged in full; see the module's docstring
             self._counters["errors of the lighthouse itself"] += 1
             text = f"Internal error: {type(event).__name__} failed and was dropped; please report this bug"
-            self._own_errors.write(now, text, logging.ERROR, error)
+            self._internal_errors.write(now, text, logging.ERROR, error)
 
     def _send(self, effect: SendMessage) -> None:
-        self._has_told = True
+        self._has_sent = True
         frame = encode(effect.message, self._levels.for_peers(effect.peers))
         for peer in effect.peers:
             if not self._transport.send(peer, frame):
                 self._counters["answers dropped (peer gone, or not reading)"] += 1
 
     def _publish(self, effect: Publish) -> None:
-        self._has_told = True
+        self._has_sent = True
         frame = encode(effect.message, self._levels.for_job(effect.job_id))
         self._transport.publish(notice_topic(effect.job_id) + frame)
 
@@ -345,12 +345,12 @@ class _LimitedLog:
 
     def __init__(self) -> None:
         self._next_at = -inf
-        self._left_out = 0
+        self._suppressed = 0
 
     def suppresses(self, now: float) -> bool:
         """Return whether it is too early for another line, and count that line as suppressed if so."""
         too_early = now < self._next_at
-        self._left_out += too_early
+        self._suppressed += too_early
         return too_early
 
     def write(
@@ -358,7 +358,7 @@ class _LimitedLog:
     ) -> None:
         if self.suppresses(now):
             return
-        before = f" ({self._left_out} similar messages suppressed)" if self._left_out else ""
+        before = f" ({self._suppressed} similar messages suppressed)" if self._suppressed else ""
         logger.log(level, "%s%s", text, before, exc_info=error)
         self._next_at = now + LOG_INTERVAL_S
-        self._left_out = 0
+        self._suppressed = 0

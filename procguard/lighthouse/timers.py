@@ -42,11 +42,11 @@ class Timer(IntEnum):
     """A member's quorum request expires."""
     JOIN = auto()
     """A job has enough requests for a quorum and waits for its remaining members."""
-    CALL_OFF = auto()
+    CLAIMED_QUORUM = auto()
     """Some members of a job's quorum from before a lighthouse restart wait for the others."""
     NODES_AWAITED = auto()
     """A run has enough nodes for a round and waits for more."""
-    TRIAL = auto()
+    RESTART_LIMIT = auto()
     """A run's workers have exceeded the restart limit, unless a lost node turns out to be the cause."""
     NODES_RETURN = auto()
     """The nodes of a run's round from before a lighthouse restart may still reconnect."""
@@ -60,7 +60,7 @@ class Timer(IntEnum):
 
 _MEMBER_TIMERS = (Timer.RETURN, Timer.REQUEST)
 _SLOT_TIMERS = (Timer.GRACE, Timer.STOPPED, Timer.STALLED)
-_RETURN_TIMERS = frozenset({Timer.RETURN, Timer.CALL_OFF, Timer.NODES_RETURN, Timer.SETTLE})
+_RETURN_TIMERS = frozenset({Timer.RETURN, Timer.CLAIMED_QUORUM, Timer.NODES_RETURN, Timer.SETTLE})
 
 
 class Timers:
@@ -70,7 +70,7 @@ class Timers:
         self.leases: Timeouts[Slot] = Timeouts()
         self.others: Timeouts[tuple[Timer, Any]] = Timeouts()
         self._first_return_at = self._last_return_at = -inf
-        self._patience_s = 0.0
+        self._return_wait_s = 0.0
 
     def start(self, timer: Timer, subject: Any, now: float, length_s: float) -> None:
         """Start or restart a timer. ``subject`` is a slot, member, job or run, or None for the lighthouse."""
@@ -103,16 +103,16 @@ class Timers:
         self.leases.prolong_all(now, stalled_s)
         self.others.prolong_all(now, stalled_s)
 
-    def came_back(self, now: float, timeout_s: float) -> None:
+    def reconnected(self, now: float, timeout_s: float) -> None:
         """Record a reconnect after a restart, and give the remaining processes at least ``timeout_s`` more.
 
         Thousands of simultaneous reconnects take many seconds. Refused clients retry with increasing backoff,
         so the remaining ones get as much time as the reconnects have taken so far.
         """
-        if now > self._last_return_at + self._patience_s:
+        if now > self._last_return_at + self._return_wait_s:
             self._first_return_at = now
         self._last_return_at = now
-        self._patience_s = max(timeout_s, now - self._first_return_at)
+        self._return_wait_s = max(timeout_s, now - self._first_return_at)
 
     def next(self) -> float:
         """Return the earliest time at which a timer may expire."""
@@ -122,7 +122,7 @@ class Timers:
         """Yield each timer that has expired, with its subject; leases come last."""
         for timer, subject in self.others.due(now):
             if timer in _RETURN_TIMERS and self._are_returning(now):
-                self.start(timer, subject, self._last_return_at, self._patience_s)
+                self.start(timer, subject, self._last_return_at, self._return_wait_s)
             else:
                 yield timer, subject
         for slot in self.leases.due(now):
@@ -130,4 +130,4 @@ class Timers:
 
     def _are_returning(self, now: float) -> bool:
         is_late = now >= self._first_return_at + RETURNS_S_MAX
-        return now < self._last_return_at + self._patience_s and not is_late
+        return now < self._last_return_at + self._return_wait_s and not is_late

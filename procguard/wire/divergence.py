@@ -20,7 +20,7 @@ from typing import NamedTuple
 from procguard.wire.messages import Divergence, Participant
 
 MARK = b"\n\x01state "
-_SAID = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
+_CHECKSUM_LINE = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
 
 
 class StateSum(NamedTuple):
@@ -34,19 +34,19 @@ class StateSum(NamedTuple):
     """Set if the comparison verifies a heal: the step at which this replica healed or resumed, or 0."""
 
 
-def with_sum(text: bytes, said: StateSum | None) -> bytes:
+def with_sum(text: bytes, reported: StateSum | None) -> bytes:
     """Build a participant's ``data`` from its text and checksum."""
-    if said is None:
+    if reported is None:
         return text
-    sums = " ".join([f"{each:016x}" for each in said.sums])
-    after = "" if said.healed_at is None else f" after {said.healed_at}"
-    return text + MARK + f"{'heal' if said.heals else 'tell'} {sums}{after}".encode()
+    sums = " ".join([f"{each:016x}" for each in reported.sums])
+    after = "" if reported.healed_at is None else f" after {reported.healed_at}"
+    return text + MARK + f"{'heal' if reported.heals else 'tell'} {sums}{after}".encode()
 
 
 def parted(data: bytes) -> tuple[bytes, StateSum | None]:
     """Split ``data`` into the arguments of ``with_sum``. Data in any other format is returned as text."""
     text, mark, last = data.rpartition(MARK)
-    match = _SAID.fullmatch(last) if mark else None
+    match = _CHECKSUM_LINE.fullmatch(last) if mark else None
     if match is None:
         return data, None
     sums = tuple([int(each, 16) for each in match[2].split()])
@@ -55,9 +55,9 @@ def parted(data: bytes) -> tuple[bytes, StateSum | None]:
 
 def of_group(ranks: Iterable[Participant]) -> StateSum | None:
     """Combine the checksums of a group's ranks, in order. Return None if any rank has none."""
-    said = [parted(rank.data)[1] for rank in ranks]
-    known = [each for each in said if each is not None]
-    if len(known) < len(said):
+    reported = [parted(rank.data)[1] for rank in ranks]
+    known = [each for each in reported if each is not None]
+    if len(known) < len(reported):
         return None
     sums = tuple([one for each in known for one in each.sums])
     healed_at = max([each.healed_at for each in known if each.healed_at is not None], default=None)
@@ -66,18 +66,18 @@ def of_group(ranks: Iterable[Participant]) -> StateSum | None:
 
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     """Return how a quorum's replicas differ, or None if they agree or too few report a checksum."""
-    said = [(p, state) for p in participants if MARK in p.data and (state := parted(p.data)[1])]
-    if len(said) < 2:  # the common case, so return early
+    reported = [(p, state) for p in participants if MARK in p.data and (state := parted(p.data)[1])]
+    if len(reported) < 2:  # the common case, so return early
         return None
     furthest = max((p.step, p.committed_in) for p in participants)
-    compared = {p.replica_id: state for p, state in said if (p.step, p.committed_in) == furthest}
+    compared = {p.replica_id: state for p, state in reported if (p.step, p.committed_in) == furthest}
     counted = Counter([state.sums for state in compared.values()])
     if len(counted) < 2:
         return None
     verifies = any(state.healed_at is not None for state in compared.values())
     sums = min(compared.values(), key=lambda state: (state.healed_at or 0, -counted[state.sums])).sums
-    alike = tuple([name for name, state in compared.items() if state.sums == sums])
-    majority = alike if verifies or 2 * len(alike) > len(compared) else ()
+    matching = tuple([name for name, state in compared.items() if state.sums == sums])
+    majority = matching if verifies or 2 * len(matching) > len(compared) else ()
     odd = tuple([name for name in compared if name not in majority])
     healing = tuple([name for name in odd if majority and compared[name].heals])
     return Divergence(furthest[0], odd, majority, healing)

@@ -745,8 +745,8 @@ class Divergence(NamedTuple):
         odd, when = _enumerated(self.odd), f"after step {self.step}"
         if not self.majority:
             return f"the states of {odd} differ {when}; there is no majority, so no replica is healed"
-        cure = f"; {_enumerated(self.healing)} will heal" if self.healing else ""
-        return f"the state of {odd} differs from that of {_enumerated(self.majority)} {when}{cure}"
+        healing_note = f"; {_enumerated(self.healing)} will heal" if self.healing else ""
+        return f"the state of {odd} differs from that of {_enumerated(self.majority)} {when}{healing_note}"
 
 
 def _enumerated(names: tuple[str, ...]) -> str:

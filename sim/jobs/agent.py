@@ -38,7 +38,7 @@ from sim.jobs.rank import Rank
 from sim.jobs.system import Queue, Socket
 from sim.listening import BOOT_LAST_S, SimListener, Status
 from sim.member import TrainerProcess
-from sim.tasks import Computer, Task
+from sim.tasks import OsProcess, Task
 
 if TYPE_CHECKING:
     from sim.jobs.cluster import Cluster
@@ -62,7 +62,7 @@ class _NodeMembership:
         self._hello = Hello(f"rdzv/{agent.run_id}", agent.name, self.token, process)
         self.listener = SimListener(
             agent, cluster.network, agent.launcher.path, cluster.random, cluster.world.numbers,
-            threaded=False, heard=lambda: agent.computer.do(self._read),
+            threaded=False, on_readable=lambda: agent.os_process.do(self._read),
         )  # fmt: skip
         self.listener.link.send(Joining(self._hello))
         self.client = LighthouseClient(agent.connect(), self._hello, WHERE, self._joined, cluster.clock)
@@ -98,7 +98,7 @@ class Agent:
 
     cluster: Cluster
     launcher: Launcher
-    computer: Computer
+    os_process: OsProcess
     name: str
     run_id: str
 
@@ -107,7 +107,7 @@ class Agent:
         self.launcher, self.group, self._share = launcher, str(share.replica), share
         self.name = f"agent{self.group}.{share.node_rank}#{cluster.world.numbers()}"
         self.run_id = f"train-replica{self.group}"
-        self.computer, self.status = Computer(cluster.clock), Status()
+        self.os_process, self.status = OsProcess(cluster.clock), Status()
         self.is_stopped = False
         self.cause: Cause | None = None
         self.workers: list[Rank] = []
@@ -123,11 +123,11 @@ class Agent:
         self._kill_alarm: Alarm | None = None
         self._is_stopping = self._handles_signals = False
         self._sockets: list[Socket] = []
-        self._task = Task(self.computer, self._run, self._raised)
+        self._task = Task(self.os_process, self._run, self._raised)
 
     @property
     def is_alive(self) -> bool:
-        return not self.computer.dead
+        return not self.os_process.dead
 
     def connect(self) -> Socket:
         self._sockets.append(Socket(self.cluster.network, self.launcher.path))
@@ -142,14 +142,14 @@ class Agent:
             else:
                 self.die(-number)
 
-        self.cluster.clock.after(0.0, self.computer.do, deliver)
+        self.cluster.clock.after(0.0, self.os_process.do, deliver)
 
     def die(self, code: int = -signal.SIGKILL, *, vanished: bool = False) -> None:
         """Exit and kill the workers. A negative ``code`` stands for a signal."""
         if not self.is_alive:
             return
         self.cluster.line(f"{self.name}: exits with {code}")
-        self.computer.die()
+        self.os_process.die()
         for worker in self.workers:
             worker.die(vanished=vanished)
         for socket in self._sockets:
@@ -164,7 +164,7 @@ class Agent:
 
     def stepped(self, worker: Rank, step: int) -> None:
         self._steps.hear(Report(worker.number, step))
-        self.computer.do(self._report)
+        self.os_process.do(self._report)
 
     def worker_ended(self, worker: TrainerProcess) -> None:
         self._inbox.put(worker)
@@ -268,16 +268,16 @@ class Agent:
         provenance = Provenance(self.launcher.launch_id, self.group, attempt, round_.restart_count > 0)
         self.workers = [Rank(self, at, round_.group_rank * size + at, provenance) for at in range(size)]
         for worker in self.workers:
-            self.cluster.judge.rank_starts(worker)
+            self.cluster.invariants.rank_starts(worker)
 
     def _stop(self, stop: core.StopWorkers) -> None:
         for worker in self.workers:
             if worker.is_alive:
-                self.cluster.judge.terminates(worker, stop.because)
+                self.cluster.invariants.terminates(worker, stop.because)
                 worker.receive_signal(stop.signal or signal.SIGTERM)
         if not self._is_stopping:
             self._is_stopping = True
-            self._kill_alarm = self.cluster.clock.after(SHUTDOWN_TIMEOUT_S, self.computer.do, self._kill)
+            self._kill_alarm = self.cluster.clock.after(SHUTDOWN_TIMEOUT_S, self.os_process.do, self._kill)
         self._check_stopped()
 
     def _kill(self) -> None:
@@ -293,7 +293,7 @@ class Agent:
     def _raised(self, error: Exception) -> None:
         self.cluster.line(f"{self.name}: {type(error).__name__}: {error}")
         if not isinstance(error, ProcGuardError):
-            self.cluster.judge.bug(error)
+            self.cluster.invariants.bug(error)
         self._exit(code_for(error))
 
     def _exit(self, code: int) -> None:

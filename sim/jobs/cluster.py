@@ -16,19 +16,19 @@ from procguard.wire.messages import Leave, StopScope
 from sim.clock import VirtualClock
 from sim.collective import Fabric
 from sim.fleet import Result
-from sim.groups import Places
+from sim.groups import GroupNetworks
 from sim.invariants import OWN_ERRORS, Findings
 from sim.jobs.agent import Agent
-from sim.jobs.invariants import Judge
+from sim.jobs.invariants import JobInvariants
 from sim.jobs.launcher import Launcher
 from sim.jobs.plan import QUORUM_TIMEOUT_S, Fault, JobPlan, Kind
 from sim.jobs.rank import Checkpoint, Rank
 from sim.jobs.system import virtual_system
 from sim.lighthouse import Lighthouse, WatchedCore
 from sim.listening import numbering
-from sim.member import Sees, World
+from sim.member import World
 from sim.network import Network, Path
-from sim.tasks import Computer
+from sim.tasks import OsProcess
 
 EXIT_S = 8 * QUORUM_TIMEOUT_S
 """The deadline for launchers to exit after the last fault. Without a lighthouse, each restart times out."""
@@ -42,11 +42,13 @@ class Cluster:
         self.plan, self.clock, self.random = plan, VirtualClock(), Random(f"cluster {plan.seed}")
         self.findings = Findings(self.clock, trace)
         self.line = self.findings.line
-        self.judge = Judge(self)
+        self.invariants = JobInvariants(self)
         self.network = Network(self.clock, Random(f"network {plan.seed}"))
         fabrics = [Fabric(self.clock, self.random) for _ in range(plan.ranks)]
-        places = Places(self.clock, self.random, self._path)
-        self.world = World(self.clock, self.network, fabrics, places, numbering(), cast("Sees", self.judge))
+        group_networks = GroupNetworks(self.clock, self.random, self._path)
+        self.world = World(
+            self.clock, self.network, fabrics, group_networks, numbering(), cast("Checker", self.invariants)
+        )
         self.lighthouse = Lighthouse(self.clock, self.network, plan.settings, 1, self._stepped, self._turned)
         self.checkpoint: Checkpoint | None = None
         self.launchers: list[Launcher] = []
@@ -54,7 +56,7 @@ class Cluster:
         self._paths = [self._path() for _ in range(plan.nodes)]
         self._faults = list(plan.faults)
         self._launches = self._pending_starts = 0
-        self._pauses: Counter[Computer | None] = Counter()
+        self._pauses: Counter[OsProcess | None] = Counter()
         """The number of active pauses per process. The key None stands for the lighthouse."""
         self._quiet_at = 0.0
 
@@ -68,14 +70,14 @@ class Cluster:
             if self.plan.launches_again and not self.findings.violations:
                 self._faults, self.checkpoint = [], None
                 self.clock.run_until(max(self._quiet_at, self.clock.now + self.random.choice([0.1, 20.0])))
-                self.judge.begin_launch(must_finish=True)
+                self.invariants.begin_launch(must_finish=True)
                 self._launch()
         except Exception as error:  # noqa: BLE001  # any exception is a bug, reported with its seed
-            self.judge.bug(error)
+            self.invariants.bug(error)
         findings, clock, ranks = self.findings, self.clock, self.plan.replicas * self.plan.ranks
         result = Result(
             self.plan.seed, list(findings.violations), findings.digest(), ranks, clock.events, clock.now,
-            self.judge.commit_count, 0,
+            self.invariants.commit_count, 0,
         )  # fmt: skip
         findings.mute()
         for launcher in self.launchers:
@@ -90,7 +92,7 @@ class Cluster:
 
     def kill_lighthouse(self) -> None:
         self.line("the lighthouse exits")
-        self.judge.lighthouse_exits()
+        self.invariants.lighthouse_exits()
         self.lighthouse.kill()
 
     def _launch(self) -> None:
@@ -101,7 +103,7 @@ class Cluster:
         began_at = self.clock.now
         while (self._pending_starts or self._live_launchers()) and not self.findings.violations:
             if self.clock.now > max(began_at, self._quiet_at) + EXIT_S:
-                self.judge.launchers_hang(self._live_launchers())
+                self.invariants.launchers_hang(self._live_launchers())
             self.clock.run_until(self.clock.now + 0.5)
 
     def _start_later(self, delay_s: float, node_rank: int, *, is_restart: bool = False) -> None:
@@ -112,7 +114,7 @@ class Cluster:
         self._pending_starts -= 1
         if is_restart and self.plan.nodes == 1:  # running the only launcher again is a new launch
             self._launches += 1
-            self.judge.begin_launch(must_finish=False)
+            self.invariants.begin_launch(must_finish=False)
         elif is_restart and not any(not each.was_signaled for each in self._live_launchers()):
             return  # the scheduler does not replace a node of a job that has ended
         if self._paths[node_rank].vanished:
@@ -126,7 +128,7 @@ class Cluster:
 
     def _stepped(self, core: WatchedCore, event: Event, effects: tuple[Effect, ...], now: float) -> None:
         if isinstance(event, MessageReceived) and isinstance(event.message, Leave):
-            self.judge.lighthouse_hears_leave(event.message.token)
+            self.invariants.leave_received(event.message.token)
         for effect in effects:
             if isinstance(effect, Log):
                 self.line(f"lighthouse: {effect.text}")
@@ -181,24 +183,24 @@ class Cluster:
         elif kind is Kind.SIGNAL:
             self._faults.clear()
             for launcher in launchers:
-                self.judge.dooms(self._processes([launcher]))
+                self.invariants.terminated_by_fault(self._processes([launcher]))
                 launcher.receive_signal(signal.SIGTERM)
         elif rank and not self._pauses[None]:
-            self.judge.drains(rank[0], whole_job=kind is Kind.STOP_JOB)
+            self.invariants.drains(rank[0], whole_job=kind is Kind.STOP_JOB)
             self.lighthouse.drain(rank[0], StopScope.JOB if kind is Kind.STOP_JOB else StopScope.GROUP)
 
     def _kill(self, fault: Fault, victims: Sequence[Process]) -> None:
         for victim in victims:
             self.line(f"  kills {victim.label if isinstance(victim, Rank) else victim.name}")
             if isinstance(victim, Launcher):
-                self.judge.dooms(self._processes([victim]))
-                is_replaced = fault.length_s < inf and not self.judge.has_delivered(victim)
+                self.invariants.terminated_by_fault(self._processes([victim]))
+                is_replaced = fault.length_s < inf and not self.invariants.has_delivered(victim)
                 victim.path.vanished = fault.kind is Kind.KILL_NODE
                 victim.die(vanished=victim.path.vanished)
                 if is_replaced:
                     self._start_later(fault.length_s, victim.node_rank, is_restart=True)
             else:
-                self.judge.dooms(victim.workers if isinstance(victim, Agent) else [victim])
+                self.invariants.terminated_by_fault(victim.workers if isinstance(victim, Agent) else [victim])
                 victim.die()
 
     def _restart_lighthouse(self, down_s: float) -> None:
@@ -206,7 +208,7 @@ class Cluster:
             return
         self.kill_lighthouse()
         if not self.plan.is_embedded:
-            self.judge.disconnects(self._live_launchers(), down_s, is_outage=True)
+            self.invariants.disconnects(self._live_launchers(), down_s, is_outage=True)
             self.clock.after(down_s, self.lighthouse.start)
         for launcher in self._live_launchers():
             if launcher.hosts_lighthouse:
@@ -217,34 +219,34 @@ class Cluster:
         is_node = fault.kind in (Kind.PAUSE_NODE, Kind.PAUSE_ALL_NODES, Kind.PAUSE_EVERYTHING)
         by_signal = by_signal and not is_node
         has_host = any(isinstance(each, Launcher) and each.hosts_lighthouse for each in victims)
-        computers: list[Computer | None] = []
+        os_processes: list[OsProcess | None] = []
         if fault.kind in (Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_EVERYTHING) or (is_node and has_host):
-            computers.append(None)
-            self.judge.disconnects(self._live_launchers(), fault.length_s, is_outage=True)
+            os_processes.append(None)
+            self.invariants.disconnects(self._live_launchers(), fault.length_s, is_outage=True)
         for victim in victims:
-            computers.append(victim.computer)
+            os_processes.append(victim.os_process)
             if not isinstance(victim, Launcher):
                 victim.is_stopped = victim.is_stopped or by_signal
                 is_rank = isinstance(victim, Rank)
                 listeners = victim.listeners if is_rank else [each.listener for each in victim.memberships]  # type: ignore[union-attr]
-                computers += [] if by_signal else [each.computer for each in listeners]
+                os_processes += [] if by_signal else [each.os_process for each in listeners]
         names = [each.label if isinstance(each, Rank) else each.name for each in victims]
         self.line(f"  {'stops' if by_signal else 'freezes'} {', '.join(names)}")
-        self.judge.pauses(victims, fault.length_s)
-        self._pauses.update(computers)
-        for computer in computers:
-            computer.stop() if computer else self.lighthouse.pause()
-        self.clock.after(fault.length_s, self._resume, victims, computers)
+        self.invariants.pauses(victims, fault.length_s)
+        self._pauses.update(os_processes)
+        for os_process in os_processes:
+            os_process.stop() if os_process else self.lighthouse.pause()
+        self.clock.after(fault.length_s, self._resume, victims, os_processes)
 
-    def _resume(self, victims: Sequence[Process], computers: list[Computer | None]) -> None:
+    def _resume(self, victims: Sequence[Process], os_processes: list[OsProcess | None]) -> None:
         self.line("a pause ends")
-        self._pauses.subtract(computers)
+        self._pauses.subtract(os_processes)
         for victim in victims:
-            if not isinstance(victim, Launcher) and not self._pauses[victim.computer]:
+            if not isinstance(victim, Launcher) and not self._pauses[victim.os_process]:
                 victim.is_stopped = False
-        for computer in self.random.sample(computers, len(computers)):
-            if not self._pauses[computer]:
-                computer.go_on() if computer else self.lighthouse.go_on(0.0)
+        for os_process in self.random.sample(os_processes, len(os_processes)):
+            if not self._pauses[os_process]:
+                os_process.resume() if os_process else self.lighthouse.resume(0.0)
 
     def _disconnect(self, fault: Fault, node: Launcher) -> None:
         """Cut nodes off from the lighthouse. An embedded lighthouse stays reachable from its own node."""
@@ -253,7 +255,7 @@ class Cluster:
         paths = [self._paths[node_rank] for node_rank in node_ranks]
         self.line(f"  of nodes {list(node_ranks)}")
         launchers = [each for each in self._live_launchers() if each.node_rank in node_ranks]
-        self.judge.disconnects(launchers, fault.length_s, is_outage=len(paths) == self.plan.nodes)
+        self.invariants.disconnects(launchers, fault.length_s, is_outage=len(paths) == self.plan.nodes)
         if fault.kind is Kind.RESET_CONNECTIONS:
             for socket in self.network.sockets:
                 if socket.path in paths and socket.connection is not None:

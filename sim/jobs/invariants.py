@@ -35,12 +35,12 @@ class Attempt:
     """The ranks of a replica that were started together.
 
     Attributes:
-        is_doomed: a fault, a signal or an earlier decision is already terminating it.
+        is_terminating: a fault, a signal or an earlier decision is already terminating it.
         absent_s: how long some, but not all, of its processes were paused or cut off.
     """
 
     ranks: list[Rank] = field(default_factory=list)
-    is_doomed: bool = False
+    is_terminating: bool = False
     absent_s: float = 0.0
 
     @property
@@ -57,7 +57,7 @@ class Attempt:
         return sum(succeeded) == self.ranks[0].plan.ranks
 
 
-class Judge:
+class JobInvariants:
     """Tracks the ground truth of the current launch, and reports violations of the invariants."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -73,7 +73,7 @@ class Judge:
         self.begin_launch(must_finish=False)
 
     def __getattr__(self, name: str) -> Callable[..., None]:
-        """Ignore the other events of ``member.Sees``."""
+        """Ignore the other events of ``member.Checker``."""
         return lambda *arguments: None
 
     def begin_launch(self, *, must_finish: bool) -> None:
@@ -92,10 +92,10 @@ class Judge:
 
     # --- faults
 
-    def dooms(self, processes: Sequence[Process]) -> None:
+    def terminated_by_fault(self, processes: Sequence[Process]) -> None:
         for each in processes:
             if isinstance(each, Rank):
-                self._attempts[each.attempt].is_doomed = True
+                self._attempts[each.attempt].is_terminating = True
 
     def drains(self, rank: Rank, *, whole_job: bool) -> None:
         self._was_stop_requested = True
@@ -117,7 +117,7 @@ class Judge:
         if code == DONE and any(rank.has_completed for rank in agent.workers):
             self._informed.setdefault(agent.launcher, self._clock.now)
 
-    def launcher_hears(self, launcher: Launcher, epoch: int) -> None:
+    def launcher_answered(self, launcher: Launcher, epoch: int) -> None:
         """Record that the lighthouse with this epoch has answered a launcher's report."""
         core, now = self._cluster.lighthouse.core, self._clock.now
         delivers = now > self._informed.get(launcher, inf) + TURN_S / 2
@@ -134,7 +134,7 @@ class Judge:
         """Return whether a launcher is done and about to exit. A restart would be a second launch."""
         return launcher in self._informed and not any(agent.is_alive for agent in launcher.agents.values())
 
-    def lighthouse_hears_leave(self, token: bytes) -> None:
+    def leave_received(self, token: bytes) -> None:
         ranks = [rank for attempt in self._attempts.values() for rank in attempt.ranks]
         if any(rank.hello.token == token and rank.has_completed for rank in ranks):
             self._lighthouse_knew_at = min(self._lighthouse_knew_at, self._clock.now)
@@ -158,14 +158,14 @@ class Judge:
     def terminates(self, rank: Rank, why: str) -> None:
         """Check that ProcGuard may terminate this rank, which destroys the state of its replica."""
         attempt = self._attempts.get(rank.attempt)
-        if attempt is None or attempt.is_doomed or not attempt.is_intact:
+        if attempt is None or attempt.is_terminating or not attempt.is_intact:
             return
-        attempt.is_doomed = True
+        attempt.is_terminating = True
         if not any(each.commits for each in attempt.ranks) or self._is_ending or self._has_job_stopped:
             return
         if any(each.has_stopped for each in attempt.ranks):
             return
-        others = [each.step for each in self._attempts.values() if each.is_intact and not each.is_doomed]
+        others = [each.step for each in self._attempts.values() if each.is_intact and not each.is_terminating]
         text = f"replica {rank.name} is ended at step {attempt.step} ({why})"
         if max(others, default=0) < max(1, attempt.step - 1):
             self._report("last-copy", f"{text}, but the other replicas are at {others}")
@@ -204,7 +204,7 @@ class Judge:
             self._witnesses.add(rank.agent.launcher)
         self._cluster.reached(rank.step)
 
-    def launcher_says(self, launcher: Launcher, text: str) -> None:
+    def launcher_logged(self, launcher: Launcher, text: str) -> None:
         self.line(f"{launcher.name}: {text}")
         if text.startswith("The job lost"):
             self._warned.add(launcher.name)

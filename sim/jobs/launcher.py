@@ -16,12 +16,12 @@ from sim.jobs.agent import SHUTDOWN_TIMEOUT_S, Agent
 from sim.jobs.system import File, Queue, Socket
 from sim.lighthouse import Disk
 from sim.network import Path
-from sim.tasks import Computer, Task
+from sim.tasks import OsProcess, Task
 
 if TYPE_CHECKING:
     from sim.jobs.cluster import Cluster
 
-LOOK_INTERVAL_S = 0.5
+POLL_INTERVAL_S = 0.5
 """The polling interval. It is longer than the real launcher's, to speed up the simulation."""
 
 
@@ -33,7 +33,7 @@ class Launcher:
         self.cluster, self.node_rank, self.path, self.launch_id = cluster, node_rank, path, launch_id
         self.name = f"launcher{node_rank}#{cluster.world.numbers()}"
         self.hosts_lighthouse = plan.is_embedded and node_rank == 0
-        self.computer, self.inbox = Computer(cluster.clock), Queue()
+        self.os_process, self.inbox = OsProcess(cluster.clock), Queue()
         self.started_at = cluster.clock.now
         self.was_signaled = False
         self.agents: dict[str, Agent] = {}
@@ -43,11 +43,11 @@ class Launcher:
         if self.hosts_lighthouse:
             cluster.lighthouse.start(Disk.NONE)
         self._socket = Socket(cluster.network, path)
-        self._task = Task(self.computer, self._run, cluster.judge.bug)
+        self._task = Task(self.os_process, self._run, cluster.invariants.bug)
 
     @property
     def is_alive(self) -> bool:
-        return not self.computer.dead
+        return not self.os_process.dead
 
     def file(self, name: str) -> File:
         return File(self._directory, name)
@@ -57,13 +57,13 @@ class Launcher:
         self.inbox.put(number)
 
     def restart_lighthouse(self) -> None:
-        self.cluster.clock.after(CHECK_S, self.computer.do, self.cluster.lighthouse.start)
+        self.cluster.clock.after(CHECK_S, self.os_process.do, self.cluster.lighthouse.start)
 
     def die(self, *, vanished: bool = False) -> None:
         """Exit, and kill the launcher's agents and its embedded lighthouse."""
         if not self.is_alive:
             return
-        self.computer.die()
+        self.os_process.die()
         self._socket.close()
         for agent in self.agents.values():
             agent.die(vanished=vanished)
@@ -74,7 +74,7 @@ class Launcher:
         code = self._supervise()
         if self.hosts_lighthouse and self.cluster.plan.nodes > 1:
             self._task.sleep(LINGER_S)
-        self.cluster.judge.launcher_exits(self, code)
+        self.cluster.invariants.launcher_exits(self, code)
         self.cluster.clock.after(0.0, self.die)
 
     def _supervise(self) -> int:
@@ -98,7 +98,7 @@ class Launcher:
             received = self._socket.received
             reporter.exchange(supervision)
             if self._socket.received > received and supervision._status is not None:
-                self.cluster.judge.launcher_hears(self, supervision._status.epoch)
+                self.cluster.invariants.launcher_answered(self, supervision._status.epoch)
             for effect in supervision.step(clock.now):
                 if isinstance(effect, core.Exit):
                     return effect.code
@@ -108,7 +108,7 @@ class Launcher:
                 self._directory[link.FINISHED] = b""
             if not supervision.has_started and clock.now - self.started_at > plan.quorum_timeout_s:
                 return LOST_PEERS
-            self._take(supervision, self.inbox.get(LOOK_INTERVAL_S))
+            self._take(supervision, self.inbox.get(POLL_INTERVAL_S))
 
     def _link(self, name: str) -> link.SupervisorLink:
         return link.SupervisorLink(cast("Any", self.file(f"{name}.json")))
@@ -124,13 +124,13 @@ class Launcher:
                 agent.receive_signal(event)
         elif event is not None:
             name, code = event
-            self.cluster.judge.agent_exits(self.agents[name], code)
+            self.cluster.invariants.agent_exits(self.agents[name], code)
             supervision.observe(name, self._status(name))
             supervision.agent_exited(name, code, f"exit code {code}")
 
     def _perform(self, effect: core.StartAgent | core.StopAgent | core.Say) -> None:
         if isinstance(effect, core.Say):
-            self.cluster.judge.launcher_says(self, effect.text)
+            self.cluster.invariants.launcher_logged(self, effect.text)
         elif isinstance(effect, core.StartAgent):
             self._link(effect.group).clear()
             self.agents[effect.group] = Agent(self, self._shares[effect.group])

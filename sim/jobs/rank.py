@@ -53,7 +53,7 @@ class Rank(TrainerProcess):
     def die(self, cause: Cause = Cause(CauseKind.PROCESS_EXIT, signal=9), *, vanished: bool = False) -> None:  # noqa: B008
         if self.is_alive:
             self.exit_cause = cause
-            self.cluster.judge.rank_exits(self, cause)
+            self.cluster.invariants.rank_exits(self, cause)
             super().die(cause, vanished=vanished)
 
     def receive_signal(self, number: int) -> None:
@@ -65,10 +65,10 @@ class Rank(TrainerProcess):
             else:
                 self.die(Cause(CauseKind.PROCESS_EXIT, signal=number))
 
-        self.world.clock.after(0.0, self.computer.do, deliver)
+        self.world.clock.after(0.0, self.os_process.do, deliver)
 
     def _train(self) -> None:
-        script, judge = self._script, self.cluster.judge
+        script, invariants = self._script, self.cluster.invariants
         self.task.sleep(script.start_s * self.random.uniform(0.2, 1.0))
         self.departure = DepartureFile(cast("Any", self.agent.departure_file), self._provenance)
         self.hello = self.client._requests.hello = self.hello._replace(provenance=self.departure.provenance)
@@ -79,7 +79,7 @@ class Rank(TrainerProcess):
             replica.load_state_dict(saved.progress)
         self.has_completed = self._loop(replica)
         self.has_stopped = not self.has_completed
-        judge.loop_ended(self)
+        invariants.loop_ended(self)
         if replica.steps_begun() and replica.participating_rank() == 0:
             self.task.sleep(script.save_s)
             self._save_checkpoint(replica)
@@ -110,11 +110,11 @@ class Rank(TrainerProcess):
 
     def _save_checkpoint(self, replica: Replica) -> None:
         if self.group_rank == 0:
-            self.cluster.judge.saves(self)
+            self.cluster.invariants.saves(self)
             self.cluster.checkpoint = Checkpoint(self.step, self.weights, replica.state_dict())
 
     def _raised(self, error: Exception) -> None:
-        self.cluster.judge.raised(self, error)
+        self.cluster.invariants.raised(self, error)
         if self.membership is not None:
             self.membership.report_uncaught(error)
         self._exit(code_for(error))

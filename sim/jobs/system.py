@@ -23,7 +23,7 @@ from procguard.client.rendezvous.session import NodeSession
 from procguard.wire import codec
 from sim.clock import Alarm, VirtualClock
 from sim.network import MemberEnd, Network, Path
-from sim.tasks import Computer, Task
+from sim.tasks import OsProcess, Task
 
 
 def current_task() -> Task:
@@ -80,7 +80,7 @@ class Condition:
     def wait(self, timeout_s: float = inf) -> None:
         task, waiting = current_task(), self._waiting
         waiting.append(task)
-        if not task.wait_until(lambda: waiting is not self._waiting, task.computer.clock.now + timeout_s):
+        if not task.wait_until(lambda: waiting is not self._waiting, task.os_process.clock.now + timeout_s):
             waiting.remove(task)
 
     def notify_all(self) -> None:
@@ -94,16 +94,16 @@ class Queue:
 
     def __init__(self) -> None:
         self._items: deque[Any] = deque()
-        self._news = Condition()
+        self._changed = Condition()
 
     def put(self, item: object) -> None:
         self._items.append(item)
-        self._news.notify_all()
+        self._changed.notify_all()
 
     def get(self, timeout_s: float = inf) -> Any:
         """Return the next item, or None after the timeout."""
         if not self._items:
-            self._news.wait(timeout_s)
+            self._changed.wait(timeout_s)
         return self._items.popleft() if self._items else None
 
 
@@ -111,9 +111,9 @@ class Socket(MemberEnd):
     """A connection to the lighthouse on which a task can block."""
 
     def __init__(self, network: Network, path: Path) -> None:
-        self._news = Condition()
+        self._changed = Condition()
         self.received = 0
-        self.on_input: Callable[[], None] = self._news.notify_all
+        self.on_input: Callable[[], None] = self._changed.notify_all
         super().__init__(network, path, lambda: self.on_input())  # noqa: PLW0108  # it may be replaced
 
     def receive(self, count_max: int) -> list[bytes]:
@@ -122,8 +122,8 @@ class Socket(MemberEnd):
         return frames
 
     def wait(self, timeout_s: float, fds: object = ()) -> list[int]:
-        if not self.talking.incoming:
-            self._news.wait(timeout_s)
+        if not self.request_socket.incoming:
+            self._changed.wait(timeout_s)
         return []
 
 
@@ -131,7 +131,7 @@ class _JobThread:
     def __init__(self, name: str) -> None:
         self._jobs = Queue()
         self.call = self._jobs.put
-        Task(current_task().computer, self._run, _reraise)
+        Task(current_task().os_process, self._run, _reraise)
 
     def close(self, timeout_s: float) -> None:
         """Do nothing, because the task ends with its process."""
@@ -149,12 +149,12 @@ class _Conversation(Conversation):
         self.news: Any = Condition()
         self._told_of, self._is_over = None, False
         self._socket, transport.on_input = transport, self.wake
-        self._computer: Computer = current_task().computer
+        self._os_process: OsProcess = current_task().os_process
         self._alarm: Alarm | None = None
 
     def wake(self, at: float = 0.0) -> None:
-        self._computer.clock.cancel(self._alarm)
-        self._alarm = self._computer.clock.at(at, self._computer.do, self._turn) if at < inf else None
+        self._os_process.clock.cancel(self._alarm)
+        self._alarm = self._os_process.clock.at(at, self._os_process.do, self._turn) if at < inf else None
 
     def close(self) -> None:
         self._is_over = True
@@ -163,7 +163,7 @@ class _Conversation(Conversation):
     def _turn(self) -> None:
         if self._is_over:
             return
-        for effect in self._take_in(self._socket.receive(RECEIVE_MAX), self._computer.clock.now):
+        for effect in self._take_in(self._socket.receive(RECEIVE_MAX), self._os_process.clock.now):
             if isinstance(effect, ToLighthouse):
                 self._socket.send(codec.encode(effect.message))
             else:
@@ -181,7 +181,7 @@ def _reraise(error: Exception) -> None:
     def fail() -> None:
         raise error
 
-    current_task().computer.clock.after(0.0, fail)
+    current_task().os_process.clock.after(0.0, fail)
 
 
 @contextmanager

@@ -14,16 +14,16 @@ import msgpack
 import pytest
 
 from fuzz.codec import (
-    TURNS,
+    ROTATION,
     Decoder,
     Total,
     decoders,
     judge_message,
     payload_of,
+    run_chunk,
     same,
-    try_some,
 )
-from fuzz.mutation import HEAVY, ODD, Mutator, frame_of, frames_of
+from fuzz.mutation import EDGE_VALUES, HEAVY, Mutator, frame_of, frames_of
 from procguard.errors import ProtocolError
 from procguard.wire.codec import WIRE, Codec
 from procguard.wire.messages import Beacon, HelloWanted, Incarnation, Participant, Token
@@ -34,21 +34,21 @@ INPUTS = 24_000
 
 
 def test_a_fixed_sample_of_inputs_finds_no_failure() -> None:
-    chunk = try_some(SEED, 0, INPUTS)
+    chunk = run_chunk(SEED, 0, INPUTS)
     replays = [
         f"python -m fuzz.codec --seed {SEED} --only {f.number} ({f.decoder}: {f.text})"
         for f in chunk.failures
     ]
     assert not replays
-    for name in set(TURNS):
-        share = INPUTS * TURNS.count(name) // len(TURNS)
-        assert chunk.taken[name] + chunk.refused[name] == share
-        assert share // 50 < chunk.taken[name] < share // 4, "mostly wrong, and sometimes right"
+    for name in set(ROTATION):
+        share = INPUTS * ROTATION.count(name) // len(ROTATION)
+        assert chunk.accepted[name] + chunk.rejected[name] == share
+        assert share // 50 < chunk.accepted[name] < share // 4, "most inputs must be invalid, and some valid"
 
 
 def test_inputs_are_deterministic_in_any_order() -> None:
-    tried, rng = decoders(), Random()
-    made = [payload_of(tried, SEED, number, rng) for number in range(500)]
+    by_name, rng = decoders(), Random()
+    made = [payload_of(by_name, SEED, number, rng) for number in range(500)]
     others = decoders()
     assert [payload_of(others, SEED, number, Random()) for number in reversed(range(500))] == made[::-1]
     assert len({payload for _, payload in made}) > 450
@@ -69,7 +69,7 @@ def caught(
     hostile: Callable[[Random], bytes] | None = None,
 ) -> str:
     """Fuzz a wire decoder, and return the first error or an empty string."""
-    only = dict.fromkeys(TURNS, Decoder(hostile or decoders()["wire"].hostile, judge))
+    only = dict.fromkeys(ROTATION, Decoder(hostile or decoders()["wire"].hostile, judge))
     rng = Random()
     for number in range(inputs):
         _, payload = payload_of(only, SEED, number, rng)
@@ -100,12 +100,12 @@ class AnyFloat(NamedTuple):
     participant: Participant
 
 
-@pytest.mark.parametrize(("number", "careless"), [(4, AnyInt), (3, AnyFloat)])
-def test_a_field_without_constraints_is_caught(number: int, careless: Any) -> None:
-    codec: Codec[Any] = Codec(WIRE.version, {number: careless})
+@pytest.mark.parametrize(("number", "unbounded"), [(4, AnyInt), (3, AnyFloat)])
+def test_a_field_without_constraints_is_caught(number: int, unbounded: Any) -> None:
+    codec: Codec[Any] = Codec(WIRE.version, {number: unbounded})
     frames = frames_of(WIRE, [WIRE.kinds[number]], Random(SEED), 12)
-    said = caught(lambda payload: judge_message(codec, payload), hostile=Mutator(frames).hostile)
-    assert "should have been refused" in said
+    error = caught(lambda payload: judge_message(codec, payload), hostile=Mutator(frames).hostile)
+    assert "should have been rejected" in error
 
 
 def test_an_unexpected_exception_type_is_caught() -> None:
@@ -119,7 +119,7 @@ def test_an_unexpected_exception_type_is_caught() -> None:
 
 def test_a_slow_input_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fuzz.codec.SLOW_S", 0.0)
-    (failure,) = try_some(SEED, 0, 10).failures
+    (failure,) = run_chunk(SEED, 0, 10).failures
     assert failure.text.endswith("s of CPU")
 
 
@@ -154,12 +154,12 @@ def test_mutations_produce_varied_frames_with_every_special_value() -> None:
     made = {mutator.hostile(rng) for _ in range(20_000)}
     assert len(made) > 5_000
     assert any(odd in frame for odd in HEAVY for frame in made)
-    assert all(any(odd in frame for frame in made) for odd in ODD)
+    assert all(any(odd in frame for frame in made) for odd in EDGE_VALUES)
 
 
 def test_growth_is_counted_from_the_end_of_each_workers_first_chunk() -> None:
     total = Total()
-    chunk = try_some(SEED, 0, 10)
+    chunk = run_chunk(SEED, 0, 10)
     for pid, rss_mib in ((1, 50.0), (2, 60.0), (1, 53.0), (2, 61.0)):
         total.add(chunk._replace(pid=pid, rss_mib=rss_mib))
     assert total.rss_growth_mib == 4

@@ -32,15 +32,15 @@ def test_a_small_attack_does_no_harm() -> None:
 
 def test_invalid_handshakes_are_varied() -> None:
     rng = Random(1)
-    said = {zmtp.stranger(rng) for _ in range(500)}
-    assert len(said) > 200
-    assert any(words.startswith(zmtp.GREETING) for words in said)
-    assert any(not words.startswith(zmtp.SIGNATURE) for words in said)
+    variants = {zmtp.invalid_handshake(rng) for _ in range(500)}
+    assert len(variants) > 200
+    assert any(words.startswith(zmtp.GREETING) for words in variants)
+    assert any(not words.startswith(zmtp.SIGNATURE) for words in variants)
 
 
 def test_traffic_after_a_handshake_is_varied() -> None:
     rng = Random(1)
-    assert len({zmtp.guest(rng) for _ in range(500)}) > 400
+    assert len({zmtp.invalid_traffic(rng) for _ in range(500)}) > 400
 
 
 def test_a_frame_over_255_bytes_uses_the_long_header() -> None:
@@ -53,8 +53,8 @@ def test_zeromq_accepts_a_raw_socket_subscriber() -> None:
     with zmq.Context() as context, context.socket(zmq.XPUB) as publisher:
         publisher.linger = 0
         port = publisher.bind_to_random_port("tcp://127.0.0.1")
-        with socket.create_connection(("127.0.0.1", port)) as stranger:
-            zmtp.shake_hands(stranger, b"SUB")
-            stranger.sendall(zmtp.frame(b"\1job\0"))
+        with socket.create_connection(("127.0.0.1", port)) as connection:
+            zmtp.shake_hands(connection, b"SUB")
+            connection.sendall(zmtp.frame(b"\1job\0"))
             assert publisher.poll(30_000)
             assert publisher.recv() == b"\1job\0"

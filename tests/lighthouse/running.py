@@ -61,7 +61,7 @@ class Running:
         """Wait for the next stderr line that contains ``part`` and return it."""
         while True:
             line = self.errors.get(timeout=DEADLINE_S)
-            assert line is not None, f"it ended without saying {part!r}, but: {self.seen}"
+            assert line is not None, f"the process exited without logging {part!r}: {self.seen}"
             self.seen.append(line)
             if part in line:
                 return line
@@ -103,7 +103,7 @@ class Lighthouse(Running):
     """``procguard-lighthouse`` with JSON logs. ``flags`` must include ``--port`` (0 picks a free one)."""
 
     def __init__(self, *flags: str, environ: Mapping[str, str] | None = None) -> None:
-        assert "--port" in "".join(flags), "say --port=0 or another: the default one may be in use here"
+        assert "--port" in "".join(flags), "pass --port, because the default port may be in use"
         super().__init__("procguard.lighthouse.cli", "--log-format=json", *flags, environ=environ)
 
     def __enter__(self) -> Lighthouse:
@@ -153,4 +153,4 @@ def free_ports() -> int:
         except OSError:
             continue
         return port
-    raise AssertionError("no two ports in a row are free")
+    raise AssertionError("no two consecutive ports are free")

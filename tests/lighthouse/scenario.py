@@ -133,7 +133,7 @@ class Scenario:
 
     def end_turn(self) -> list[Effect]:
         effects = self.step(TurnEnded())
-        assert self.core.next_deadline() > self.now, "a deadline that has passed was left undone"
+        assert self.core.next_deadline() > self.now, "an expired deadline was not handled"
         return effects
 
     def _end_batch(self) -> None:
@@ -150,7 +150,7 @@ class Scenario:
         self.effects.append(effect)
         if isinstance(effect, SendMessage):
             for peer in effect.peers:
-                assert peer, "nobody has an empty address"
+                assert peer, "a message was sent to an empty address"
                 trainer = self._by_peer.get(peer)
                 if trainer is None:
                     continue
@@ -200,18 +200,18 @@ class Scenario:
             self.step(TopicSubscribed(trainer.topic))
             heard = len(trainer.inbox)
             self.send(trainer.listener_peer, trainer.hello(claim=True, topic=True))
-            trainer.beating = any(isinstance(message, Welcome) for message in trainer.inbox[heard:])
-            if trainer.beating:
-                self.beat(trainer)
+            trainer.sends_heartbeats = any(isinstance(message, Welcome) for message in trainer.inbox[heard:])
+            if trainer.sends_heartbeats:
+                self.send_heartbeat(trainer)
 
-    def beat(self, *trainers: str | Trainer) -> None:
+    def send_heartbeat(self, *trainers: str | Trainer) -> None:
         for who in trainers:
             trainer = self.trainer(who)
             self.send(trainer.listener_peer, trainer.heartbeat())
 
     def silence(self, *trainers: str | Trainer) -> None:
         for who in trainers:
-            self.trainer(who).beating = False
+            self.trainer(who).sends_heartbeats = False
 
     def cut(self, who: str | Trainer) -> None:
         """Drop the listener's connection and stop its heartbeats."""
@@ -230,7 +230,7 @@ class Scenario:
             trainer.asks = QuorumRequest(trainer.token, ttl_s, participant(trainer, **asks))
             self.send(trainer.trainer_peer, trainer.asks)
 
-    def ask_again(self, who: str | Trainer) -> None:
+    def repeat_request(self, who: str | Trainer) -> None:
         """Wait 0.1 s and repeat the current round's request, as if the response were lost."""
         self.advance(0.1)
         trainer = self.trainer(who)
@@ -238,7 +238,7 @@ class Scenario:
 
     def leave(self, who: str | Trainer, step: int = 0, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
         trainer = self.trainer(who)
-        trainer.beating = False
+        trainer.sends_heartbeats = False
         assert trainer.incarnation is not None
         self.send(trainer.trainer_peer, Leave(trainer.token, trainer.incarnation, step, reason))
 
@@ -247,7 +247,7 @@ class Scenario:
         with self.one_batch():
             for who in trainers:
                 trainer = self.trainer(who)
-                trainer.beating = False
+                trainer.sends_heartbeats = False
                 self.send(
                     trainer.listener_peer, Obituary(trainer.job_id, trainer.token, trainer.process, cause)
                 )
@@ -267,7 +267,7 @@ class Scenario:
 
     def _send_heartbeats(self) -> None:
         for trainer in list(self.trainers.values()):
-            if trainer.beating:
+            if trainer.sends_heartbeats:
                 self.step(MessageReceived(trainer.listener_peer, trainer.heartbeat()))
 
     def stall(self, seconds: float) -> None:

@@ -23,11 +23,11 @@ from procguard.wire.snapshot_messages import MemberState
 
 ALIVE, SUSPECT, FAILED, LEFT = MemberState
 EPOCH = 100
-MINE, OTHER, NOBODY = b"m" * 16, b"o" * 16, b""
+MINE, OTHER, ABSENT = b"m" * 16, b"o" * 16, b""
 OLD = Incarnation(99, 5)
 OLDER = Incarnation(99, 4)
-YOUNGER = Incarnation(99, 6)
-OURS = Incarnation(100, 1)
+NEWER = Incarnation(99, 6)
+CURRENT = Incarnation(100, 1)
 FUTURE = Incarnation(101, 1)
 STOPPED = Cause(CauseKind.STOPPED)
 
@@ -70,121 +70,121 @@ def last_notice(incarnation: Incarnation, cause: Cause = STOPPED) -> Notice:
     return Notice("a", incarnation, cause, 0)
 
 
-NEWCOMERS = [
+WITHOUT_CLAIM = [
     (None, Admission.JOIN),
-    (holder(FAILED, OTHER, OURS), Admission.JOIN),
-    (holder(FAILED, MINE, OURS), Admission.JOIN),
-    (holder(LEFT, MINE, OURS), Admission.JOIN),
-    (holder(ALIVE, MINE, OURS), Admission.RESUME),
-    (holder(SUSPECT, MINE, OURS), Admission.RESUME),
-    (holder(SUSPECT, OTHER, OURS), Admission.SUPERSEDE_AND_JOIN),
-    (holder(SUSPECT, NOBODY, OLD), Admission.SUPERSEDE_AND_JOIN),
-    (holder(ALIVE, OTHER, OURS), Admission.ID_IN_USE),
+    (holder(FAILED, OTHER, CURRENT), Admission.JOIN),
+    (holder(FAILED, MINE, CURRENT), Admission.JOIN),
+    (holder(LEFT, MINE, CURRENT), Admission.JOIN),
+    (holder(ALIVE, MINE, CURRENT), Admission.RESUME),
+    (holder(SUSPECT, MINE, CURRENT), Admission.RESUME),
+    (holder(SUSPECT, OTHER, CURRENT), Admission.SUPERSEDE_AND_JOIN),
+    (holder(SUSPECT, ABSENT, OLD), Admission.SUPERSEDE_AND_JOIN),
+    (holder(ALIVE, OTHER, CURRENT), Admission.ID_IN_USE),
 ]
 
 
-@pytest.mark.parametrize(("known", "verdict"), NEWCOMERS)
-def test_admission_of_a_hello_without_a_claim(known: Member | None, verdict: Admission) -> None:
-    assert admit(hello(), known, None, EPOCH) is verdict
-    assert admit(hello(), known, last_notice(OLD), EPOCH) is verdict
+@pytest.mark.parametrize(("known", "decision"), WITHOUT_CLAIM)
+def test_admission_of_a_hello_without_a_claim(known: Member | None, decision: Admission) -> None:
+    assert admit(hello(), known, None, EPOCH) is decision
+    assert admit(hello(), known, last_notice(OLD), EPOCH) is decision
 
 
-CLAIMANTS = [
+WITH_CLAIM = [
     # The same process resumes, unless it claims an incarnation other than its current one.
-    (OURS, holder(ALIVE, MINE, OURS), None, Admission.RESUME),
-    (OURS, holder(SUSPECT, MINE, OURS), None, Admission.RESUME),
+    (CURRENT, holder(ALIVE, MINE, CURRENT), None, Admission.RESUME),
+    (CURRENT, holder(SUSPECT, MINE, CURRENT), None, Admission.RESUME),
     (OLD, holder(ALIVE, MINE, OLD), last_notice(OLDER), Admission.RESUME),
-    (OLD, holder(ALIVE, MINE, OURS), None, Admission.REJOIN),
-    (FUTURE, holder(ALIVE, MINE, OURS), None, Admission.REJOIN),
+    (OLD, holder(ALIVE, MINE, CURRENT), None, Admission.REJOIN),
+    (FUTURE, holder(ALIVE, MINE, CURRENT), None, Admission.REJOIN),
     # An earlier incarnation was adopted from a delayed Hello. The later incarnation wins.
-    (YOUNGER, holder(ALIVE, MINE, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
-    (YOUNGER, holder(SUSPECT, MINE, OLD), last_notice(OLDER), Admission.SUPERSEDE_AND_ADOPT),
-    (YOUNGER, holder(ALIVE, MINE, OLD), last_notice(YOUNGER), Admission.REJOIN),
-    (OURS, holder(ALIVE, MINE, OLD), None, Admission.REJOIN),
+    (NEWER, holder(ALIVE, MINE, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
+    (NEWER, holder(SUSPECT, MINE, OLD), last_notice(OLDER), Admission.SUPERSEDE_AND_ADOPT),
+    (NEWER, holder(ALIVE, MINE, OLD), last_notice(NEWER), Admission.REJOIN),
+    (CURRENT, holder(ALIVE, MINE, OLD), None, Admission.REJOIN),
     # No live member has this ID. An incarnation from before the restart is adopted unless it has ended.
     (OLD, None, None, Admission.ADOPT),
     (OLD, None, last_notice(OLDER), Admission.ADOPT),
     (OLD, None, last_notice(OLD), Admission.REJOIN),
-    (OLD, None, last_notice(YOUNGER), Admission.REJOIN),
+    (OLD, None, last_notice(NEWER), Admission.REJOIN),
     (OLD, holder(FAILED, MINE, OLD), last_notice(OLD), Admission.REJOIN),
     (OLD, holder(LEFT, MINE, OLD), last_notice(OLD), Admission.REJOIN),
-    (YOUNGER, holder(FAILED, OTHER, OLD), last_notice(OLD), Admission.ADOPT),
-    (OURS, None, None, Admission.REJOIN),
-    (OURS, holder(FAILED, MINE, OURS), last_notice(OURS), Admission.REJOIN),
+    (NEWER, holder(FAILED, OTHER, OLD), last_notice(OLD), Admission.ADOPT),
+    (CURRENT, None, None, Admission.REJOIN),
+    (CURRENT, holder(FAILED, MINE, CURRENT), last_notice(CURRENT), Admission.REJOIN),
     (FUTURE, None, None, Admission.REJOIN),
     # The lighthouse awaits this replica because another member's claim named it.
-    (OLD, holder(SUSPECT, NOBODY, OLD), None, Admission.ADOPT),
-    (OLD, holder(SUSPECT, NOBODY, OLDER), None, Admission.SUPERSEDE_AND_ADOPT),
-    (OLD, holder(SUSPECT, NOBODY, YOUNGER), None, Admission.REJOIN),
-    (OURS, holder(SUSPECT, NOBODY, OLD), None, Admission.REJOIN),
+    (OLD, holder(SUSPECT, ABSENT, OLD), None, Admission.ADOPT),
+    (OLD, holder(SUSPECT, ABSENT, OLDER), None, Admission.SUPERSEDE_AND_ADOPT),
+    (OLD, holder(SUSPECT, ABSENT, NEWER), None, Admission.REJOIN),
+    (CURRENT, holder(SUSPECT, ABSENT, OLD), None, Admission.REJOIN),
     # Two processes claim the same ID. The later incarnation wins, regardless of arrival order.
-    (YOUNGER, holder(ALIVE, OTHER, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
-    (YOUNGER, holder(SUSPECT, OTHER, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
-    (OLD, holder(ALIVE, OTHER, YOUNGER), None, Admission.REJOIN),
+    (NEWER, holder(ALIVE, OTHER, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
+    (NEWER, holder(SUSPECT, OTHER, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
+    (OLD, holder(ALIVE, OTHER, NEWER), None, Admission.REJOIN),
     (OLD, holder(ALIVE, OTHER, OLD), None, Admission.REJOIN),
     (OLD, holder(SUSPECT, OTHER, OLD), None, Admission.REJOIN),
-    (OLD, holder(ALIVE, OTHER, OURS), None, Admission.REJOIN),
-    (OURS, holder(ALIVE, OTHER, OLD), None, Admission.REJOIN),
-    (FUTURE, holder(SUSPECT, OTHER, OURS), None, Admission.REJOIN),
+    (OLD, holder(ALIVE, OTHER, CURRENT), None, Admission.REJOIN),
+    (CURRENT, holder(ALIVE, OTHER, OLD), None, Admission.REJOIN),
+    (FUTURE, holder(SUSPECT, OTHER, CURRENT), None, Admission.REJOIN),
 ]
 
 
-@pytest.mark.parametrize(("claimed", "known", "over", "verdict"), CLAIMANTS)
+@pytest.mark.parametrize(("claimed", "known", "ended", "decision"), WITH_CLAIM)
 def test_admission_of_a_hello_with_a_claim(
-    claimed: Incarnation, known: Member | None, over: Notice | None, verdict: Admission
+    claimed: Incarnation, known: Member | None, ended: Notice | None, decision: Admission
 ) -> None:
-    assert admit(hello(claimed), known, over, EPOCH) is verdict
+    assert admit(hello(claimed), known, ended, EPOCH) is decision
 
 
-@pytest.mark.parametrize("known", [known for known, _ in NEWCOMERS])
-@pytest.mark.parametrize("claimed", [OLDER, OLD, YOUNGER, OURS, FUTURE])
-@pytest.mark.parametrize("over", [None, OLDER, OLD, OURS])
+@pytest.mark.parametrize("known", [known for known, _ in WITHOUT_CLAIM])
+@pytest.mark.parametrize("claimed", [OLDER, OLD, NEWER, CURRENT, FUTURE])
+@pytest.mark.parametrize("ended", [None, OLDER, OLD, CURRENT])
 def test_a_claim_never_gets_a_new_incarnation(
-    claimed: Incarnation, known: Member | None, over: Incarnation | None
+    claimed: Incarnation, known: Member | None, ended: Incarnation | None
 ) -> None:
-    verdict = admit(hello(claimed), known, last_notice(over) if over else None, EPOCH)
-    assert verdict not in (Admission.JOIN, Admission.SUPERSEDE_AND_JOIN)
+    decision = admit(hello(claimed), known, last_notice(ended) if ended else None, EPOCH)
+    assert decision not in (Admission.JOIN, Admission.SUPERSEDE_AND_JOIN)
 
 
 FURTHER_RANKS = [
     # Before the group trains, the ranks of one run join the same incarnation.
-    (None, group(ALIVE, [OTHER, NOBODY], OURS), False, Admission.JOIN_GROUP),
-    (None, group(SUSPECT, [OTHER, NOBODY], OURS), False, Admission.JOIN_GROUP),
-    (None, group(ALIVE, [OTHER, MINE], OURS), False, Admission.RESUME),
-    (None, group(ALIVE, [OTHER, OTHER], OURS), False, Admission.ID_IN_USE),
-    (None, group(SUSPECT, [OTHER, OTHER], OURS), False, Admission.SUPERSEDE_AND_JOIN),
+    (None, group(ALIVE, [OTHER, ABSENT], CURRENT), False, Admission.JOIN_GROUP),
+    (None, group(SUSPECT, [OTHER, ABSENT], CURRENT), False, Admission.JOIN_GROUP),
+    (None, group(ALIVE, [OTHER, MINE], CURRENT), False, Admission.RESUME),
+    (None, group(ALIVE, [OTHER, OTHER], CURRENT), False, Admission.ID_IN_USE),
+    (None, group(SUSPECT, [OTHER, OTHER], CURRENT), False, Admission.SUPERSEDE_AND_JOIN),
     # A group that has trained was complete, so a missing rank is awaited and a new process cannot fill its
     # slot.
-    (None, group(SUSPECT, [OTHER, NOBODY], OLD), True, Admission.SUPERSEDE_AND_JOIN),
+    (None, group(SUSPECT, [OTHER, ABSENT], OLD), True, Admission.SUPERSEDE_AND_JOIN),
     # After a lighthouse restart, each rank returns to the slot that it claims.
-    (OLD, group(SUSPECT, [OTHER, NOBODY], OLD), True, Admission.JOIN_GROUP),
+    (OLD, group(SUSPECT, [OTHER, ABSENT], OLD), True, Admission.JOIN_GROUP),
     (OLD, group(SUSPECT, [OTHER, OTHER], OLD), True, Admission.REJOIN),
-    (OLD, group(SUSPECT, [NOBODY, NOBODY], OLD), True, Admission.ADOPT),
-    (OURS, group(ALIVE, [OTHER, NOBODY], OURS), False, Admission.REJOIN),
+    (OLD, group(SUSPECT, [ABSENT, ABSENT], OLD), True, Admission.ADOPT),
+    (CURRENT, group(ALIVE, [OTHER, ABSENT], CURRENT), False, Admission.REJOIN),
 ]
 
 
-@pytest.mark.parametrize(("claimed", "known", "has_asked", "verdict"), FURTHER_RANKS)
+@pytest.mark.parametrize(("claimed", "known", "has_requested", "decision"), FURTHER_RANKS)
 def test_admission_of_an_additional_rank_of_a_group(
-    claimed: Incarnation | None, known: Member | None, has_asked: bool, verdict: Admission
+    claimed: Incarnation | None, known: Member | None, has_requested: bool, decision: Admission
 ) -> None:
     if known is not None:
-        known.has_asked = has_asked
-    assert admit(hello(claimed, group_rank=1, group_world_size=2), known, None, EPOCH) is verdict
+        known.has_requested = has_requested
+    assert admit(hello(claimed, group_rank=1, group_world_size=2), known, None, EPOCH) is decision
 
 
 def test_a_rank_of_another_run_does_not_join_a_live_group() -> None:
-    known = group(ALIVE, [OTHER, NOBODY], OURS)
-    stranger = hello(group_rank=1, group_world_size=2, group_run="restarted")
-    assert admit(stranger, known, None, EPOCH) is Admission.ID_IN_USE
-    rejected = admission.rejection(Admission.ID_IN_USE, stranger, known)
+    known = group(ALIVE, [OTHER, ABSENT], CURRENT)
+    unknown = hello(group_rank=1, group_world_size=2, group_run="restarted")
+    assert admit(unknown, known, None, EPOCH) is Admission.ID_IN_USE
+    rejected = admission.rejection(Admission.ID_IN_USE, unknown, known)
     assert rejected is not None
     assert (rejected.reason, rejected.pid) == (Rejection.ID_IN_USE, 4711)
     assert "rank 0 of replica_id 'a'" in rejected.text
 
 
 def test_ranks_must_agree_on_the_group_size() -> None:
-    known = group(ALIVE, [OTHER, NOBODY], OURS)
+    known = group(ALIVE, [OTHER, ABSENT], CURRENT)
     rejected = admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=4), known)
     assert rejected is not None
     assert rejected.reason is Rejection.UNSUPPORTED
@@ -194,7 +194,7 @@ def test_ranks_must_agree_on_the_group_size() -> None:
 
 
 def test_the_holder_of_an_id_in_use_is_named() -> None:
-    rejected = admission.id_in_use(hello(), holder(ALIVE, OTHER, OURS))
+    rejected = admission.id_in_use(hello(), holder(ALIVE, OTHER, CURRENT))
     assert (rejected.reason, rejected.host, rejected.pid) == (Rejection.ID_IN_USE, "node7", 4711)
     assert "'a'" in rejected.text
 
@@ -223,7 +223,7 @@ def test_other_rejections_name_the_limit_and_the_values() -> None:
     dead = admission.reported_dead(Cause(CauseKind.PROCESS_EXIT, signal=9))
     assert dead.reason is Rejection.BURIED
     assert "SIGKILL" in dead.text
-    conflict = admission.min_replicas_conflict("train", asked=3, holds=2)
+    conflict = admission.min_replicas_conflict("train", requested=3, current=2)
     assert conflict.reason is Rejection.MIN_REPLICAS_CONFLICT
     assert "3" in conflict.text
     assert "2" in conflict.text

@@ -26,7 +26,7 @@ def own_state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "home"
 
 
-def answers(lighthouse: Lighthouse) -> Snapshot:
+def snapshot_of(lighthouse: Lighthouse) -> Snapshot:
     snapshot = lighthouse.answer(SnapshotRequest(""))
     assert isinstance(snapshot, Snapshot)
     return snapshot
@@ -55,15 +55,15 @@ def test_the_snapshot_shows_the_settings_in_use(tmp_path: Path) -> None:
     environ = {"PROCGUARD_LIGHTHOUSE_JOIN_TIMEOUT_MS": "7000"}
     flags = ("--port=0", f"--config={config}", "--heartbeat-timeout-ms=400")
     with Lighthouse(*flags, environ=environ).listening() as lighthouse:
-        settings = answers(lighthouse).settings
+        settings = snapshot_of(lighthouse).settings
         assert settings == (0.05, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
 
 
 def test_every_config_key_has_a_flag_whose_help_shows_the_default() -> None:
-    said = " ".join(CliRunner().invoke(main, ["--help"]).output.split())
+    text = " ".join(CliRunner().invoke(main, ["--help"]).output.split())
     for key, field in LighthouseConfig.model_fields.items():
-        assert f"--{key.replace('_', '-')} " in said
-        assert not field.default or f"[default: {field.default}]" in said
+        assert f"--{key.replace('_', '-')} " in text
+        assert not field.default or f"[default: {field.default}]" in text
 
 
 def test_the_log_has_one_json_object_per_line() -> None:
@@ -75,11 +75,11 @@ def test_the_log_has_one_json_object_per_line() -> None:
     assert lines[-1]["ts"].endswith("Z")
 
 
-def test_a_bind_beyond_this_machine_needs_insecure() -> None:
+def test_binding_to_all_interfaces_with_insecure_logs_a_warning() -> None:
     with Lighthouse("--port=0", "--bind=0.0.0.0", "--insecure").listening() as lighthouse:
         assert lighthouse.address == f"{socket.gethostname()}:{lighthouse.port}"
         lighthouse.error_line("Insecure")
-        answers(lighthouse)
+        snapshot_of(lighthouse)
 
 
 # --- command lines written for torchft's lighthouse
@@ -96,7 +96,7 @@ def test_torchft_flag_spellings_are_accepted() -> None:
     with Lighthouse("--port=0", *flags, "--failure_tick_ms", "50").listening() as lighthouse:
         (remark,) = [line for line in lighthouse.seen if "tick_ms" in line]
         assert "--quorum_tick_ms and --failure_tick_ms ignored" in json.loads(remark)["event"]
-        assert answers(lighthouse).settings == (0.1, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
+        assert snapshot_of(lighthouse).settings == (0.1, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 
@@ -106,10 +106,10 @@ def test_no_tick_warning_is_logged_without_tick_flags() -> None:
 
 
 def test_a_tick_that_is_not_a_number_is_an_error() -> None:
-    assert "is not a valid integer" in refusal("--port=0", "--quorum_tick_ms=often")
+    assert "is not a valid integer" in startup_error("--port=0", "--quorum_tick_ms=often")
 
 
-def test_the_help_shows_one_spelling_and_no_ticks() -> None:
+def test_the_help_hides_the_torchft_flag_spellings_and_tick_flags() -> None:
     shown = CliRunner().invoke(main, ["--help"]).output
     flags = [word for word in shown.split() if word.startswith("--")]
     assert not [flag for flag in flags if "_" in flag or "tick" in flag]
@@ -121,11 +121,11 @@ def test_the_bind_may_contain_the_port() -> None:
         lighthouse.error_line(f"Lighthouse listening on 127.0.0.1:{port}, notifications on port {port + 1}")
 
 
-@pytest.mark.skipif(not socket.has_ipv6, reason="this machine speaks no IPv6")
-def test_torchft_s_default_bind_needs_insecure_too() -> None:
+@pytest.mark.skipif(not socket.has_ipv6, reason="IPv6 is not available")
+def test_the_default_bind_address_of_torchft_requires_insecure() -> None:
     port = free_ports()
-    said = refusal("--min_replicas=1", f"--bind=[::]:{port}")
-    assert "bind = '::' (--bind) and insecure = False (default):" in said
+    text = startup_error("--min_replicas=1", f"--bind=[::]:{port}")
+    assert "bind = '::' (--bind) and insecure = False (default):" in text
     with Running(CLI, f"--bind=[::]:{port}", "--insecure") as lighthouse:
         lighthouse.error_line(f"Lighthouse listening on [::]:{port}")
 
@@ -133,57 +133,57 @@ def test_torchft_s_default_bind_needs_insecure_too() -> None:
 # --- invalid input
 
 
-def test_invalid_frames_and_http_clients_do_not_stop_it() -> None:
+def test_invalid_frames_and_http_clients_do_not_stop_the_lighthouse() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         for greeting in (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"\x00" * 4096, os.urandom(4096)):
-            with socket.create_connection(("127.0.0.1", lighthouse.port), DEADLINE_S) as stranger:
-                stranger.sendall(greeting)
+            with socket.create_connection(("127.0.0.1", lighthouse.port), DEADLINE_S) as client:
+                client.sendall(greeting)
         lighthouse.error_line("HTTP")
-        assert answers(lighthouse).jobs == ()
+        assert snapshot_of(lighthouse).jobs == ()
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 
 # --- startup errors
 
 
-def refusal(*flags: str) -> str:
+def startup_error(*flags: str) -> str:
     with Running(CLI, *flags) as lighthouse:
         assert lighthouse.exit_code() == 2
-        said = lighthouse.rest_of_errors()
-    assert "Traceback" not in said
-    return said
+        text = lighthouse.rest_of_errors()
+    assert "Traceback" not in text
+    return text
 
 
 def test_a_port_in_use_is_named() -> None:
     with Lighthouse("--port=0").listening() as first:
-        said = refusal(f"--port={first.port}")
-    assert str(first.port) in said
-    assert "--port" in said
+        text = startup_error(f"--port={first.port}")
+    assert str(first.port) in text
+    assert "--port" in text
 
 
 def test_an_invalid_configuration_gives_a_one_line_error() -> None:
-    said = refusal("--port=0", "--heartbeat-interval-ms=500")
-    assert said.count("\n") == 0
-    assert "heartbeat_interval_ms = 500 (--heartbeat-interval-ms)" in said
-    assert "No such option" in refusal("--prot=0")
+    text = startup_error("--port=0", "--heartbeat-interval-ms=500")
+    assert text.count("\n") == 0
+    assert "heartbeat_interval_ms = 500 (--heartbeat-interval-ms)" in text
+    assert "No such option" in startup_error("--prot=0")
 
 
 def test_an_unusable_state_dir_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    said = refusal("--port=0", f"--state-dir={tmp_path / 'file' / 'state'}")
-    assert said.startswith(f"Error: {tmp_path / 'file' / 'state'}: ")
-    assert "--state-dir" in said
+    text = startup_error("--port=0", f"--state-dir={tmp_path / 'file' / 'state'}")
+    assert text.startswith(f"Error: {tmp_path / 'file' / 'state'}: ")
+    assert "--state-dir" in text
 
 
 def test_a_state_file_of_a_newer_version_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "epoch.json").write_text('{"version": 9, "epoch": 1}', encoding="utf-8")
-    assert "newer ProcGuard" in refusal("--port=0", f"--state-dir={tmp_path}")
+    assert "newer ProcGuard" in startup_error("--port=0", f"--state-dir={tmp_path}")
 
 
 def test_a_second_lighthouse_on_one_state_dir_is_refused(tmp_path: Path) -> None:
     with Lighthouse("--port=0", f"--state-dir={tmp_path}").listening():
-        said = refusal("--port=0", f"--state-dir={tmp_path}")
-    assert f"{tmp_path}: in use by another lighthouse (pid " in said
+        text = startup_error("--port=0", f"--state-dir={tmp_path}")
+    assert f"{tmp_path}: in use by another lighthouse (pid " in text
 
 
 # --- persistent state
@@ -195,7 +195,7 @@ def test_a_restart_after_sigkill_increases_the_epoch(tmp_path: Path) -> None:
         assert first.kill(signal.SIGKILL) == -signal.SIGKILL
     with Lighthouse(*flags).listening() as second:
         assert second.epoch > first.epoch
-        assert answers(second).epoch == second.epoch
+        assert snapshot_of(second).epoch == second.epoch
 
 
 def test_a_broken_state_is_set_aside_with_a_warning(tmp_path: Path) -> None:
@@ -213,7 +213,7 @@ def test_an_unusable_default_state_dir_is_a_warning(own_state_home: Path) -> Non
     with Lighthouse(f"--port={free_ports()}").listening() as lighthouse:
         (warning,) = [line for line in lighthouse.seen if "without a state directory" in line]
         assert str(own_state_home) in warning
-        answers(lighthouse)
+        snapshot_of(lighthouse)
 
 
 def test_the_default_state_dir_depends_on_the_port(own_state_home: Path) -> None:

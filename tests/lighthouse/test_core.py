@@ -50,11 +50,11 @@ class TestHello:
         assert a.incarnation == incarnation
         scenario.expect_no_notice()
 
-    @pytest.mark.parametrize("goodbye", [Scenario.kill, Scenario.leave, Scenario.silence])
-    def test_a_new_process_may_take_the_id_of_one_that_ended(self, goodbye) -> None:
+    @pytest.mark.parametrize("end", [Scenario.kill, Scenario.leave, Scenario.silence])
+    def test_a_new_process_may_take_the_id_of_one_that_ended(self, end) -> None:
         scenario = Scenario()
         first = scenario.join("a")
-        goodbye(scenario, "a")
+        end(scenario, "a")
         scenario.advance(1.1)
         second = scenario.join("a")
         assert scenario.state("a") is ALIVE
@@ -75,9 +75,9 @@ class TestHello:
         scenario = Scenario()
         a = scenario.join("a")
         intruder = scenario.join("a")
-        refusal = scenario.expect(intruder, Rejected)
-        assert refusal.reason is Rejection.ID_IN_USE
-        assert (refusal.host, refusal.pid) == (a.process.host, a.process.pid)
+        rejection = scenario.expect(intruder, Rejected)
+        assert rejection.reason is Rejection.ID_IN_USE
+        assert (rejection.host, rejection.pid) == (a.process.host, a.process.pid)
         scenario.advance(2.0)
         assert scenario.state("a") is ALIVE
         assert scenario.member("a").incarnation == a.incarnation
@@ -201,17 +201,17 @@ class TestListener:
         scenario.send(a.listener_peer, a.hello(claim=True, topic=True))
         assert scenario.state("a") is ALIVE
 
-    @pytest.mark.parametrize("sign_of_life", [Scenario.come_back, Scenario.beat])
-    def test_a_reconnect_within_the_grace_period_keeps_the_incarnation(self, sign_of_life) -> None:
+    @pytest.mark.parametrize("show_alive", [Scenario.come_back, Scenario.send_heartbeat])
+    def test_a_reconnect_within_the_grace_period_keeps_the_incarnation(self, show_alive) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         incarnation = a.incarnation
         scenario.cut("a")
         scenario.advance(0.2)
-        sign_of_life(scenario, "a")
+        show_alive(scenario, "a")
         assert scenario.state("a") is ALIVE
         assert a.incarnation == incarnation
-        a.beating = True
+        a.sends_heartbeats = True
         scenario.advance(2.0)
         assert scenario.state("a") is ALIVE
 
@@ -229,9 +229,9 @@ class TestListener:
         a = scenario.join("a")
         scenario.cut("a")
         scenario.step(TopicSubscribed(a.topic))
-        a.beating = True
+        a.sends_heartbeats = True
         scenario.advance(1.0)
-        assert scenario.state("a") is ALIVE, "beats are enough: a transport reconnects without a word"
+        assert scenario.state("a") is ALIVE, "heartbeats alone clear the suspect state"
         scenario.cut("a")
         assert scenario.state("a") is SUSPECT
 
@@ -282,7 +282,7 @@ class TestLease:
         scenario.advance(4.9)
         assert scenario.state("a") is ALIVE
         a.threaded = False
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         scenario.advance(0.9)
         assert scenario.state("a") is ALIVE
         scenario.advance(0.2)
@@ -318,7 +318,7 @@ class TestLease:
         a = scenario.join("a")
         scenario.silence("a")
         scenario.now += 30.0
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         assert scenario.state("a") is ALIVE
         assert scenario.member("a").ranks[0].beat_age_s == 0.0
         assert a.incarnation == scenario.member("a").incarnation

@@ -18,7 +18,7 @@ from tests.lighthouse.scenario import Scenario
 from tests.lighthouse.test_core_standing import ask, regroups, train, trained
 from tests.lighthouse.trainer import JOB
 
-PEER = b"somebody at a keyboard"
+PEER = b"operator"
 GROUP, WHOLE_JOB = StopScope.GROUP, StopScope.JOB
 
 
@@ -60,8 +60,8 @@ def test_a_member_that_cannot_get_a_quorum_receives_the_drain_directly() -> None
     scenario.ask("a", "b")
     drain(scenario, "a")
     scenario.advance(0.5)
-    told = scenario.expect("a", Drain)
-    assert (told.scope, told.reason) == (GROUP, "ann: new disk")
+    received = scenario.expect("a", Drain)
+    assert (received.scope, received.reason) == (GROUP, "ann: new disk")
     scenario.expect_nothing("b", Drain)
 
 
@@ -128,7 +128,7 @@ def test_peers_continue_while_a_drained_member_saves_its_last_checkpoint() -> No
     scenario = trained("a", "b", "c")
     ask(scenario, "b", "c", step=7)
     ask(scenario, "a", step=7, stops=GROUP)
-    assert scenario.expect_quorum("a", "b", "c").formation == 0, "it cannot stand: somebody leaves"
+    assert scenario.expect_quorum("a", "b", "c").formation == 0, "not reused, because a stops"
     ask(scenario, "b", "c", step=8)
     scenario.expect_quorum("b", "c")
     assert scenario.state("a") is MemberState.ALIVE

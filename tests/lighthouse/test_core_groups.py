@@ -62,10 +62,10 @@ class TestJoining:
         scenario = Scenario()
         group(scenario, "a")
         copy = scenario.join("a/1", **RUN)
-        refusal = scenario.expect(copy, Rejected)
-        assert refusal.reason is Rejection.ID_IN_USE
-        assert refusal.pid == scenario.trainer("a/1").process.pid
-        assert "rank 1 of replica_id 'a'" in refusal.text
+        rejection = scenario.expect(copy, Rejected)
+        assert rejection.reason is Rejection.ID_IN_USE
+        assert rejection.pid == scenario.trainer("a/1").process.pid
+        assert "rank 1 of replica_id 'a'" in rejection.text
         assert scenario.state("a") is ALIVE
 
     def test_a_second_process_for_a_suspect_rank_fails_the_incarnation(self) -> None:
@@ -75,7 +75,7 @@ class TestJoining:
         scenario.cut("a/1")
         scenario.join("a/1", **RUN)
         assert scenario.expect_notice("a", CauseKind.SUPERSEDED).incarnation == first
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         scenario.expect("a", Rejoin)
         assert len(scenario.member("a").ranks) == 1
 
@@ -106,7 +106,7 @@ class TestJoining:
         scenario.expect(early, Welcome)
 
 
-class TestEnd:
+class TestFailuresAndDepartures:
     def test_the_exit_of_one_rank_fails_the_group(self) -> None:
         scenario = Scenario()
         group(scenario, "a", "b")
@@ -115,7 +115,7 @@ class TestEnd:
         assert notice.cause.text == "rank 1"
         assert "killed by SIGKILL (rank 1)" in logged(scenario)[-1]
         assert str(scenario.trainer("a/1").process.pid) in logged(scenario)[-1]
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         assert scenario.expect("a", Rejoin).cause == notice.cause
         scenario.kill("a")
         scenario.expect_no_notice()
@@ -253,19 +253,19 @@ class TestLookup:
         scenario.end_turn()
         assert scenario.state("a") is MemberState.SUSPECT
 
-    @pytest.mark.parametrize("is_heard", [True, False])
+    @pytest.mark.parametrize("is_subscribed", [True, False])
     def test_the_connected_listener_serves_the_group_even_if_another_sent_a_later_hello(
-        self, is_heard: bool
+        self, is_subscribed: bool
     ) -> None:
         scenario = Scenario()
         group(scenario, "a")
         rank, server = scenario.trainer("a/1"), scenario.trainer("a")
         stays = server.topic
         server.topic, server.group_address = b"\0thread", "host:2"
-        if is_heard:
+        if is_subscribed:
             scenario.step(TopicSubscribed(server.topic))
         scenario.send(b"thread", server.hello(claim=True, topic=True))
-        if is_heard:
+        if is_subscribed:
             scenario.step(TopicUnsubscribed(server.topic))
         scenario.end_turn()
         assert scenario.state("a") is MemberState.ALIVE

@@ -19,7 +19,7 @@ from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.scenario import Scenario
 from tests.lighthouse.trainer import JOB
 
-PEER = b"somebody at a keyboard"
+PEER = b"operator"
 DONE, NOT_ALLOWED, UNKNOWN = OperatorResult
 
 
@@ -36,7 +36,7 @@ def incarnation_of(scenario: Scenario, name: str) -> Incarnation:
     return incarnation
 
 
-def ask(scenario: Scenario, kill: Kill, operator: str = "ann") -> OperatorResult:
+def send_kill(scenario: Scenario, kill: Kill, operator: str = "ann") -> OperatorResult:
     """Send ``kill`` and return the result in the lighthouse's response."""
     scenario.effects.clear()
     with scenario.one_batch():
@@ -49,10 +49,10 @@ def ask(scenario: Scenario, kill: Kill, operator: str = "ann") -> OperatorResult
 
 def test_a_kill_fails_the_replica_which_must_join_again(scenario: Scenario) -> None:
     first = incarnation_of(scenario, "a")
-    assert ask(scenario, Kill(JOB, "a", first)) is DONE
+    assert send_kill(scenario, Kill(JOB, "a", first)) is DONE
     assert scenario.expect_notice("a", CauseKind.OPERATOR).cause == Cause(CauseKind.OPERATOR, text="ann")
     assert scenario.state("a") is MemberState.FAILED
-    scenario.beat("a")
+    scenario.send_heartbeat("a")
     assert str(scenario.expect("a", Rejoin).cause) == "ended by an operator (ann)"
     scenario.rejoin("a")
     assert incarnation_of(scenario, "a") > first
@@ -61,18 +61,18 @@ def test_a_kill_fails_the_replica_which_must_join_again(scenario: Scenario) -> N
 
 
 def test_the_notice_is_published_before_the_operator_is_answered(scenario: Scenario) -> None:
-    assert ask(scenario, Kill(JOB, "a", incarnation_of(scenario, "a"))) is DONE
+    assert send_kill(scenario, Kill(JOB, "a", incarnation_of(scenario, "a"))) is DONE
     kinds = [type(e.message) for e in scenario.effects if isinstance(e, Publish | SendMessage)]
     assert kinds == [NoticeBatch, OperatorAnswer]
 
 
 def test_a_repeated_kill_does_not_end_the_next_incarnation(scenario: Scenario) -> None:
     kill = Kill(JOB, "a", incarnation_of(scenario, "a"))
-    assert ask(scenario, kill) is DONE
+    assert send_kill(scenario, kill) is DONE
     scenario.expect_notice("a", CauseKind.OPERATOR)
-    assert ask(scenario, kill) is DONE
+    assert send_kill(scenario, kill) is DONE
     scenario.rejoin("a")
-    assert ask(scenario, kill) is DONE
+    assert send_kill(scenario, kill) is DONE
     assert scenario.state("a") is MemberState.ALIVE
     scenario.expect_no_notice()
 
@@ -80,7 +80,7 @@ def test_a_repeated_kill_does_not_end_the_next_incarnation(scenario: Scenario) -
 def test_a_kill_ends_a_suspect_member(scenario: Scenario) -> None:
     scenario.cut("a")
     assert scenario.state("a") is MemberState.SUSPECT
-    assert ask(scenario, Kill(JOB, "a", incarnation_of(scenario, "a"))) is DONE
+    assert send_kill(scenario, Kill(JOB, "a", incarnation_of(scenario, "a"))) is DONE
     scenario.expect_notice("a", CauseKind.OPERATOR)
     scenario.advance(1.0)
     scenario.expect_no_notice()
@@ -92,20 +92,20 @@ def test_a_kill_of_an_unknown_incarnation_returns_unknown(
 ) -> None:
     epoch, number = incarnation_of(scenario, "a")
     number += later * 100
-    assert ask(scenario, Kill(job_id, name, Incarnation(epoch, number))) is UNKNOWN
+    assert send_kill(scenario, Kill(job_id, name, Incarnation(epoch, number))) is UNKNOWN
     scenario.expect_no_notice()
 
 
 def test_a_kill_without_an_operators_key_is_refused_and_counted(scenario: Scenario) -> None:
     for _ in range(2):
-        assert ask(scenario, Kill(JOB, "a", incarnation_of(scenario, "a")), operator="") is NOT_ALLOWED
+        assert send_kill(scenario, Kill(JOB, "a", incarnation_of(scenario, "a")), operator="") is NOT_ALLOWED
     assert scenario.state("a") is MemberState.ALIVE
     scenario.expect_no_notice()
     assert scenario.count("kills asked for without an operator's key") == 2
 
 
 def test_the_log_names_the_operator(scenario: Scenario) -> None:
-    ask(scenario, Kill(JOB, "a", incarnation_of(scenario, "a")))
+    send_kill(scenario, Kill(JOB, "a", incarnation_of(scenario, "a")))
     lines = [e.text for e in scenario.effects if hasattr(e, "text")]
     assert [line for line in lines if "Replica a failed: ended by an operator (ann) (pid " in line]
 

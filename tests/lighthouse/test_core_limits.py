@@ -60,7 +60,7 @@ def test_members_known_from_claims_are_limited(monkeypatch: pytest.MonkeyPatch) 
     a.claimed = QuorumClaim(QuorumId(EPOCH - 1, 10), later)
     scenario.come_back(a)
     assert scenario.expect_notice("r00", CauseKind.SUPERSEDED).incarnation == claimed[0][1]
-    assert scenario.member("r00").incarnation == later[0][1], "a name that is known has its place"
+    assert scenario.member("r00").incarnation == later[0][1], "a known replica ID is exempt from the limit"
 
 
 def test_ended_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,7 +73,7 @@ def test_ended_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
         scenario.kill(name)
         scenario.advance(0.1)
     scenario.advance(0.5)
-    assert [m.replica_id for m in scenario.job().members] == ["a", "c", "e"], "the last to go are kept"
+    assert [m.replica_id for m in scenario.job().members] == ["a", "c", "e"], "the latest failures are kept"
     assert len(scenario.core.members.by_token) == 3
     assert len(scenario.core.members.by_topic) == 3
 
@@ -117,7 +117,7 @@ def test_a_failed_job_stays_visible_until_its_incidents_expire(monkeypatch: pyte
     scenario.expect_quorum("failed:a")
     cost = scenario.job("failed").cost
     assert cost is not None
-    assert (cost.failures, cost.seconds_lost) == (1, 0.0), "another run: nobody had waited for it"
+    assert (cost.failures, cost.seconds_lost) == (1, 0.0), "the pause between runs is not a loss"
     scenario.leave("failed:a")
     scenario.advance(60.0)
     assert scenario.core.snapshot("", scenario.now).jobs == ()

@@ -106,7 +106,7 @@ class TestResync:
         scenario.send(a.listener_peer, Resync(a.token, EPOCH - 1, 3))
         resync = scenario.expect(a, NoticeBatch)
         assert (resync.epoch, resync.seq) == (EPOCH, 3)
-        assert resync.notices == tuple(scenario.notices[1:]), "of b only its last incarnation"
+        assert resync.notices == tuple(scenario.notices[1:]), "only the last incarnation of b is included"
 
     def test_a_listener_behind_the_log_gets_the_last_notice_of_each_replica(
         self, monkeypatch: pytest.MonkeyPatch
@@ -139,7 +139,7 @@ class TestResync:
             scenario.step(MessageReceived(a.listener_peer, Resync(a.token, EPOCH, 0)))
         scenario.kill("b")
         assert scenario.expect(a, NoticeBatch)[:3] == (EPOCH, 0, ())
-        assert [names(batch) for batch in scenario.batches()] == [["b"]] * len(scenario.batches())
+        assert [names(batch) for batch in scenario.batches()] == [["b"]]
 
 
 class TestSnapshot:
@@ -150,7 +150,7 @@ class TestSnapshot:
         scenario.ask("a", "b", "c", step=4)
         scenario.advance(2.0)
         scenario.trainer("a").phase = Phase.HEAL
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         scenario.kill("c")
         scenario.ask("a", step=5)
         scenario.advance(0.05)

@@ -34,7 +34,7 @@ def test_peers_serve_at_a_step_boundary_and_continue_without_the_observer():
     scenario.ask("b", step=8, report=SERVES)
     for name in ("a", "b", "new"):
         assert answer(scenario, name) == {"a": (8, 1), "b": (8, 1), "new": (0, 1)}
-    scenario.ask_again("a")
+    scenario.repeat_request("a")
     assert "new" in answer(scenario, "a")
     scenario.ask("a", "b", step=8, report=SERVES)
     scenario.expect_quorum("a", "b")

@@ -80,7 +80,7 @@ class TestForming:
         assert [type(effect.message) for effect in formed] == [QuorumFormed]
         assert len(formed[0].peers) == 200
 
-    def test_single_requests_are_decided_only_where_the_outcome_may_change(
+    def test_a_request_triggers_a_quorum_decision_only_if_the_result_can_change(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         decisions: list[Formed | Waiting] = []
@@ -206,14 +206,14 @@ class TestForming:
 
 
 class TestSuspects:
-    @pytest.mark.parametrize("sign_of_life", [Scenario.come_back, Scenario.beat])
-    def test_a_suspect_member_is_not_a_candidate_but_keeps_its_request(self, sign_of_life) -> None:
+    @pytest.mark.parametrize("show_alive", [Scenario.come_back, Scenario.send_heartbeat])
+    def test_a_suspect_member_is_not_a_candidate_but_keeps_its_request(self, show_alive) -> None:
         scenario = scenario_of("a", "b")
         scenario.ask("b")
         scenario.cut("b")
         scenario.ask("a")
         scenario.expect_no_quorum()
-        sign_of_life(scenario, "b")
+        show_alive(scenario, "b")
         scenario.expect_quorum("a", "b")
 
     def test_no_quorum_forms_without_a_suspect_until_its_grace_period_is_over(self) -> None:
@@ -231,27 +231,27 @@ class TestRounds:
         scenario = scenario_of("a", "b")
         scenario.ask("a", "b")
         quorum = scenario.expect_quorum("a", "b")
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         assert scenario.expect("a", QuorumFormed).quorum == quorum
         assert not scenario.member("a").waiting
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         assert scenario.expect("a", QuorumFormed).quorum == quorum
 
     def test_a_response_in_transit_is_not_sent_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(requests, "RANKS_TOLD_PER_S", 4)  # The response then takes one second to send.
+        monkeypatch.setattr(requests, "RANKS_SENT_PER_S", 4)  # The response then takes one second to send.
         scenario = scenario_of("a", "b")
         a = scenario.trainer("a")
         scenario.advance(0.8)
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         scenario.expect_nothing("a", QuorumFormed)
         scenario.send(a.listener_peer, QuorumRequest(a.token, 9.0, participant(a)))
         scenario.expect("a", QuorumFormed)  # A response sent on an earlier connection may be lost.
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         scenario.expect("a", QuorumFormed)
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         scenario.expect_nothing("a", QuorumFormed)
         scenario.advance(1.0)
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         scenario.expect("a", QuorumFormed)
 
     def test_the_answer_goes_to_the_connection_that_asked_last(self) -> None:
@@ -269,14 +269,14 @@ class TestRounds:
         scenario.ask("a", "b")
         quorum = scenario.expect_quorum("a", "b")
         scenario.kill("a")
-        scenario.ask_again("b")
+        scenario.repeat_request("b")
         assert scenario.expect("b", QuorumFormed).quorum == quorum
 
     def test_a_request_repeated_while_it_waits_is_one_request(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.ask("a")
         for _ in range(10):
-            scenario.ask_again("a")
+            scenario.repeat_request("a")
         scenario.ask("b")
         scenario.expect_quorum("a", "b")
         scenario.expect_no_quorum()
@@ -317,7 +317,7 @@ class TestRounds:
         assert scenario.job().waiting.reason is Reason.NOBODY_ASKED
         scenario.ask("b")
         scenario.expect_no_quorum()
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         scenario.expect_quorum("a", "b")
 
     def test_a_withdrawn_request_is_not_included_in_a_quorum(self) -> None:
@@ -341,7 +341,7 @@ class TestRounds:
         scenario = scenario_of("a", "b")
         scenario.ask("a", ttl_s=5.0)
         scenario.advance(4.0)
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         scenario.advance(4.0)
         assert scenario.member("a").waiting
 
@@ -384,7 +384,7 @@ class TestMinReplicas:
         assert scenario.expect(other, Rejected).reason is Rejection.MIN_REPLICAS_CONFLICT
         assert scenario.job().min_replicas == 2
         scenario.join("b", min_replicas=0)
-        assert scenario.state("b") is MemberState.ALIVE, "0: as the others"
+        assert scenario.state("b") is MemberState.ALIVE, "0 accepts the job's value"
         assert scenario.job().min_replicas == 2
         scenario.join("other:b", min_replicas=3)
         assert scenario.job("other").min_replicas == 3

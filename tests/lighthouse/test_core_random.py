@@ -125,7 +125,7 @@ class Checked(Scenario):
         """End a turn, and check that each waiting member receives the reason within a beacon interval."""
         effects = self.end_turn()
         heard = {effect.job_id for effect in effects if isinstance(effect, Publish)}
-        told = {
+        received = {
             peer
             for effect in effects
             if isinstance(effect, SendMessage) and isinstance(effect.message, QuorumWaiting)
@@ -137,7 +137,7 @@ class Checked(Scenario):
         self.beacon_since = self.now
         for job in self.core.members.jobs.values():
             assert job.job_id in heard
-            assert {m.request_peer for m in job.live() if m.request} <= told
+            assert {m.request_peer for m in job.live() if m.request} <= received
 
 
 class Chaos(RuleBasedStateMachine):
@@ -172,7 +172,7 @@ class Chaos(RuleBasedStateMachine):
         for index in range(len(names)):
             self.come_back(index)
         if in_quorum:
-            self.everyone_asks(set(), rounds=0)
+            self.all_request(set(), rounds=0)
 
     @rule(
         name=names,
@@ -197,7 +197,7 @@ class Chaos(RuleBasedStateMachine):
         self.beat(index, Phase.QUORUM, False, 0)
 
     @rule(spared=st.sets(who, max_size=3), rounds=st.sampled_from([0, 0, 7]))
-    def everyone_asks(self, spared: set[int], rounds: int) -> None:
+    def all_request(self, spared: set[int], rounds: int) -> None:
         for index, trainer in enumerate(self.trainers):
             if index in spared:
                 continue
@@ -222,7 +222,9 @@ class Chaos(RuleBasedStateMachine):
         quorum=quorums,
         epoch=st.sampled_from([0, 0, EPOCH, EPOCH + 2]),
     )
-    def lie(self, index: int, incarnation: Incarnation | None, quorum: QuorumClaim, epoch: int) -> None:
+    def false_claim(
+        self, index: int, incarnation: Incarnation | None, quorum: QuorumClaim, epoch: int
+    ) -> None:
         """Claim membership in ``quorum``, with the trainer's own incarnation or a false one."""
         trainer = self.trainer(index)
         claim = Claim(incarnation or trainer.incarnation, quorum)
@@ -260,7 +262,7 @@ class Chaos(RuleBasedStateMachine):
         self.send(trainer.trainer_peer, Leave(trainer.token, trainer.incarnation, trainer.step))
 
     @rule(index=who, by_token=st.booleans(), kind=st.sampled_from(CauseKind))
-    def bury(self, index: int, by_token: bool, kind: CauseKind) -> None:
+    def report_exit(self, index: int, by_token: bool, kind: CauseKind) -> None:
         trainer = self.trainer(index)
         token = trainer.token if by_token else b""
         self.send(b"guard", Obituary(trainer.job_id, token, trainer.process, Cause(kind)))
@@ -286,7 +288,7 @@ class Chaos(RuleBasedStateMachine):
         self.silence(seconds)
 
     @rule(index=who, epoch=st.integers(EPOCH, EPOCH + 1), seq=st.integers(0, 5))
-    def look(self, index: int, epoch: int, seq: int) -> None:
+    def resync_and_snapshot(self, index: int, epoch: int, seq: int) -> None:
         trainer = self.trainer(index)
         self.send(trainer.listener_peer, Resync(trainer.token, epoch, seq, float(seq)))
         self.send(b"viewer", SnapshotRequest(""))
@@ -315,13 +317,13 @@ class Chaos(RuleBasedStateMachine):
         self.scenario.beacon_since = self.scenario.now
         self.scenario.step(LoopStalled(seconds))
         self.scenario.turn()
-        assert set(live) <= set(self.live()), "a stall of the loop failed somebody"
+        assert set(live) <= set(self.live()), "a stall of the loop failed a member"
 
     @rule()
     def flood(self) -> None:
         live = self.live()
         self.scenario.step(BatchEnded())
-        assert live == self.live(), "a deadline was judged before the inbox was drained"
+        assert live == self.live(), "a deadline was checked before the inbox was drained"
 
     @rule(really=seldom)
     def restart(self, really: bool) -> None:
@@ -371,7 +373,7 @@ class Chaos(RuleBasedStateMachine):
         assert self.scenario.core.next_deadline() <= timeouts._ends[key]
 
     @invariant()
-    def ended_members_stay_so_and_everybody_is_told(self) -> None:
+    def ended_members_stay_ended_and_are_published(self) -> None:
         members, timers = self.scenario.core.members, self.scenario.core.timers
         for job in self.jobs():
             for member in job.members.values():

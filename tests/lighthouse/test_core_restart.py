@@ -36,7 +36,7 @@ def trained(*names: str) -> Scenario:
     return scenario
 
 
-class TestComingBack:
+class TestReconnecting:
     def test_live_members_keep_their_incarnation(self) -> None:
         scenario = trained("a", "b", "c")
         before = {name: scenario.trainer(name).incarnation for name in "abc"}
@@ -90,7 +90,7 @@ class TestComingBack:
         assert notice.incarnation == scenario.trainer("c").incarnation
         scenario.expect_quorum("a", "b")
         (line,) = [e.text for e in scenario.effects if isinstance(e, Log) and "Replica c failed" in e.text]
-        assert "pid" not in line, "nobody has said yet which process it was"
+        assert "pid" not in line, "the restarted lighthouse does not know the process"
 
     def test_a_member_that_reconnects_too_late_may_rejoin(self) -> None:
         scenario = trained("a", "b")
@@ -146,7 +146,7 @@ class TestComingBack:
         scenario.expect_no_notice()
 
 
-class TestReturnOfMany:
+class TestManyMembersReconnecting:
     """Members reconnect one at a time, which takes longer in total than the timeout for one member."""
 
     def restarted(self, count: int, **traits: Any) -> tuple[Scenario, list[str]]:
@@ -369,7 +369,7 @@ class TestClaims:
         scenario.come_back(second)
         assert scenario.member("a").incarnation == second.incarnation
         assert scenario.expect_notice("a", CauseKind.SUPERSEDED).incarnation == first.incarnation
-        scenario.beat(first)
+        scenario.send_heartbeat(first)
         scenario.expect(first, Rejoin)
         assert scenario.member("a").incarnation == second.incarnation
 
@@ -433,7 +433,7 @@ class TestEpochs:
         assert a.incarnation.epoch == EPOCH + 8
         assert scenario.expect(a, Welcome).epoch == EPOCH + 8
         kinds = [type(effect) for effect in scenario.effects]
-        assert kinds.index(PersistEpoch) < kinds.index(SendMessage), "durable before anyone hears of it"
+        assert kinds.index(PersistEpoch) < kinds.index(SendMessage), "persisted before it is sent"
         assert PersistEpoch(EPOCH + 8) in scenario.effects
         assert next(e.text for e in scenario.effects if isinstance(e, Log)) == (
             f"Epoch raised to {EPOCH + 8}: a has seen epoch {EPOCH + 7}"
@@ -464,7 +464,7 @@ class TestEpochs:
         assert scenario.expect_quorum("a", "b").quorum_id > before
         scenario.kill("a", "b")
         scenario.ask("n")
-        assert scenario.expect_quorum("n"), "the quorum before was our own: nobody can come back to it"
+        assert scenario.expect_quorum("n"), "it must not wait for the previous quorum's members"
 
     def test_raising_the_epoch_before_a_failure_does_not_delay_the_next_quorum(self) -> None:
         scenario = trained("a", "b")

@@ -57,22 +57,22 @@ def train(scenario: Scenario, seconds: float, *names: str, step_s: float = STEP_
         scenario.advance(step_s)
 
 
-def hear(scenario: Scenario, *names: str, asked_at: float | None = None) -> list[NoticeBatch]:
+def renew_lease(scenario: Scenario, *names: str, asked_at: float | None = None) -> list[NoticeBatch]:
     """Renew the standing lease from each member's listener and return the responses."""
-    told = []
+    received = []
     for name in names:
         trainer = scenario.trainer(name)
         when = scenario.now if asked_at is None else asked_at
         scenario.send(trainer.listener_peer, Resync(trainer.token, scenario.core.epoch, 0, when))
-        told.append(scenario.expect(name, NoticeBatch))
-    return told
+        received.append(scenario.expect(name, NoticeBatch))
+    return received
 
 
 def regroups(scenario: Scenario) -> list[Regroup]:
     return [batch.regroup for batch in scenario.batches() if batch.regroup is not None]
 
 
-class TestWhichQuorumStands:
+class TestStandingConditions:
     def test_a_quorum_of_members_at_the_same_step_is_standing(self) -> None:
         assert claimed(trained("a", "b")).formation == 1
 
@@ -104,7 +104,7 @@ class TestWhichQuorumStands:
         assert not quorum.stands
 
 
-class TestAMemberAsks:
+class TestMemberRequests:
     def test_a_request_from_one_member_immediately_invalidates_the_standing_quorum(self) -> None:
         scenario = trained("a", "b", "c")
         quorum = claimed(scenario)
@@ -121,18 +121,18 @@ class TestAMemberAsks:
 
     def test_a_repeated_request_does_not_invalidate_the_standing_quorum(self) -> None:
         scenario = trained("a", "b")
-        scenario.ask_again("a")
+        scenario.repeat_request("a")
         assert scenario.expect("a", QuorumFormed).quorum.formation == 1
         assert regroups(scenario) == []
 
     def test_a_resync_repeats_a_missed_regroup(self) -> None:
         scenario = trained("a", "b")
         ask(scenario, "a", step=7)
-        (told,) = hear(scenario, "b")
-        assert told.regroup == regroups(scenario)[0]
+        (received,) = renew_lease(scenario, "b")
+        assert received.regroup == regroups(scenario)[0]
 
 
-class TestANewcomerAsks:
+class TestJoiningReplicaRequests:
     def test_a_joining_replica_schedules_a_regroup_at_a_future_step(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0, "a", "b")
@@ -146,7 +146,7 @@ class TestANewcomerAsks:
         train(scenario, ahead_s, "a", "b")
         ask(scenario, "a", "b", step=regroup.at_step)
         scenario.expect_quorum("a", "b", "c")
-        assert len(regroups(scenario)) == 1, "all came to that step, so nobody needed to be told more"
+        assert len(regroups(scenario)) == 1, "all members reached the step, so one regroup is enough"
 
     @pytest.mark.parametrize("step_s", [30.0, 5.0])
     def test_the_regroup_is_at_the_next_step_if_steps_are_long(self, step_s: float) -> None:
@@ -171,8 +171,8 @@ class TestANewcomerAsks:
         scenario.join("c")
         ask(scenario, "c", step=0)
         scenario.trainer("a").step += 10
-        scenario.beat("a")
-        scenario.ask_again("c")
+        scenario.send_heartbeat("a")
+        scenario.repeat_request("c")
         scenario.advance(1.0)  # A pause, which adds no samples of the step rate.
         assert regroups(scenario)[0].at_step <= scenario.trainer("a").step + 100
 
@@ -190,7 +190,7 @@ class TestANewcomerAsks:
         ask(scenario, "c", step=0)
         for _ in range(20):
             train(scenario, 0.05, "a", "b", step_s=0.05)
-            scenario.ask_again("c")
+            scenario.repeat_request("c")
         assert len(regroups(scenario)) == 1
 
     def test_a_regroup_step_that_is_never_reached_is_replaced_by_an_immediate_regroup(self) -> None:
@@ -208,7 +208,7 @@ class TestANewcomerAsks:
         ask(scenario, "c", step=0)
         (named,) = regroups(scenario)
         ask(scenario, "a", step=named.at_step)
-        assert len(regroups(scenario)) == 1, "b is about to come"
+        assert len(regroups(scenario)) == 1, "b still has time to reach the step"
         scenario.advance(1.0)
         assert regroups(scenario)[1:] == [named._replace(is_over=True)]
 
@@ -219,7 +219,7 @@ class TestANewcomerAsks:
         ask(scenario, "c", step=0)
         for _ in range(3):
             train(scenario, SETTINGS.join_timeout_s / 2, "a", "b")
-            hear(scenario, "a", "b")
+            renew_lease(scenario, "a", "b")
         ask(scenario, "a", step=scenario.trainer("a").step)
         scenario.expect_nothing("a", QuorumFormed)
         ask(scenario, "b", step=scenario.trainer("a").step)
@@ -239,12 +239,12 @@ class TestANewcomerAsks:
         ask(scenario, "b", "c", "d", step=0)
         for _ in range(10):
             train(scenario, SETTINGS.join_timeout_s / 10, "a")
-            hear(scenario, "a")
+            renew_lease(scenario, "a")
         scenario.expect_nothing("b", QuorumFormed)
         scenario.expect_waiting("b", Reason.QUORUM_STANDS, 0, 1)
 
 
-class TestOutOfReach:
+class TestUnreachableMembers:
     def test_members_that_fall_silent_together_have_not_failed(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
@@ -296,7 +296,7 @@ class TestOutOfReach:
     def test_a_joining_replica_waits_for_the_lease_of_silent_members_to_expire(self) -> None:
         scenario = trained("a", "b")
         scenario.advance(10.0)
-        hear(scenario, "a", "b")
+        renew_lease(scenario, "a", "b")
         scenario.silence("a", "b")
         scenario.join("c")
         ask(scenario, "c", step=0)
@@ -315,7 +315,7 @@ class TestOutOfReach:
         ask(scenario, "b", step=0)
         for _ in range(7 + 8):  # the lease, and the wait for the newer state
             scenario.advance(LEASE_S / 6)
-            hear(scenario, "b")
+            renew_lease(scenario, "b")
         scenario.expect_quorum("b")
 
     def test_an_exit_report_ends_the_wait_for_the_standing_lease(self) -> None:
@@ -397,13 +397,13 @@ def test_a_lease_is_renewed_only_by_a_response_that_includes_all_notices() -> No
         scenario.kill("b", cause=EXITED)
         scenario.send(a.listener_peer, Resync(a.token, EPOCH, 0, 3.5))
     assert scenario.expect("a", NoticeBatch).asked_at == 0.0
-    (told,) = hear(scenario, "a", asked_at=4.5)
-    assert told.asked_at == 4.5
-    assert [notice.incarnation for notice in told.notices] == [Incarnation(EPOCH, 2)]
+    (received,) = renew_lease(scenario, "a", asked_at=4.5)
+    assert received.asked_at == 4.5
+    assert [notice.incarnation for notice in received.notices] == [Incarnation(EPOCH, 2)]
 
 
 def test_a_standing_quorum_keeps_the_lease_that_it_was_formed_with() -> None:
     claimed = QuorumClaim(QuorumId(EPOCH - 1, 1), (("a", Incarnation(EPOCH - 1, 1)),), 1, lease_s=60.0)
     standing = StandingQuorum(claimed, SETTINGS._replace(standing_lease_s=1.0), now=0.0)
-    assert standing.may_go_on(59.0)
-    assert not standing.may_go_on(61.0)
+    assert standing.may_be_training(59.0)
+    assert not standing.may_be_training(61.0)

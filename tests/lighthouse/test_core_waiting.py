@@ -88,10 +88,10 @@ class TestJoinTimeout:
         for _ in range(121):
             scenario.advance(0.5)
             scenario.send(b"connected anew", c.heartbeat())
-        (told,) = [
+        (received,) = [
             e for e in scenario.effects if isinstance(e, SendMessage) and isinstance(e.message, Excluded)
         ]
-        assert told.peers == (b"connected anew",)
+        assert received.peers == (b"connected anew",)
 
     def test_the_join_timeout_runs_only_while_enough_members_ask(self) -> None:
         scenario = scenario_of("a", "b", "c", "d", "e")
@@ -142,7 +142,7 @@ class TestJoinTimeout:
 
 
 class TestProgressBound:
-    def test_half_of_the_members_are_no_majority_until_the_others_are_overdue(self) -> None:
+    def test_half_of_the_members_are_not_a_majority_until_the_others_are_overdue(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.ask("a")
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=1, need=2)
@@ -172,14 +172,14 @@ class TestProgressBound:
         scenario.advance(30.0)
         scenario.ask("b", ttl_s=30.0)
         scenario.advance(20.0)
-        scenario.ask_again("b")
+        scenario.repeat_request("b")
         scenario.ask("a")
         scenario.expect_quorum("a", "b")
         scenario.ask("a")
         scenario.advance(60.5)
         scenario.expect_waiting("a", Reason.PREVIOUS_MEMBERS_MISSING, have=1, need=2)
 
-    def test_an_expired_request_does_not_hold_up_the_previous_members(self) -> None:
+    def test_a_member_whose_request_expired_blocks_the_quorum_only_until_it_is_overdue(self) -> None:
         scenario = scenario_of("a")
         scenario.join("n")
         scenario.ask("n", ttl_s=1.0)

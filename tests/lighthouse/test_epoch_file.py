@@ -40,24 +40,24 @@ def start(tmp_path: Path) -> Iterator[Start]:
         running.pop().close()
 
 
-def stored(memory: EpochFile) -> object:
-    return json.loads(memory.path.read_text(encoding="utf-8"))
+def stored(epoch_file: EpochFile) -> object:
+    return json.loads(epoch_file.path.read_text(encoding="utf-8"))
 
 
 # --- the epoch
 
 
 def test_the_first_epoch_is_the_wall_clock(start: Start) -> None:
-    memory = start()
-    assert (memory.epoch, memory.restarted, memory.set_aside) == (CLOCK_MS, False, None)
-    assert stored(memory) == {"version": 1, "epoch": CLOCK_MS}
+    epoch_file = start()
+    assert (epoch_file.epoch, epoch_file.restarted, epoch_file.set_aside) == (CLOCK_MS, False, None)
+    assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
 
 def test_each_start_has_a_greater_epoch(start: Start) -> None:
     assert [start().epoch for _ in range(3)] == [CLOCK_MS, CLOCK_MS + 1, CLOCK_MS + 2]
     assert start(CLOCK_MS - 86_400_000).epoch == CLOCK_MS + 3
-    memory = start(CLOCK_MS + 50)
-    assert (memory.epoch, memory.restarted) == (CLOCK_MS + 50, True)
+    epoch_file = start(CLOCK_MS + 50)
+    assert (epoch_file.epoch, epoch_file.restarted) == (CLOCK_MS + 50, True)
 
 
 def test_a_raised_epoch_is_remembered(start: Start) -> None:
@@ -82,10 +82,10 @@ BROKEN = {
     "a version that is true": b'{"version": true, "epoch": 17}',
     "no epoch": b'{"version": 1}',
     "an epoch that is text": b'{"version": 1, "epoch": "17"}',
-    "an epoch that is not whole": b'{"version": 1, "epoch": 1.5}',
-    "an epoch below any": b'{"version": 1, "epoch": 0}',
-    "an epoch without a next one": json.dumps({"version": 1, "epoch": EPOCH_MAX}).encode(),
-    "nested for ever": b"[" * 4096,
+    "a fractional epoch": b'{"version": 1, "epoch": 1.5}',
+    "epoch 0": b'{"version": 1, "epoch": 0}',
+    "the maximum epoch": json.dumps({"version": 1, "epoch": EPOCH_MAX}).encode(),
+    "deeply nested": b"[" * 4096,
     "too long": b'{"version": 1, "epoch": 17}' + b" " * 5000 + b"x",
 }
 
@@ -94,12 +94,12 @@ BROKEN = {
 def test_a_broken_file_is_set_aside_never_overwritten(start: Start, content: bytes) -> None:
     path = start().path
     path.write_bytes(content)
-    memory = start()
-    assert memory.set_aside is not None
-    assert memory.set_aside.parent == path.parent
-    assert memory.set_aside.read_bytes() == content
-    assert (memory.epoch, memory.restarted) == (CLOCK_MS, True)
-    assert stored(memory) == {"version": 1, "epoch": CLOCK_MS}
+    epoch_file = start()
+    assert epoch_file.set_aside is not None
+    assert epoch_file.set_aside.parent == path.parent
+    assert epoch_file.set_aside.read_bytes() == content
+    assert (epoch_file.epoch, epoch_file.restarted) == (CLOCK_MS, True)
+    assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
 
 def test_two_broken_files_are_both_kept(start: Start) -> None:
@@ -133,7 +133,7 @@ def test_a_fifo_does_not_block_the_start(start: Start) -> None:
 # --- directories that cannot be used
 
 
-def refusal(directory: Path) -> str:
+def startup_error(directory: Path) -> str:
     with pytest.raises(StateError) as caught:
         EpochFile(directory, CLOCK_MS)
     assert str(caught.value).startswith(f"{directory}: ")
@@ -143,39 +143,39 @@ def refusal(directory: Path) -> str:
 
 def test_a_file_in_place_of_the_directory_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    assert "File exists" in refusal(tmp_path / "file")
-    assert "Not a directory" in refusal(tmp_path / "file" / "under")
+    assert "File exists" in startup_error(tmp_path / "file")
+    assert "Not a directory" in startup_error(tmp_path / "file" / "under")
 
 
-def test_a_read_only_place_is_an_error() -> None:
-    refusal(Path("/proc/1/procguard"))  # not even root makes a directory in /proc
+def test_a_read_only_directory_is_an_error() -> None:
+    startup_error(Path("/proc/1/procguard"))  # not even root makes a directory in /proc
 
 
 def test_a_full_disk_is_named(start: Start) -> None:
-    memory = start()
-    Path(f"{memory.path}.tmp").symlink_to("/dev/full")
+    epoch_file = start()
+    Path(f"{epoch_file.path}.tmp").symlink_to("/dev/full")
     with pytest.raises(StateError, match="No space left on device"):
-        memory.persist(CLOCK_MS + 1)
-    assert stored(memory) == {"version": 1, "epoch": CLOCK_MS}
+        epoch_file.persist(CLOCK_MS + 1)
+    assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
 
 def test_a_restart_on_a_full_disk_succeeds_and_reports_the_unsaved_epoch(start: Start) -> None:
     path = start().path
     Path(f"{path}.tmp").symlink_to("/dev/full")
-    memory = start()
-    assert (memory.epoch, memory.restarted) == (CLOCK_MS + 1, True)
-    assert "No space left on device" in str(memory.unsaved)
+    epoch_file = start()
+    assert (epoch_file.epoch, epoch_file.restarted) == (CLOCK_MS + 1, True)
+    assert "No space left on device" in str(epoch_file.unsaved)
 
 
 def test_a_first_start_on_a_full_disk_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "epoch.json.tmp").symlink_to("/dev/full")
-    assert "No space left on device" in refusal(tmp_path)
+    assert "No space left on device" in startup_error(tmp_path)
 
 
 def test_two_lighthouses_do_not_share_a_directory(start: Start) -> None:
-    memory = start()
-    assert f"in use by another lighthouse (pid {os.getpid()})" in refusal(memory.path.parent)
-    assert stored(memory) == {"version": 1, "epoch": CLOCK_MS}
+    epoch_file = start()
+    assert f"in use by another lighthouse (pid {os.getpid()})" in startup_error(epoch_file.path.parent)
+    assert stored(epoch_file) == {"version": 1, "epoch": CLOCK_MS}
 
 
 def test_the_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None:
@@ -185,9 +185,9 @@ def test_the_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None
     )
     killed = subprocess.run([sys.executable, "-c", program, str(tmp_path)], timeout=60, check=False)
     assert killed.returncode == -9
-    memory = EpochFile(tmp_path, CLOCK_MS)
-    memory.close()
-    assert (memory.epoch, memory.restarted) == (CLOCK_MS + 1, True)
+    epoch_file = EpochFile(tmp_path, CLOCK_MS)
+    epoch_file.close()
+    assert (epoch_file.epoch, epoch_file.restarted) == (CLOCK_MS + 1, True)
 
 
 # --- the default directory

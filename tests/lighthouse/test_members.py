@@ -72,7 +72,9 @@ def member(state: MemberState = ALIVE) -> Member:
 
 
 @pytest.mark.parametrize(("state", "trigger", "to"), TABLE)
-def test_each_transition(state: MemberState, trigger: Trigger, to: MemberState) -> None:
+def test_each_allowed_transition_sets_the_state_and_its_timestamp(
+    state: MemberState, trigger: Trigger, to: MemberState
+) -> None:
     one = member(state)
     one.transition(trigger, now=12.0)
     assert one.state is to
@@ -116,7 +118,7 @@ def test_a_member_is_complete_with_all_its_ranks() -> None:
     assert one.complete
 
 
-def test_overdue_after_the_join_timeout_or_ten_of_its_own_steps() -> None:
+def test_a_member_is_overdue_after_both_the_join_timeout_and_ten_of_its_steps() -> None:
     one = member()
     assert not one.overdue(now=70.0, join_timeout_s=60.0)
     assert one.overdue(now=70.1, join_timeout_s=60.0)
@@ -136,7 +138,7 @@ def test_a_job_remembers_how_the_last_incarnation_of_a_replica_ended() -> None:
     first, second, third = (Incarnation(1, number) for number in (1, 2, 3))
     stopped, superseded = Cause(CauseKind.STOPPED), Cause(CauseKind.SUPERSEDED)
     assert not job.has_ended("a", first)
-    assert job.cause_of_end("a", first) == superseded, "nothing better is known"
+    assert job.cause_of_end("a", first) == superseded, "the default for an unknown cause"
     job.notices.add(Notice("a", second, stopped, 0))
     assert [job.has_ended("a", one) for one in (first, second, third)] == [True, True, False]
     assert job.cause_of_end("a", second) == stopped

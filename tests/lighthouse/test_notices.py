@@ -84,7 +84,7 @@ def test_last_of_returns_the_latest_notice_of_a_replica() -> None:
     assert log.last_of("a") == notice("a", 5)
     assert log.last_of("b") is None
     log.add(notice("b"))
-    assert log.last_of("b") == notice("b"), "known at once, published or not"
+    assert log.last_of("b") == notice("b"), "available before it is published"
 
 
 def test_the_last_notices_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,6 @@
 """The lighthouse event loop: timeouts, the order of its actions, and robustness against bad peers.
 
-Time is virtual: ``Wire.wait`` advances the clock, and no test sleeps.
+Time is virtual: ``FakeTransport.wait`` advances the clock, and no test sleeps.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from procguard.lighthouse.service import (
     BATCH_COUNT_MAX,
     NOISY_BATCH_COUNT_MAX,
     REFUSALS_KEPT_MAX,
-    REST_S,
+    YIELD_S,
     Service,
 )
 from procguard.transport.base import (
@@ -74,7 +74,7 @@ class Clock:
         self.now += seconds
 
 
-class Wire:
+class FakeTransport:
     """A fake transport whose inbox the test fills. Waiting on an empty inbox advances the clock."""
 
     port, notice_port = 29510, 29511
@@ -113,10 +113,10 @@ class Wire:
         self.published.append(frame)
 
     def wake(self) -> None:
-        raise AssertionError("only signals wake")
+        raise AssertionError("only a signal handler may call wake()")
 
     def close(self) -> None:
-        raise AssertionError("the wire is its owner's to close")
+        raise AssertionError("the service must not close the transport")
 
 
 class Lighthouse:
@@ -124,7 +124,7 @@ class Lighthouse:
 
     def __init__(self, core: Core | None = None) -> None:
         self.clock = Clock()
-        self.wire = Wire(self.clock)
+        self.wire = FakeTransport(self.clock)
         self.core = core or Core(OPTIONS, EPOCH, self.clock())
         self.persisted: list[int] = []
         self.pauses: list[float] = []
@@ -137,11 +137,11 @@ class Lighthouse:
         self.pauses.append(seconds)
         self.clock.sleep(seconds)
 
-    def hears(self, *messages: Message) -> None:
+    def receives(self, *messages: Message) -> None:
         """Queue the messages in one batch from a single peer."""
         self.wire.inbox.extend(Frame(b"peer", encode(message)) for message in messages)
 
-    def hears_aside(self, *messages: Message) -> None:
+    def receives_one_way(self, *messages: Message) -> None:
         """Queue the messages on the notification connection."""
         self.wire.inbox.extend(OneWayFrame(encode(message)) for message in messages)
 
@@ -155,14 +155,14 @@ class Lighthouse:
             self.turn()
 
     def join(self, name: str) -> Incarnation:
-        self.hears(hello(name))
+        self.receives(hello(name))
         self.turn()
         _, welcome = self.wire.sent.pop()
         assert isinstance(welcome, Welcome)
         return welcome.incarnation
 
-    def beats(self, name: str, incarnation: Incarnation) -> None:
-        self.hears(beat(name, incarnation))
+    def receives_heartbeat(self, name: str, incarnation: Incarnation) -> None:
+        self.receives(heartbeat_of(name, incarnation))
 
     def state(self, name: str) -> MemberState:
         (job,) = self.core.snapshot("", self.clock()).jobs
@@ -189,7 +189,7 @@ def hello(name: str, topic: bytes = b"", epoch: int = 0) -> Hello:
     return Hello("train", name, token(name), process, 0, 1, "run", None, topic, "", epoch, 1, 0.0)
 
 
-def beat(name: str, incarnation: Incarnation) -> Heartbeat:
+def heartbeat_of(name: str, incarnation: Incarnation) -> Heartbeat:
     return Heartbeat(token(name), incarnation, False, False, Phase.COMPUTE, 1, 1)
 
 
@@ -203,7 +203,7 @@ def lighthouse() -> Lighthouse:
 
 def test_a_heartbeat_timeout_is_published(lighthouse: Lighthouse) -> None:
     a = lighthouse.join("a")
-    lighthouse.beats("a", a)
+    lighthouse.receives_heartbeat("a", a)
     lighthouse.until(lambda: bool(lighthouse.notices()), within_s=TIMEOUT_S + INTERVAL_S)
     ((notice,),) = [batch.notices for batch in lighthouse.notices()]
     assert (notice.replica_id, notice.incarnation) == ("a", a)
@@ -212,13 +212,13 @@ def test_a_heartbeat_timeout_is_published(lighthouse: Lighthouse) -> None:
 
 def test_a_heartbeat_in_the_inbox_is_read_before_deadlines_are_checked(lighthouse: Lighthouse) -> None:
     a = lighthouse.join("a")
-    lighthouse.beats("a", a)
+    lighthouse.receives_heartbeat("a", a)
     lighthouse.turn()
     over = lighthouse.clock() + TIMEOUT_S
     lighthouse.until(lambda: lighthouse.clock() > over - INTERVAL_S * 0.8, within_s=TIMEOUT_S)
     lighthouse.clock.sleep(INTERVAL_S * 0.9)
     assert lighthouse.clock() > over
-    lighthouse.beats("a", a)
+    lighthouse.receives_heartbeat("a", a)
     lighthouse.turn()
     assert lighthouse.counter("stalls of the lighthouse's own loop") == 0
     assert lighthouse.state("a") is MemberState.ALIVE
@@ -236,7 +236,7 @@ def test_an_event_loop_stall_fails_no_member(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     a = lighthouse.join("a")
-    lighthouse.beats("a", a)
+    lighthouse.receives_heartbeat("a", a)
     lighthouse.turn()
     lighthouse.clock.sleep(30.0)
     lighthouse.turn()
@@ -252,18 +252,18 @@ def test_a_stall_within_a_turn_does_not_fail_a_member_with_a_queued_heartbeat(
     lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = lighthouse.join("a")
-    lighthouse.beats("a", a)
+    lighthouse.receives_heartbeat("a", a)
     lighthouse.turn()
     drain = lighthouse.wire.drain
     stalls = [2 * TIMEOUT_S]
 
-    def held_up(count_max: int) -> list[Inbound]:
+    def stalling_drain(count_max: int) -> list[Inbound]:
         if count_max == BATCH_COUNT_MAX and stalls:
             lighthouse.clock.sleep(stalls.pop())
         return drain(count_max)
 
-    monkeypatch.setattr(lighthouse.wire, "drain", held_up)
-    lighthouse.hears(*[beat("nobody", Incarnation(1, 1))] * 600, beat("a", a))
+    monkeypatch.setattr(lighthouse.wire, "drain", stalling_drain)
+    lighthouse.receives(*[heartbeat_of("nobody", Incarnation(1, 1))] * 600, heartbeat_of("a", a))
     lighthouse.turn()
     assert lighthouse.wire.inbox, "its heartbeat is not read yet"
     lighthouse.until(lambda: not lighthouse.wire.inbox, within_s=INTERVAL_S)
@@ -281,15 +281,15 @@ def test_a_gap_shorter_than_an_interval_is_not_a_stall(lighthouse: Lighthouse) -
 
 def test_during_a_flood_deadlines_are_checked_and_live_members_stay_alive(lighthouse: Lighthouse) -> None:
     alive, dead = lighthouse.join("alive"), lighthouse.join("dead")
-    lighthouse.hears(beat("alive", alive), beat("dead", dead))
+    lighthouse.receives(heartbeat_of("alive", alive), heartbeat_of("dead", dead))
     lighthouse.turn()
-    lighthouse.wire.flood = Frame(b"flooder", encode(beat("nobody", Incarnation(1, 1))))
+    lighthouse.wire.flood = Frame(b"flooder", encode(heartbeat_of("nobody", Incarnation(1, 1))))
 
-    def told() -> bool:
-        lighthouse.beats("alive", alive)
+    def is_published() -> bool:
+        lighthouse.receives_heartbeat("alive", alive)
         return bool(lighthouse.notices())
 
-    lighthouse.until(told, within_s=TIMEOUT_S + 2 * INTERVAL_S)
+    lighthouse.until(is_published, within_s=TIMEOUT_S + 2 * INTERVAL_S)
     ((notice,),) = [batch.notices for batch in lighthouse.notices()]
     assert notice.replica_id == "dead"
     assert lighthouse.state("alive") is MemberState.ALIVE
@@ -300,14 +300,14 @@ def test_during_a_flood_a_leave_is_published_after_its_batch(
     lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = lighthouse.join("a")
-    told_at: list[float] = []
-    monkeypatch.setattr(lighthouse.wire, "publish", lambda frame: told_at.append(lighthouse.clock()))
-    lighthouse.wire.flood = Frame(b"flooder", encode(beat("nobody", Incarnation(1, 1))))
-    lighthouse.hears(Leave(token("a"), a, 5))
+    published_at: list[float] = []
+    monkeypatch.setattr(lighthouse.wire, "publish", lambda frame: published_at.append(lighthouse.clock()))
+    lighthouse.wire.flood = Frame(b"flooder", encode(heartbeat_of("nobody", Incarnation(1, 1))))
+    lighthouse.receives(Leave(token("a"), a, 5))
     started_at = lighthouse.clock()
     lighthouse.turn()
-    assert told_at[0] == started_at + DRAIN_COST_S
-    assert lighthouse.clock() > started_at + DRAIN_COST_S, "and the flood went on"
+    assert published_at[0] == started_at + DRAIN_COST_S
+    assert lighthouse.clock() > started_at + DRAIN_COST_S, "the loop kept reading the flood"
 
 
 def test_invalid_frames_shorten_batches_until_they_stop(
@@ -320,21 +320,21 @@ def test_invalid_frames_shorten_batches_until_they_stop(
     def frames_read_before_the_notice(name: str, filler: Frame) -> int:
         unread.clear()
         inbox.extend([filler] * (NOISY_BATCH_COUNT_MAX + 10))
-        lighthouse.hears(Leave(token(name), members[name], 5))
+        lighthouse.receives(Leave(token(name), members[name], 5))
         inbox.extend([filler] * BATCH_COUNT_MAX)
         while inbox:
             lighthouse.turn()
         return BATCH_COUNT_MAX - unread[0]
 
     assert frames_read_before_the_notice("a", Frame(b"flooder", b"\xc1")) < NOISY_BATCH_COUNT_MAX
-    heartbeat = Frame(b"c", encode(beat("c", members["c"])))
+    heartbeat = Frame(b"c", encode(heartbeat_of("c", members["c"])))
     assert frames_read_before_the_notice("b", heartbeat) > NOISY_BATCH_COUNT_MAX
 
 
 def test_a_full_inbox_is_read_to_its_end_before_deadlines_are_checked(lighthouse: Lighthouse) -> None:
     a = lighthouse.join("a")
-    junk = [beat("nobody", Incarnation(1, 1))] * (3 * BATCH_COUNT_MAX)
-    lighthouse.hears(*junk, Leave(token("a"), a, 5))
+    junk = [heartbeat_of("nobody", Incarnation(1, 1))] * (3 * BATCH_COUNT_MAX)
+    lighthouse.receives(*junk, Leave(token("a"), a, 5))
     lighthouse.turn()
     assert not lighthouse.wire.inbox
     assert [notice.step for batch in lighthouse.notices() for notice in batch.notices] == [5]
@@ -342,7 +342,7 @@ def test_a_full_inbox_is_read_to_its_end_before_deadlines_are_checked(lighthouse
 
 def test_the_effects_of_the_first_frame_are_sent_before_the_next_is_read(lighthouse: Lighthouse) -> None:
     a, b = lighthouse.join("a"), lighthouse.join("b")
-    lighthouse.hears(Leave(token("a"), a, 5), Leave(token("b"), b, 5))
+    lighthouse.receives(Leave(token("a"), a, 5), Leave(token("b"), b, 5))
     lighthouse.turn()
     assert [len(batch.notices) for batch in lighthouse.notices()] == [1, 1]
 
@@ -350,7 +350,7 @@ def test_the_effects_of_the_first_frame_are_sent_before_the_next_is_read(lightho
 def test_a_dropped_first_frame_does_not_delay_the_next_frame(lighthouse: Lighthouse) -> None:
     a = lighthouse.join("a")
     lighthouse.wire.dropped = 1
-    lighthouse.hears(Leave(token("a"), a, 5))
+    lighthouse.receives(Leave(token("a"), a, 5))
     lighthouse.turn()
     assert len(lighthouse.notices()) == 1
 
@@ -361,16 +361,16 @@ def test_heartbeats_are_batched_only_while_they_arrive_quickly(lighthouse: Light
     def pauses(*frames: Message) -> list[float]:
         lighthouse.pauses.clear()
         lighthouse.clock.sleep(0.1)
-        lighthouse.hears(*frames)
+        lighthouse.receives(*frames)
         while lighthouse.wire.inbox:
             lighthouse.turn()
         lighthouse.turn()  # The inbox is empty.
         return lighthouse.pauses
 
-    assert pauses(beat("a", a)) == []
-    assert pauses(*[beat("a", a)] * 50) == [0.001] * 2
-    assert pauses(beat("a", a)) == []
-    assert pauses(*[SnapshotRequest("default")] * 50) == [], "who asks is answered at once"
+    assert pauses(heartbeat_of("a", a)) == []
+    assert pauses(*[heartbeat_of("a", a)] * 50) == [0.001] * 2
+    assert pauses(heartbeat_of("a", a)) == []
+    assert pauses(*[SnapshotRequest("default")] * 50) == [], "requests are not delayed"
 
 
 # --- incoming messages
@@ -381,19 +381,21 @@ def test_a_heartbeat_on_the_notice_connection_renews_the_lease_and_is_not_answer
 ) -> None:
     incarnation = lighthouse.join("a")
     for _ in range(40):
-        lighthouse.hears_aside(beat("a", incarnation))
+        lighthouse.receives_one_way(heartbeat_of("a", incarnation))
         lighthouse.turn()
         lighthouse.turn()  # The inbox is empty, so half an interval passes.
     assert lighthouse.state("a") is MemberState.ALIVE
     answers = len(lighthouse.wire.sent)
-    lighthouse.hears_aside(beat("a", incarnation._replace(number=incarnation.number + 7)), hello("b"))
+    lighthouse.receives_one_way(
+        heartbeat_of("a", incarnation._replace(number=incarnation.number + 7)), hello("b")
+    )
     lighthouse.turn()
-    assert len(lighthouse.wire.sent) == answers, "neither a wrong beat nor anything else is taken"
+    assert len(lighthouse.wire.sent) == answers, "one-way frames are never answered"
 
 
 def test_a_listener_is_welcomed_when_its_subscription_is_seen(lighthouse: Lighthouse) -> None:
     topic = listener_topic(b"x" * 8)
-    lighthouse.hears(hello("a", topic))
+    lighthouse.receives(hello("a", topic))
     lighthouse.turn()
     assert lighthouse.wire.sent == []
     lighthouse.wire.inbox.append(Subscribed(topic))
@@ -423,7 +425,7 @@ def test_invalid_frames_are_dropped_counted_and_logged_once_a_second(
     assert caplog.text.count("Dropped an invalid frame") == 1
     for _ in range(50):
         lighthouse.wire.inbox.append(Frame(b"stranger", b"\xc1"))
-        lighthouse.hears(beat("a", a))
+        lighthouse.receives(heartbeat_of("a", a))
         lighthouse.clock.sleep(0.045)
         lighthouse.turn()
     assert caplog.text.count("Dropped an invalid frame") == 3
@@ -499,7 +501,7 @@ def test_the_core_receives_the_name_of_the_operator_that_sent_a_message(lighthou
 
 def test_an_answer_that_cannot_be_delivered_is_counted(lighthouse: Lighthouse) -> None:
     lighthouse.wire.gone.add(b"peer")
-    lighthouse.hears(hello("a"))
+    lighthouse.receives(hello("a"))
     lighthouse.turn()
     assert lighthouse.counter("answers dropped (peer gone, or not reading)") == 1
     assert lighthouse.state("a") is MemberState.ALIVE
@@ -517,7 +519,7 @@ def test_an_epoch_is_on_disk_before_it_is_sent() -> None:
         lambda epoch: heard.append([message for _, message in lighthouse.wire.sent]),
         lighthouse.clock,
     )
-    lighthouse.hears(hello("a", epoch=EPOCH + 5))
+    lighthouse.receives(hello("a", epoch=EPOCH + 5))
     lighthouse.turn()
     assert heard == [[]]
     ((_, welcome),) = lighthouse.wire.sent
@@ -531,7 +533,7 @@ def test_a_full_disk_does_not_stop_training(caplog: pytest.LogCaptureFixture) ->
             raise StateError("/state: no space left")
 
     lighthouse = FullDisk()
-    lighthouse.hears(hello("a", epoch=EPOCH + 5))
+    lighthouse.receives(hello("a", epoch=EPOCH + 5))
     lighthouse.turn()
     assert [type(message) for _, message in lighthouse.wire.sent] == [Welcome]
     assert f"epoch {EPOCH + 6}: /state: no space left" in caplog.text
@@ -555,17 +557,17 @@ def test_the_loop_yields_the_cpu_after_sending_and_before_logging(
     wait = lighthouse.wire.wait
 
     def waiting(timeout_s: float) -> None:
-        if timeout_s == REST_S:
+        if timeout_s == YIELD_S:
             rests.append((len(lighthouse.wire.sent), len(caplog.records)))
         wait(timeout_s)
 
     lighthouse.wire.wait = waiting  # type: ignore[method-assign]
     incarnation = lighthouse.join("a")
-    assert rests == [(1, 0)], "told, and not logged yet"
+    assert rests == [(1, 0)], "the Welcome is sent before the log is written"
     assert "joined" in caplog.text
-    lighthouse.beats("a", incarnation)
+    lighthouse.receives_heartbeat("a", incarnation)
     lighthouse.turn()
-    assert len(rests) == 1, "nobody was told anything"
+    assert len(rests) == 1, "a turn that sends nothing does not yield"
 
 
 def test_deferred_log_lines_are_written_at_shutdown(
@@ -589,7 +591,7 @@ def test_an_exception_in_the_core_drops_one_event_and_is_logged_with_its_traceba
             return super().step(event, now)
 
     lighthouse = Lighthouse(Faulty(OPTIONS, EPOCH, 50.0))
-    lighthouse.hears(SnapshotRequest(""), SnapshotRequest(""))
+    lighthouse.receives(SnapshotRequest(""), SnapshotRequest(""))
     lighthouse.join("a")
     assert lighthouse.state("a") is MemberState.ALIVE
     assert lighthouse.counter("errors of the lighthouse itself") == 2
@@ -610,7 +612,7 @@ def test_members_get_notices_through_a_network() -> None:
         lighthouse.core, network.lighthouse(), lighthouse.persist, lighthouse.clock, lighthouse.pause
     )
     members = {name: network.member() for name in "ab"}
-    beats: dict[str, bytes] = {}
+    heartbeats: dict[str, bytes] = {}
     for name, member in members.items():
         topic = listener_topic(name.encode() * 8)
         member.listen(29511, [notice_topic("train"), topic])
@@ -618,10 +620,10 @@ def test_members_get_notices_through_a_network() -> None:
         lighthouse.turn()
         (welcome,) = map(decode, member.receive(10))
         assert isinstance(welcome, Welcome)
-        beats[name] = encode(beat(name, welcome.incarnation))
+        heartbeats[name] = encode(heartbeat_of(name, welcome.incarnation))
     network.cut(members["a"])
     for _ in range(10):
-        members["b"].send(beats["b"])
+        members["b"].send(heartbeats["b"])
         lighthouse.turn()
         lighthouse.clock.sleep(INTERVAL_S / 2)
     heard = [decode(frame.partition(b"\0")[2]) for frame in members["b"].notices(100)]

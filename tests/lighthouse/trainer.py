@@ -48,7 +48,7 @@ class Trainer:
         self.epoch = 0
         self.incarnation: Incarnation | None = None
         self.claimed: QuorumClaim | None = None
-        self.beating = False
+        self.sends_heartbeats = False
         self.over = False
         """Whether a Rejoin has ended the current incarnation."""
         self.threaded = False
@@ -97,7 +97,7 @@ class Trainer:
             self.claimed = message.quorum.claim
             self.asks = None
         elif isinstance(message, Rejoin) and message.incarnation == self.incarnation:
-            self.beating = False
+            self.sends_heartbeats = False
             self.over = True
             self.asks = None
 

@@ -40,5 +40,5 @@ def test_a_loop_that_never_advances_time_is_detected() -> None:
         clock.after(0.0, spin)
 
     spin()
-    with pytest.raises(AssertionError, match="somebody spins"):
+    with pytest.raises(AssertionError, match="time does not advance"):
         clock.run_until(1.0)

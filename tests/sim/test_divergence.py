@@ -15,13 +15,13 @@ STEP_S = 0.05
 def test_no_divergence_is_reported_in_a_thousand_steps_with_kills_and_joins() -> None:
     """A false report would be an invariant violation."""
     kinds = (Kind.CRASH, Kind.LEAVE, Kind.MASS_CRASH)
-    calm = undisturbed(4)
+    base = undisturbed(4)
     faults = tuple(
         [
             Fault(
                 2.0 + 3 * nth,
                 kinds[nth % 3],
-                calm.names[nth % 4 : nth % 4 + 1 + (nth % 3 == 2)],
+                base.names[nth % 4 : nth % 4 + 1 + (nth % 3 == 2)],
                 0.7,
                 1.0,
                 "",
@@ -29,7 +29,7 @@ def test_no_divergence_is_reported_in_a_thousand_steps_with_kills_and_joins() ->
             for nth in range(20)
         ]
     )
-    result = run(replace(calm, faults=faults, step_s=STEP_S, length_s=70.0))
+    result = run(replace(base, faults=faults, step_s=STEP_S, length_s=70.0))
     assert result.violations == []
     assert result.commits > 4 * 1_000
 
@@ -37,8 +37,8 @@ def test_no_divergence_is_reported_in_a_thousand_steps_with_kills_and_joins() ->
 def test_a_flipped_bit_is_detected_by_all_replicas_and_healed_before_it_spreads() -> None:
     """Using a gradient from the corrupted replica would be an invariant violation."""
     fleet = Fleet(replace(undisturbed(3), step_s=STEP_S))
-    (watch,) = fleet.watches.values()
-    commits = watch.commits
+    (checker,) = fleet.checkers.values()
+    commits = checker.commits
     found: list[tuple[str, Divergence]] = []
     flipped: list[int] = []
 
@@ -51,8 +51,8 @@ def test_a_flipped_bit_is_detected_by_all_replicas_and_healed_before_it_spreads(
             process.weights ^= 1 << 7
             flipped.append(step)
 
-    watch.commits = flip  # type: ignore[method-assign]
-    watch.diverged = lambda process, divergence: found.append((process.name, divergence))  # type: ignore[method-assign]
+    checker.commits = flip  # type: ignore[method-assign]
+    checker.diverged = lambda process, divergence: found.append((process.name, divergence))  # type: ignore[method-assign]
     assert fleet.run().violations == []
-    told = Divergence(flipped[0], ("m01",), ("m00", "m02"), ("m01",))
-    assert sorted(found) == [("m00", told), ("m01", told), ("m02", told)]
+    expected = Divergence(flipped[0], ("m01",), ("m00", "m02"), ("m01",))
+    assert sorted(found) == [("m00", expected), ("m01", expected), ("m02", expected)]

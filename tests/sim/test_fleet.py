@@ -11,11 +11,11 @@ import pytest
 
 from sim.fleet import Fleet, run
 from sim.many import replay_line
-from sim.schedule import Fault, Kind, Schedule, mass_death, one_hangs, schedule_of, undisturbed
+from sim.schedule import Fault, Kind, Schedule, mass_crash, one_hangs, schedule_of, undisturbed
 from tests.test_architecture import REPOSITORY
 
 
-def calm(*faults: Fault) -> Schedule:
+def schedule_with(*faults: Fault) -> Schedule:
     """Return a schedule with three members, a reliable network and only these faults."""
     return replace(undisturbed(3), faults=faults)
 
@@ -26,9 +26,9 @@ def fault(kind: Kind, *who: str, at: float = 5.0, length_s: float = 1.0, mode: s
 
 def lines(schedule: Schedule) -> list[str]:
     """Run the schedule, assert that it has no violations, and return its trace."""
-    told: list[str] = []
-    assert run(schedule, told.append).violations == []
-    return told
+    trace: list[str] = []
+    assert run(schedule, trace.append).violations == []
+    return trace
 
 
 @pytest.mark.parametrize("first", range(1, 31, 10))
@@ -45,59 +45,59 @@ def test_fixed_schedules_keep_every_invariant(first: int) -> None:
         pytest.param(2530, 8, id="the wrong end of a link holds the only other state"),
         pytest.param(2811, 8, id="a replica joins during a probe"),
         pytest.param(3349, 8, id="a peer crashes while a batch is bad"),
-        pytest.param(4808, 8, id="the others are no majority without it"),
+        pytest.param(4808, 8, id="the others are not a majority without it"),
     ],
 )
 def test_quarantine_finds_the_faulty_replica_during_other_faults(seed, most):
     assert run(schedule_of(seed, 2, most)).violations == []
 
 
-def test_a_join_as_the_first_step_of_a_quorum_ends_costs_no_step():
+def test_a_replica_that_joins_at_the_end_of_a_quorums_first_step_costs_no_step():
     assert run(schedule_of(4596, 2, 8)).violations == []
 
 
-def test_a_delayed_request_does_not_redirect_the_answers_to_a_later_one():
+def test_a_delayed_quorum_request_does_not_redirect_answers_to_its_old_connection():
     assert run(schedule_of(1429, 2, 8)).violations == []
 
 
 def test_a_run_without_faults_commits_and_has_no_violations() -> None:
-    result = run(calm())
+    result = run(schedule_with())
     assert result.violations == []
     assert result.commits > 3 * 15
 
 
 def test_thirty_simultaneous_crashes_are_all_reported() -> None:
-    told = lines(mass_death(36, 30))
-    assert sum(" is over: killed by SIGKILL" in line for line in told) == 30
+    trace = lines(mass_crash(36, 30))
+    assert sum(" has ended: killed by SIGKILL" in line for line in trace) == 30
 
 
 def test_a_temporary_hang_fails_no_member() -> None:
-    assert not [line for line in lines(one_hangs()) if " is over" in line]
+    assert not [line for line in lines(one_hangs()) if " has ended" in line]
 
 
 def test_a_crash_is_reported_immediately_and_the_replacement_joins() -> None:
-    told = lines(calm(fault(Kind.CRASH, "m01")))
-    (over,) = [line for line in told if " is over" in line]
+    trace = lines(schedule_with(fault(Kind.CRASH, "m01")))
+    (over,) = [line for line in trace if " has ended" in line]
     assert float(over.split()[0]) < 5.01
-    assert [line for line in told if "m01" in line and "joined" in line and float(line.split()[0]) > 6.0]
+    assert [line for line in trace if "m01" in line and "joined" in line and float(line.split()[0]) > 6.0]
 
 
 def test_a_listener_crash_fails_no_member() -> None:
-    assert not [line for line in lines(calm(fault(Kind.LISTENER, "m01"))) if " is over" in line]
+    assert not [line for line in lines(schedule_with(fault(Kind.LISTENER, "m01"))) if " has ended" in line]
 
 
 def test_a_suspended_trainer_fails_and_rejoins() -> None:
-    told = lines(calm(fault(Kind.STOP, "m01", length_s=3.0)))
-    assert [line for line in told if "process stopped (SIGSTOP)" in line]
-    assert [line for line in told if "m01" in line and "joined" in line and float(line.split()[0]) > 8.0]
+    trace = lines(schedule_with(fault(Kind.STOP, "m01", length_s=3.0)))
+    assert [line for line in trace if "process stopped (SIGSTOP)" in line]
+    assert [line for line in trace if "m01" in line and "joined" in line and float(line.split()[0]) > 8.0]
 
 
 def test_a_lighthouse_killed_at_any_point_restarts_and_fails_no_member() -> None:
     modes = ("while sending, own state", "after persisting, older state", "at once, none state")
     for mode in modes:
-        told = lines(calm(fault(Kind.LIGHTHOUSE_KILL, mode=mode)))
-        assert not [line for line in told if " is over" in line]
-        assert [line for line in told if "starts with epoch" in line]
+        trace = lines(schedule_with(fault(Kind.LIGHTHOUSE_KILL, mode=mode)))
+        assert not [line for line in trace if " has ended" in line]
+        assert [line for line in trace if "starts with epoch" in line]
 
 
 def test_the_same_seed_is_the_same_run_bit_for_bit() -> None:
@@ -116,11 +116,11 @@ print(*[run(schedule_of(seed)).digest for seed in (3, 5)])
     assert len(digests) == 1
     first, second = digests.pop().split()
     assert first != second
-    assert first == run(schedule_of(3)).digest, "and it does not matter what ran before in the same process"
+    assert first == run(schedule_of(3)).digest, "earlier runs in this process must not matter"
 
 
 def test_a_run_leaves_no_process_behind() -> None:
     fleet = Fleet(schedule_of(2, 3, 3))
     fleet.run()
     assert fleet.processes == {}
-    assert all(process.computer.dead and not process.computer.tasks for process in fleet.retired)
+    assert all(process.os_process.dead and not process.os_process.tasks for process in fleet.retired)

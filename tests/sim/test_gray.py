@@ -9,26 +9,28 @@ from random import Random
 import pytest
 
 from sim.fleet import run
-from sim.gray import HARMLESS, Ailment
-from sim.mutants import hunt
+from sim.gray import HARMLESS, GrayKind
+from sim.mutants import run_mutant
 from sim.schedule import undisturbed, with_gray
 
 
-@pytest.mark.parametrize("ailment", Ailment, ids=lambda ailment: ailment.name.lower())
-def test_only_the_culprit_is_quarantined_and_all_train_again_afterward(ailment, monkeypatch):
-    if ailment is Ailment.LATE:  # the others commit between its three failed steps
+@pytest.mark.parametrize("gray_kind", GrayKind, ids=lambda gray_kind: gray_kind.name.lower())
+def test_only_the_culprit_is_quarantined_and_all_train_again_afterward(gray_kind, monkeypatch):
+    if gray_kind is GrayKind.LATE:  # the others commit between its three failed steps
         monkeypatch.setattr("sim.fleet.GRAY_COMMITS", 20)
-    ranks = 2 if ailment in (Ailment.ERROR, Ailment.CUT) else 1
-    schedule = with_gray(replace(undisturbed(3), ranks=ranks, length_s=0.0), ailment, Random(ailment.name))
+    ranks = 2 if gray_kind in (GrayKind.ERROR, GrayKind.CUT) else 1
+    schedule = with_gray(
+        replace(undisturbed(3), ranks=ranks, length_s=0.0), gray_kind, Random(gray_kind.name)
+    )
     trace = []
     assert run(schedule, trace.append).violations == []
     quarantined = {line.split()[2] for line in trace if " is quarantined: " in line}
-    assert len(quarantined) == (ailment not in HARMLESS)
+    assert len(quarantined) == (gray_kind not in HARMLESS)
     assert quarantined <= set(schedule.gray.culprits)
 
 
 def test_each_invariant_catches_a_mutant():
     mutants = ["failed probes are ignored", "a bad batch is blamed on its replica"]
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
-        caught = [each.invariant for each in pool.imap(hunt, mutants)]
+        caught = [each.invariant for each in pool.imap(run_mutant, mutants)]
     assert caught == ["majority-commits", "fair-quarantine"]

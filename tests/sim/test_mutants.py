@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import builtins
 import importlib
 import inspect
 import multiprocessing
@@ -9,7 +11,7 @@ import textwrap
 
 import pytest
 
-from sim.mutants import MUTANTS, PACKAGE, Mutant, hunt
+from sim.mutants import MUTANTS, PACKAGE, Mutant, run_mutant
 
 QUICK = (
     "an old answer is given to a new round",
@@ -20,21 +22,31 @@ QUICK = (
 )
 
 
+def names(source: str, context: type[ast.expr_context]) -> set[str]:
+    nodes = ast.walk(ast.parse(source))
+    return {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, context)}
+
+
 @pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.name for mutant in MUTANTS])
 def test_each_mutant_matches_the_source_exactly_once(mutant: Mutant) -> None:
     module, _, qualified = mutant.where.partition(":")
     found = importlib.import_module(f"{PACKAGE}.{module}")
+    known_names = {*vars(found), *vars(builtins)}
     for name in qualified.split("."):
         found = getattr(found, name)
-    assert textwrap.dedent(inspect.getsource(found)).count(mutant.text) == 1
+    source = textwrap.dedent(inspect.getsource(found))
+    assert source.count(mutant.text) == 1
     assert mutant.text != mutant.instead
+    # A mutant that uses an outdated name would be "caught" by its own NameError.
+    mutated = source.replace(mutant.text, mutant.instead)
+    assert names(mutated, ast.Load) <= names(mutated, ast.Store) | names(source, ast.Load) | known_names
 
 
 def test_there_are_at_least_twenty_mutants_with_unique_names() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 20
 
 
-def test_a_mutant_is_caught() -> None:
+def test_sample_mutants_are_caught_by_the_expected_invariants() -> None:
     with multiprocessing.get_context("spawn").Pool(2, maxtasksperchild=1) as pool:
-        caught = [each.invariant for each in pool.imap(hunt, QUICK)]
+        caught = [each.invariant for each in pool.imap(run_mutant, QUICK)]
     assert caught == ["stuck", "same-state", "same-step", "last-copy", "true-exit"]

@@ -13,13 +13,13 @@ from sim.network import DOWN, UP, LighthouseEnd, MemberEnd, Network, Path
 DELAY_S = 0.01
 
 
-class Stage:
+class RecordingNetwork:
     """A simulated network that records what reaches the lighthouse, and when."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
         self.network = Network(self.clock, Random(1))
-        self.heard: list[tuple[float, object]] = []
+        self.received: list[tuple[float, object]] = []
         self.lighthouse = self.open()
 
     def open(self) -> LighthouseEnd:
@@ -33,90 +33,90 @@ class Stage:
         return MemberEnd(self.network, path or self.path(), lambda: None)
 
     def frames(self) -> list[bytes]:
-        return [what.payload for _, what in self.heard if isinstance(what, Frame)]
+        return [what.payload for _, what in self.received if isinstance(what, Frame)]
 
     def _drain(self) -> None:
-        self.heard += [(round(self.clock.now, 6), what) for what in self.lighthouse.drain(100)]
+        self.received += [(round(self.clock.now, 6), what) for what in self.lighthouse.drain(100)]
 
 
 @pytest.fixture
-def stage() -> Stage:
-    return Stage()
+def net() -> RecordingNetwork:
+    return RecordingNetwork()
 
 
-def test_frames_are_delayed_and_queued_until_connected(stage: Stage) -> None:
-    member = stage.member()
+def test_frames_are_delayed_and_queued_until_connected(net: RecordingNetwork) -> None:
+    member = net.member()
     member.send(b"early")
-    stage.clock.run_until(1.0)
+    net.clock.run_until(1.0)
     member.send(b"later")
-    stage.clock.run_until(2.0)
-    assert [(when, what.payload) for when, what in stage.heard] == [(0.04, b"early"), (1.01, b"later")]  # type: ignore[attr-defined]
+    net.clock.run_until(2.0)
+    assert [(when, what.payload) for when, what in net.received] == [(0.04, b"early"), (1.01, b"later")]  # type: ignore[attr-defined]
 
 
-def test_frames_of_one_connection_keep_their_order_and_those_of_two_do_not(stage: Stage) -> None:
-    slow, fast = stage.member(stage.path(jitter_s=0.5)), stage.member()
-    stage.clock.run_until(3.0)
+def test_frames_of_one_connection_keep_their_order_and_those_of_two_do_not(net: RecordingNetwork) -> None:
+    slow, fast = net.member(net.path(jitter_s=0.5)), net.member()
+    net.clock.run_until(3.0)
     for number in range(50):
         slow.send(b"slow %d" % number)
         fast.send(b"fast %d" % number)
-    stage.clock.run_until(10.0)
-    arrived = stage.frames()
+    net.clock.run_until(10.0)
+    arrived = net.frames()
     assert [f for f in arrived if f[:4] == b"slow"] == [b"slow %d" % number for number in range(50)]
     assert arrived.index(b"fast 49") < arrived.index(b"slow 10")
 
 
-def test_a_lost_packet_comes_200_ms_later_and_what_follows_waits_behind_it(stage: Stage) -> None:
-    path = stage.path()
-    member = stage.member(path)
-    stage.clock.run_until(1.0)
+def test_a_lost_packet_comes_200_ms_later_and_what_follows_waits_behind_it(net: RecordingNetwork) -> None:
+    path = net.path()
+    member = net.member(path)
+    net.clock.run_until(1.0)
     path.blocked[UP] = 1
     member.send(b"first")
     path.blocked[UP] = 0
-    stage.clock.run_until(1.1)
+    net.clock.run_until(1.1)
     member.send(b"second")
-    stage.clock.run_until(2.0)
-    assert [(when, what.payload) for when, what in stage.heard] == [(1.21, b"first"), (1.21, b"second")]  # type: ignore[attr-defined]
+    net.clock.run_until(2.0)
+    assert [(when, what.payload) for when, what in net.received] == [(1.21, b"first"), (1.21, b"second")]  # type: ignore[attr-defined]
 
 
-def test_retransmission_backs_off_by_doubling(stage: Stage) -> None:
-    path = stage.path()
-    member = stage.member(path)
-    stage.clock.run_until(1.0)
+def test_retransmission_backs_off_by_doubling(net: RecordingNetwork) -> None:
+    path = net.path()
+    member = net.member(path)
+    net.clock.run_until(1.0)
     path.blocked[UP] = 1
     member.send(b"at last")
-    stage.clock.run_until(2.5)  # sent again at 1.2, 1.6, 2.4
+    net.clock.run_until(2.5)  # sent again at 1.2, 1.6, 2.4
     path.blocked[UP] = 0
-    stage.clock.run_until(10.0)
-    assert stage.heard == [(4.01, Frame(stage.heard[0][1].peer, b"at last"))]  # type: ignore[attr-defined]
+    net.clock.run_until(10.0)
+    assert net.received == [(4.01, Frame(net.received[0][1].peer, b"at last"))]  # type: ignore[attr-defined]
 
 
-def test_a_partition_can_block_one_direction(stage: Stage) -> None:
-    path = stage.path()
-    member = stage.member(path)
-    stage.clock.run_until(1.0)
+def test_a_partition_can_block_one_direction(net: RecordingNetwork) -> None:
+    path = net.path()
+    member = net.member(path)
+    net.clock.run_until(1.0)
     path.blocked[DOWN] = 1
     member.send(b"up")
-    (peer,) = stage.lighthouse.connections
-    assert stage.lighthouse.send(peer, b"down")
-    stage.clock.run_until(2.0)
-    assert stage.frames() == [b"up"]
+    (peer,) = net.lighthouse.connections
+    assert net.lighthouse.send(peer, b"down")
+    net.clock.run_until(2.0)
+    assert net.frames() == [b"up"]
     assert member.receive(10) == []
 
 
-def test_a_disconnect_loses_frames_in_flight_and_the_member_reconnects(stage: Stage) -> None:
-    member = stage.member()
-    stage.clock.run_until(1.0)
-    (connection,) = stage.lighthouse.connections.values()
+def test_a_disconnect_loses_frames_in_flight_and_the_member_reconnects(net: RecordingNetwork) -> None:
+    member = net.member()
+    net.clock.run_until(1.0)
+    (connection,) = net.lighthouse.connections.values()
     member.send(b"lost")
-    stage.lighthouse.send(connection.peer, b"lost too")
+    net.lighthouse.send(connection.peer, b"lost too")
     connection.cut(0.0, 0.0)
-    stage.clock.run_until(2.0)
+    net.clock.run_until(2.0)
     member.send(b"anew")
-    stage.clock.run_until(3.0)
-    assert stage.frames() == [b"anew"]
+    net.clock.run_until(3.0)
+    assert net.frames() == [b"anew"]
     assert member.receive(10) == []
-    assert not stage.lighthouse.send(connection.peer, b"to nobody")
-    assert list(stage.lighthouse.connections) != [connection.peer]
+    assert not net.lighthouse.send(connection.peer, b"to nobody")
+    assert list(net.lighthouse.connections) != [connection.peer]
 
 
 def test_a_disconnect_discards_the_lighthouses_unread_frames() -> None:
@@ -129,61 +129,61 @@ def test_a_disconnect_discards_the_lighthouses_unread_frames() -> None:
     (connection,) = lighthouse.connections.values()
     connection.cut(0.0, 0.0)
     assert lighthouse.drain(10) == []
-    assert network.weather["frames lost though accepted"] == 1
+    assert network.counts["frames lost though accepted"] == 1
 
 
-def test_notifications_reach_only_current_subscribers(stage: Stage) -> None:
-    early, late = stage.member(), stage.member()
+def test_notifications_reach_only_current_subscribers(net: RecordingNetwork) -> None:
+    early, late = net.member(), net.member()
     early.listen(29511, [b"train\0", b"\0early"])
-    stage.clock.run_until(1.0)
+    net.clock.run_until(1.0)
     late.listen(29511, [b"train\0"])
-    stage.lighthouse.publish(b"train\0first")
-    stage.clock.run_until(2.0)
-    stage.lighthouse.publish(b"train\0second")
-    stage.lighthouse.publish(b"train2\0other")
-    stage.clock.run_until(3.0)
+    net.lighthouse.publish(b"train\0first")
+    net.clock.run_until(2.0)
+    net.lighthouse.publish(b"train\0second")
+    net.lighthouse.publish(b"train2\0other")
+    net.clock.run_until(3.0)
     assert early.notices(10) == [b"train\0first", b"train\0second"]
     assert late.notices(10) == [b"train\0second"]
-    topics = [what.topic for _, what in stage.heard if isinstance(what, Subscribed)]
-    assert topics == [b"\0early", b"train\0"], "the second holder of a topic is no news"
+    topics = [what.topic for _, what in net.received if isinstance(what, Subscribed)]
+    assert topics == [b"\0early", b"train\0"], "only a topic's first subscriber is reported"
 
 
-def test_a_published_frame_may_be_lost(stage: Stage) -> None:
-    member = stage.member()
+def test_a_published_frame_may_be_lost(net: RecordingNetwork) -> None:
+    member = net.member()
     member.listen(29511, [b"t"])
-    stage.clock.run_until(1.0)
-    stage.lighthouse.notice_loss = 0.5
+    net.clock.run_until(1.0)
+    net.lighthouse.notice_loss = 0.5
     for number in range(100):
-        stage.lighthouse.publish(b"t%d" % number)
-    stage.clock.run_until(2.0)
+        net.lighthouse.publish(b"t%d" % number)
+    net.clock.run_until(2.0)
     assert 20 < len(member.notices(100)) < 80
 
 
 def test_a_process_exit_flushes_and_disconnects_but_a_lost_host_does_not(
-    stage: Stage,
+    net: RecordingNetwork,
 ) -> None:
-    ending, vanishing = stage.member(), stage.member(gone := stage.path())
+    ending, vanishing = net.member(), net.member(gone := net.path())
     for member, topic in ((ending, b"\0ending"), (vanishing, b"\0vanishing")):
         member.listen(29511, [topic])
-    stage.clock.run_until(1.0)
-    stage.heard.clear()
+    net.clock.run_until(1.0)
+    net.received.clear()
     ending.send(b"last word")
     ending.close()
     gone.vanished = True
     vanishing.close()
-    stage.clock.run_until(30.0)
-    assert [type(what) for _, what in stage.heard] == [Frame, Unsubscribed]
-    assert stage.heard[1][1] == Unsubscribed(b"\0ending")
+    net.clock.run_until(30.0)
+    assert [type(what) for _, what in net.received] == [Frame, Unsubscribed]
+    assert net.received[1][1] == Unsubscribed(b"\0ending")
 
 
-def test_a_member_reconnects_to_a_restarted_lighthouse(stage: Stage) -> None:
-    member = stage.member()
-    stage.clock.run_until(1.0)
-    stage.network.kill_lighthouse(0.0)
-    stage.clock.run_until(2.0)
+def test_a_member_reconnects_to_a_restarted_lighthouse(net: RecordingNetwork) -> None:
+    member = net.member()
+    net.clock.run_until(1.0)
+    net.network.kill_lighthouse(0.0)
+    net.clock.run_until(2.0)
     member.send(b"kept")
-    stage.clock.run_until(3.0)
-    assert stage.frames() == []
-    stage.open()
-    stage.clock.run_until(4.0)
-    assert stage.frames() == [b"kept"]
+    net.clock.run_until(3.0)
+    assert net.frames() == []
+    net.open()
+    net.clock.run_until(4.0)
+    assert net.frames() == [b"kept"]

@@ -5,107 +5,107 @@ from __future__ import annotations
 import pytest
 
 from sim.clock import VirtualClock
-from sim.tasks import Computer, Task, TaskWorker
+from sim.tasks import OsProcess, Task, TaskWorker
 
 
-class Stage:
+class RecordingProcess:
     """A simulated process that records its tasks' events and exceptions."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.computer = Computer(self.clock)
-        self.said: list[tuple[float, str]] = []
+        self.os_process = OsProcess(self.clock)
+        self.events: list[tuple[float, str]] = []
         self.failed: list[Exception] = []
 
-    def say(self, what: str) -> None:
-        self.said.append((self.clock.now, what))
+    def record(self, what: str) -> None:
+        self.events.append((self.clock.now, what))
 
     def start(self, run: object) -> Task:
-        task = Task(self.computer, lambda: run(task), self.failed.append)  # type: ignore[operator]
+        task = Task(self.os_process, lambda: run(task), self.failed.append)  # type: ignore[operator]
         return task
 
 
 @pytest.fixture
-def stage() -> Stage:
-    return Stage()
+def process() -> RecordingProcess:
+    return RecordingProcess()
 
 
-def test_a_task_sleeps_in_virtual_time(stage: Stage) -> None:
+def test_a_task_sleeps_in_virtual_time(process: RecordingProcess) -> None:
     def run(task: Task) -> None:
         for _ in range(3):
             task.sleep(10.0)
-            stage.say("awake")
+            process.record("awake")
 
-    stage.start(run)
-    stage.clock.run_until(25.0)
-    assert stage.said == [(10.0, "awake"), (20.0, "awake")]
+    process.start(run)
+    process.clock.run_until(25.0)
+    assert process.events == [(10.0, "awake"), (20.0, "awake")]
 
 
-def test_a_task_waits_for_a_condition_or_its_deadline(stage: Stage) -> None:
+def test_a_task_waits_for_a_condition_or_its_deadline(process: RecordingProcess) -> None:
     brought: list[str] = []
 
     def run(task: Task) -> None:
-        stage.say(str(task.wait_until(lambda: bool(brought), 5.0)))
+        process.record(str(task.wait_until(lambda: bool(brought), 5.0)))
         brought.clear()
-        stage.say(str(task.wait_until(lambda: bool(brought), 9.0)))
+        process.record(str(task.wait_until(lambda: bool(brought), 9.0)))
 
     def bring() -> None:
         brought.append("it")
         task.wake()
 
-    task = stage.start(run)
-    stage.clock.at(2.0, bring)
-    stage.clock.run_until(20.0)
-    assert stage.said == [(2.0, "True"), (9.0, "False")]
+    task = process.start(run)
+    process.clock.at(2.0, bring)
+    process.clock.run_until(20.0)
+    assert process.events == [(2.0, "True"), (9.0, "False")]
 
 
-def test_a_suspended_process_does_nothing_until_resumed(stage: Stage) -> None:
+def test_a_suspended_process_does_nothing_until_resumed(process: RecordingProcess) -> None:
     def run(task: Task) -> None:
         task.sleep(1.0)
-        stage.say("awake")
+        process.record("awake")
 
-    stage.start(run)
-    stage.clock.at(0.5, stage.computer.stop)
-    stage.clock.at(4.0, stage.computer.go_on)
-    stage.clock.run_until(10.0)
-    assert stage.said == [(4.0, "awake")]
+    process.start(run)
+    process.clock.at(0.5, process.os_process.stop)
+    process.clock.at(4.0, process.os_process.resume)
+    process.clock.run_until(10.0)
+    assert process.events == [(4.0, "awake")]
 
 
-def test_a_killed_task_unwinds_even_if_it_catches_exception(stage: Stage) -> None:
+def test_a_killed_task_unwinds_even_if_it_catches_exception(process: RecordingProcess) -> None:
     def run(task: Task) -> None:
         try:
             while True:
                 try:
                     task.sleep(1.0)
                 except Exception:  # noqa: BLE001  # as broad as a user's may be
-                    stage.say("caught")
-                stage.say("turn")
+                    process.record("caught")
+                process.record("turn")
         finally:
-            stage.say("unwound")
+            process.record("unwound")
 
-    stage.start(run)
-    stage.clock.at(2.5, stage.computer.die)
-    stage.clock.run_until(10.0)
-    assert stage.said == [(1.0, "turn"), (2.0, "turn"), (2.5, "unwound")]
-    assert stage.failed == []
+    process.start(run)
+    process.clock.at(2.5, process.os_process.die)
+    process.clock.run_until(10.0)
+    assert process.events == [(1.0, "turn"), (2.0, "turn"), (2.5, "unwound")]
+    assert process.failed == []
 
 
-def test_an_exception_in_a_task_is_reported(stage: Stage) -> None:
+def test_an_exception_in_a_task_is_reported(process: RecordingProcess) -> None:
     def run(task: Task) -> None:
         task.sleep(1.0)
         raise ValueError("so it goes")
 
-    stage.start(run)
-    stage.clock.run_until(2.0)
-    assert [str(error) for error in stage.failed] == ["so it goes"]
+    process.start(run)
+    process.clock.run_until(2.0)
+    assert [str(error) for error in process.failed] == ["so it goes"]
 
 
-def test_a_worker_does_jobs_in_order_and_its_futures_are_waited_for(stage: Stage) -> None:
-    worker = TaskWorker(stage.computer)
+def test_a_worker_does_jobs_in_order_and_its_futures_are_waited_for(process: RecordingProcess) -> None:
+    worker = TaskWorker(process.os_process)
 
     def job(name: str, fails: bool) -> None:
         Task.current.sleep(1.0)  # type: ignore[union-attr]
-        stage.say(name)
+        process.record(name)
         if fails:
             raise ValueError(name)
 
@@ -114,12 +114,12 @@ def test_a_worker_does_jobs_in_order_and_its_futures_are_waited_for(stage: Stage
         second = worker.submit(lambda: job("second", True))
         assert not first.done()
         first.result()
-        stage.say("has the first")
-        stage.say(repr(second.exception()))
+        process.record("has the first")
+        process.record(repr(second.exception()))
 
-    stage.start(run)
-    stage.clock.run_until(5.0)
-    assert stage.said == [
+    process.start(run)
+    process.clock.run_until(5.0)
+    assert process.events == [
         (1.0, "first"),
         (1.0, "has the first"),
         (2.0, "second"),

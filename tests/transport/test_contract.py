@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import selectors
+import socket
 import tempfile
 import threading
 import time
@@ -76,7 +78,7 @@ class ZmqWire:
         for port in range(20_000 + os.getpid() % 5000, 32_000, 2):
             with suppress(UsageError):
                 return ZmqLighthouseTransport("127.0.0.1", port, self.server_keys)
-        raise AssertionError("no two neighbouring ports are free")
+        raise AssertionError("no two consecutive ports are free")
 
     def _rebind(self) -> ZmqLighthouseTransport:
         return poll(self._try, bool) or pytest.fail("the port is still taken")
@@ -92,10 +94,10 @@ class CurveWire(ZmqWire):
 
     def __init__(self) -> None:
         super().__init__()
-        with tempfile.TemporaryDirectory() as folder:
-            make_directory(Path(folder) / "keys", ["a"], [])
-            self.server_keys = read_server(Path(folder) / "keys")
-            self.member_keys = read_member(Path(folder) / "keys" / "members" / "a.key")
+        with tempfile.TemporaryDirectory() as directory:
+            make_directory(Path(directory) / "keys", ["a"], [])
+            self.server_keys = read_server(Path(directory) / "keys")
+            self.member_keys = read_member(Path(directory) / "keys" / "members" / "a.key")
         self.server_keys.allowed = OneKey(self.member_keys.public, Listed(MEMBER, "a"))
         self._last: ZmqLighthouseTransport | None = None
 
@@ -301,7 +303,7 @@ def test_a_peer_id_is_not_used_again(wire, lighthouse):
     assert len(seen) == 30
 
 
-def test_reconnect_talks_again_as_a_new_peer(wire, lighthouse):
+def test_a_member_is_a_new_peer_after_reconnect(wire, lighthouse):
     member = wire.member()
     before = introduce(lighthouse, member)
     member.reconnect()
@@ -312,7 +314,7 @@ def test_reconnect_talks_again_as_a_new_peer(wire, lighthouse):
     assert not poll(lambda: lighthouse.send(before, b"x"), lambda sent: not sent)
 
 
-def test_reconnect_brings_the_notices_back(wire, lighthouse):
+def test_reconnect_restores_subscriptions(wire, lighthouse):
     member = listening(wire, lighthouse, b"train\0")
     member.reconnect()
 
@@ -328,7 +330,7 @@ def test_reconnect_brings_the_notices_back(wire, lighthouse):
 # --- notices
 
 
-def test_a_topic_is_a_prefix_of_the_frame(wire, lighthouse):
+def test_a_subscriber_receives_the_frames_that_start_with_its_topic(wire, lighthouse):
     train = listening(wire, lighthouse, b"train\0")
     train2 = listening(wire, lighthouse, b"train2\0")
     for frame in (b"train2\0x", b"train\0y", b"train\0", b"train", b"other", b"train2\0end", b"train\0end"):
@@ -412,7 +414,7 @@ def test_listening_on_another_port_unsubscribes_from_the_old_one(wire, lighthous
     assert arrived(lighthouse) == [Subscribed(b"mine")]
 
 
-def test_a_member_that_does_not_listen_hears_nothing(wire, lighthouse):
+def test_a_member_without_subscriptions_receives_no_notifications(wire, lighthouse):
     member = wire.member()
     peer = introduce(lighthouse, member)
     lighthouse.publish(b"notice")
@@ -424,7 +426,7 @@ def test_a_member_that_does_not_listen_hears_nothing(wire, lighthouse):
 # --- bounds
 
 
-def test_drain_receive_and_notices_keep_to_their_count(wire, lighthouse):
+def test_drain_receive_and_notices_return_at_most_count_max_items(wire, lighthouse):
     member = listening(wire, lighthouse, b"")
     peer = introduce(lighthouse, member)
     for n in range(10):
@@ -467,19 +469,19 @@ def test_send_returns_false_when_the_members_queue_is_full(wire, lighthouse):
     member.reconnect()  # drop the queue so that close does not linger
 
 
-def test_a_peer_that_does_not_read_costs_only_its_own_answers(wire, lighthouse):
-    deaf, other = wire.member(), wire.member()
-    deaf_peer, other_peer = introduce(lighthouse, deaf), introduce(lighthouse, other)
+def test_a_peer_that_does_not_read_does_not_block_answers_to_other_peers(wire, lighthouse):
+    non_reader, other = wire.member(), wire.member()
+    non_reader_peer, other_peer = introduce(lighthouse, non_reader), introduce(lighthouse, other)
     frame = bytes(1 << 14)
-    assert any(not lighthouse.send(deaf_peer, frame) for _ in range(100_000))
+    assert any(not lighthouse.send(non_reader_peer, frame) for _ in range(100_000))
     assert lighthouse.send(other_peer, b"you")
     assert received(other) == [b"you"]
-    assert received(deaf, 50) == [frame] * 50
-    assert poll(lambda: received(deaf, 50) and lighthouse.send(deaf_peer, b"again"), bool)
+    assert received(non_reader, 50) == [frame] * 50
+    assert poll(lambda: received(non_reader, 50) and lighthouse.send(non_reader_peer, b"again"), bool)
 
 
 def test_a_listener_that_does_not_read_blocks_no_other_listener(wire, lighthouse):
-    deaf = listening(wire, lighthouse, b"", b"deaf")
+    non_reader = listening(wire, lighthouse, b"", b"deaf")
     reader = listening(wire, lighthouse, b"train\0")
     for _ in range(20_000):
         lighthouse.publish(b"train\0" + bytes(1 << 12))
@@ -490,13 +492,13 @@ def test_a_listener_that_does_not_read_blocks_no_other_listener(wire, lighthouse
         return reader.notices(100)
 
     assert poll(heard, lambda notices: b"train\0end" in notices)
-    assert len(deaf.notices(20_000)) < 20_000
+    assert len(non_reader.notices(20_000)) < 20_000
 
 
 # --- waiting
 
 
-def test_a_wake_ends_the_wait_that_comes_after_it(lighthouse):
+def test_a_wake_before_a_wait_ends_that_wait(lighthouse):
     lighthouse.wake()
     began = time.monotonic()
     lighthouse.wait(DEADLINE_S)
@@ -525,7 +527,7 @@ def test_a_short_wait_returns(wire, lighthouse, timeout_s):
     assert wire.member().wait(timeout_s) == []
 
 
-def test_wait_names_the_fds_that_are_readable(wire, lighthouse):
+def test_wait_returns_the_fds_that_are_readable(wire, lighthouse):
     member = wire.member()
     reading, writing = os.pipe()
     idle, idle_writing = os.pipe()
@@ -554,6 +556,15 @@ def test_close_is_idempotent(wire, lighthouse):
         lighthouse.close()
 
 
-def test_a_wake_after_the_close_is_harmless(lighthouse):
+def test_a_wake_after_close_does_not_write_to_a_reused_descriptor(lighthouse):
     lighthouse.close()
+    pairs = [socket.socketpair() for _ in range(40)]  # these reuse the freed descriptor numbers
+    ends = [end for pair in pairs for end in pair]
     lighthouse.wake()
+    with selectors.DefaultSelector() as selector:
+        for end in ends:
+            selector.register(end, selectors.EVENT_READ)
+        readable = selector.select(0)
+    for end in ends:
+        end.close()
+    assert readable == []

@@ -94,7 +94,7 @@ def test_cut_and_mend_are_idempotent(network, lighthouse, member):
     assert payloads(lighthouse.drain(ALL)) == [b"once"]
 
 
-def test_a_line_cut_without_a_lighthouse_stays_cut(network, member, lighthouse):
+def test_a_cut_connection_stays_cut_across_a_lighthouse_restart(network, member, lighthouse):
     lighthouse.close()
     network.cut(member)
     member.send(b"later")

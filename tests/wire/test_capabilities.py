@@ -42,14 +42,19 @@ def enums_in(hint):
     return {enum for child in children for enum in enums_in(child)}
 
 
+def wire_enums():
+    return {enum for kind in (KINDS | GUARD_KINDS).values() for enum in enums_in(kind)}
+
+
 def test_every_enum_value_can_be_sent_to_a_level_0_peer():
-    enums = {enum for kind in (KINDS | GUARD_KINDS).values() for enum in enums_in(kind)}
-    maximum = {enum.__name__: max(downgrade(tuple(enum), 0)) for enum in enums}
+    maximum = {enum.__name__: max(downgrade(tuple(enum), 0)) for enum in wire_enums()}
     assert maximum == LEVEL_0_MAXIMUM | ONLY_IN_LATER_FIELDS
 
 
-def test_announced_level_covers_all_added_values():
-    assert max([added.level for added in capabilities.ADDED_VALUES], default=0) == CAPABILITY_LEVEL
+def test_a_peer_of_the_announced_level_receives_every_enum_value_unchanged():
+    """This fails if a value is added to ``ADDED_VALUES`` without raising ``CAPABILITY_LEVEL``."""
+    values = tuple(value for enum in wire_enums() for value in enum)
+    assert downgrade(values, CAPABILITY_LEVEL) == values
 
 
 def test_fallbacks_chain_and_leave_equal_integers_unchanged(monkeypatch):

@@ -85,7 +85,7 @@ def built(kind: Any) -> st.SearchStrategy[Any]:
 MESSAGES = st.one_of([built(kind) for kind in KINDS.values()])
 
 
-def refused(frame: bytes) -> str:
+def rejection_of(frame: bytes) -> str:
     with pytest.raises(ProtocolError) as raised:
         decode(frame)
     text = str(raised.value)
@@ -113,7 +113,7 @@ def only_protocol_error(frame: bytes) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_every_message_survives_the_wire(kind):
+def test_every_message_round_trips(kind):
     @given(built(kind))
     def check(message):
         back = decode(encode(message))
@@ -178,8 +178,8 @@ def test_garbage_raises_only_protocol_error(frame):
 @given(MESSAGES, st.data())
 def test_truncated_frames_and_trailing_bytes_are_rejected(message, data):
     frame = encode(message)
-    refused(frame[: data.draw(st.integers(0, len(frame) - 1))])
-    refused(frame + data.draw(st.binary(min_size=1, max_size=20)))
+    rejection_of(frame[: data.draw(st.integers(0, len(frame) - 1))])
+    rejection_of(frame + data.draw(st.binary(min_size=1, max_size=20)))
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
@@ -245,7 +245,7 @@ def test_multi_byte_mutations_raise_only_protocol_error(message, data):
     ids=lambda frame: frame[:4].hex(),
 )
 def test_a_mebibyte_of_garbage_is_rejected(frame):
-    refused(frame)
+    rejection_of(frame)
 
 
 @pytest.mark.parametrize("depth", [1, 10, 500, 600, 1000, 1100, 100_000])
@@ -254,42 +254,44 @@ def test_a_mebibyte_of_garbage_is_rejected(frame):
 )
 def test_deeply_nested_frames_are_rejected(depth, opening):
     nested = opening * depth + b"\xc0"
-    refused(nested)
-    refused(b"\x93\x01\x02" + nested)
-    refused(b"\x99\x01\x02" + nested + b"\0" * 6)
-    refused(b"\x92" + nested + b"\x02")
+    rejection_of(nested)
+    rejection_of(b"\x93\x01\x02" + nested)
+    rejection_of(b"\x99\x01\x02" + nested + b"\0" * 6)
+    rejection_of(b"\x92" + nested + b"\x02")
 
 
 # --- invalid messages -------------
 
 
 @pytest.mark.parametrize("version", [0, 2, -1, 1 << 63])
-def test_another_version(version):
-    said = f"version mismatch: the peer uses protocol version {version}, expected 1; upgrade the older side"
-    assert refused(packed(version, 2, *HEARTBEAT)) == said
+def test_a_frame_of_another_protocol_version_is_rejected(version):
+    expected = (
+        f"version mismatch: the peer uses protocol version {version}, expected 1; upgrade the older side"
+    )
+    assert rejection_of(packed(version, 2, *HEARTBEAT)) == expected
 
 
 @pytest.mark.parametrize("kind", [0, 31, 63, -2, 1 << 63])
 def test_an_unknown_message_kind_is_rejected(kind):
-    assert refused(packed(PROTOCOL_VERSION, kind, *HEARTBEAT)) == f"unknown message kind {kind}"
+    assert rejection_of(packed(PROTOCOL_VERSION, kind, *HEARTBEAT)) == f"unknown message kind {kind}"
 
 
 @pytest.mark.parametrize("value", [True, 1.0, 2.0, "1", None, b"\1", [1], {}, {"a": 1}])
 def test_a_non_integer_version_or_kind_is_rejected(value):
-    assert refused(packed(value, 2, *HEARTBEAT)).startswith("not a message")
-    assert refused(packed(PROTOCOL_VERSION, value, *HEARTBEAT)).startswith("not a message")
+    assert rejection_of(packed(value, 2, *HEARTBEAT)).startswith("not a message")
+    assert rejection_of(packed(PROTOCOL_VERSION, value, *HEARTBEAT)).startswith("not a message")
 
 
 @pytest.mark.parametrize("array", [None, 1, "text", b"bytes", {}, {"a": 2}, [], [1]])
 def test_a_frame_without_a_version_and_kind_is_rejected(array):
-    assert refused(msgpack.packb(array)).startswith("not a message")
+    assert rejection_of(msgpack.packb(array)).startswith("not a message")
 
 
 @pytest.mark.parametrize("count", [0, 1, 6])
 def test_a_message_with_too_few_fields_is_rejected(count):
     fields = [*HEARTBEAT][:count]
-    said = f"Heartbeat: Expected `array` of length 9 to 10, got {count + 2}"
-    assert refused(packed(PROTOCOL_VERSION, 2, *fields)) == said
+    expected = f"Heartbeat: Expected `array` of length 9 to 10, got {count + 2}"
+    assert rejection_of(packed(PROTOCOL_VERSION, 2, *fields)) == expected
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
@@ -307,7 +309,7 @@ def with_later_fields(value: Any) -> Any:
     return [*fields, "new"] if hasattr(value, "_fields") else fields
 
 
-def test_a_field_that_came_later_may_be_missing():
+def test_a_field_added_in_a_later_release_may_be_missing():
     """An older member that does not know the field omits it."""
     process = Process("host", "boot", 7, 8)
     hello = Hello("job", "a", bytes(16), process, claim=None)
@@ -317,8 +319,8 @@ def test_a_field_that_came_later_may_be_missing():
     assert decode(msgpack.packb(whole)) == hello
     for fields in ([], [*process][:3]):
         whole[5] = fields
-        said = f"Hello.process: Expected `array` of length 4 to 5, got {len(fields)}"
-        assert refused(msgpack.packb(whole)) == said
+        expected = f"Hello.process: Expected `array` of length 4 to 5, got {len(fields)}"
+        assert rejection_of(msgpack.packb(whole)) == expected
 
 
 NOT_INTS = [True, False, -1, 1 << 63, (1 << 64) - 1, -(1 << 63), 1.0, float("nan"), "1", b"1", None, [1], {}]
@@ -326,30 +328,30 @@ NOT_INTS = [True, False, -1, 1 << 63, (1 << 64) - 1, -(1 << 63), 1.0, float("nan
 
 @pytest.mark.parametrize("value", NOT_INTS)
 def test_an_invalid_int_field_is_rejected(value):
-    assert refused(heartbeat_with(step=value)).startswith("Heartbeat.step: Expected `int`")
+    assert rejection_of(heartbeat_with(step=value)).startswith("Heartbeat.step: Expected `int`")
 
 
 @pytest.mark.parametrize("value", [0, 1, "true", b"", None, [], 1.0])
 def test_an_invalid_bool_field_is_rejected(value):
-    assert refused(heartbeat_with(stopped=value)).startswith("Heartbeat.stopped: Expected `bool`")
+    assert rejection_of(heartbeat_with(stopped=value)).startswith("Heartbeat.stopped: Expected `bool`")
 
 
 @pytest.mark.parametrize("value", [6, -1, True, 1.0, "COMPUTE", None, 1 << 63, [1]])
 def test_an_invalid_enum_field_is_rejected(value):
-    assert refused(heartbeat_with(phase=value)).startswith("Heartbeat.phase: ")
+    assert rejection_of(heartbeat_with(phase=value)).startswith("Heartbeat.phase: ")
 
 
 @pytest.mark.parametrize("value", [b"", b"x" * 15, b"x" * 17, b"x" * 100_000])
 def test_a_wrong_length_is_named_with_its_bound(value):
     bound = "<= 16" if len(value) > 16 else ">= 16"
-    assert refused(heartbeat_with(token=value)) == f"Heartbeat.token: Expected `bytes` of length {bound}"
+    assert rejection_of(heartbeat_with(token=value)) == f"Heartbeat.token: Expected `bytes` of length {bound}"
 
 
 @pytest.mark.parametrize(
     "value", ["x" * 16, 1, None, [b"x" * 16], msgpack.ExtType(5, b"x" * 16), msgpack.Timestamp(1)]
 )
 def test_an_invalid_bytes_field_is_rejected(value):
-    assert refused(heartbeat_with(token=value)).startswith("Heartbeat.token: Expected `bytes`, got ")
+    assert rejection_of(heartbeat_with(token=value)).startswith("Heartbeat.token: Expected `bytes`, got ")
 
 
 @pytest.mark.parametrize(
@@ -357,12 +359,12 @@ def test_an_invalid_bytes_field_is_rejected(value):
 )
 def test_a_negative_non_finite_or_non_numeric_float_field_is_rejected(value):
     frame = packed(PROTOCOL_VERSION, 3, b"t" * 16, value, None)
-    assert refused(frame).startswith("QuorumRequest.ttl_s: Expected `float`")
+    assert rejection_of(frame).startswith("QuorumRequest.ttl_s: Expected `float`")
 
 
 def test_text_that_is_not_utf8_is_rejected():
     frame = packed(PROTOCOL_VERSION, 7, "job").replace(b"job", b"\xff" * 3)
-    assert refused(frame).startswith("SnapshotRequest: ")
+    assert rejection_of(frame).startswith("SnapshotRequest: ")
 
 
 @pytest.mark.parametrize(
@@ -370,27 +372,27 @@ def test_text_that_is_not_utf8_is_rejected():
     [b"\x81\x01\x01", b"\x82\x01\x01\x01\x02", b"\x82\xa1a\x01\xa1a\x02", b"\x81\x90\x01", b"\x81\x80\x01"],
 )
 def test_maps_are_rejected_with_or_without_duplicate_keys(a_map):
-    refused(a_map)
-    refused(b"\x92\x01" + a_map)
-    refused(b"\x99\x01\x02" + a_map + b"\0" * 6)
+    rejection_of(a_map)
+    rejection_of(b"\x92\x01" + a_map)
+    rejection_of(b"\x99\x01\x02" + a_map + b"\0" * 6)
 
 
 @pytest.mark.parametrize(
     "timestamp", [b"\xd6\xff" + bytes(4), b"\xc7\x0c\xff" + b"\xff" * 12, b"\xc7\x00\xff"]
 )
 def test_extension_types_are_rejected(timestamp):
-    refused(timestamp)
-    refused(b"\x92\x01" + timestamp)
-    refused(b"\x99\x01\x02" + timestamp + b"\0" * 6)
+    rejection_of(timestamp)
+    rejection_of(b"\x92\x01" + timestamp)
+    rejection_of(b"\x99\x01\x02" + timestamp + b"\0" * 6)
 
 
 def test_the_error_names_the_field_and_the_position_in_it():
     participant = ["r0", [1, 1], 0, 0, 0, 1, "a", False, 0, b"", [["handle", 7]]]
-    assert refused(packed(PROTOCOL_VERSION, 36, 1, [[1, 1], "job", [participant]])) == (
+    assert rejection_of(packed(PROTOCOL_VERSION, 36, 1, [[1, 1], "job", [participant]])) == (
         "QuorumFormed.quorum[2][0][10][0][1]: Expected `str`, got `int`"
     )
     participant[1] = [1]
-    assert refused(packed(PROTOCOL_VERSION, 3, b"t" * 16, 1.0, participant)) == (
+    assert rejection_of(packed(PROTOCOL_VERSION, 3, b"t" * 16, 1.0, participant)) == (
         "QuorumRequest.participant[1]: Expected `array` of length 2, got 1"
     )
 
@@ -450,7 +452,7 @@ def test_the_codec_accepts_exactly_what_the_reference_check_accepts(kind):
         if is_message(WIRE, frame):
             assert isinstance(decode(frame), kind)
         else:
-            refused(frame)
+            rejection_of(frame)
 
     check()
 
@@ -460,7 +462,7 @@ def test_every_field_has_its_bounds():
     seen: set[Any] = set()
     for codec in (WIRE, GUARD, GROUP, LINK, MANAGER):
         for kind in codec.kinds.values():
-            look_at(kind, seen)
+            collect_annotations(kind, seen)
     assert not seen & {int, float, str, bytes}
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
         NodeOffer: {"keep_alive_s": 0.0, "replica": None},
@@ -496,14 +498,14 @@ def test_every_field_has_its_bounds():
     }
 
 
-def look_at(kind: Any, seen: set[Any]) -> None:
+def collect_annotations(kind: Any, seen: set[Any]) -> None:
     """Add the annotation and all annotations nested in it to ``seen``."""
     seen.add(kind)
     if get_origin(kind) is Annotated:
         return
     hints = get_type_hints(kind, include_extras=True) if hasattr(kind, "_fields") else {}
     for inner in (*get_args(kind), *hints.values()):
-        look_at(inner, seen)
+        collect_annotations(inner, seen)
 
 
 @pytest.mark.parametrize("unknown_fields", [0, 3])
@@ -511,7 +513,7 @@ def test_a_malformed_field_of_a_later_version_is_a_protocol_error(unknown_fields
     bad_timestamp = bytes.fromhex("c700ff")
     frame = encode(Leave(b"t" * 16, Incarnation(1, 1), 5))
     frame = bytes([frame[0] + unknown_fields + 1]) + frame[1:] + b"\x00" * unknown_fields + bad_timestamp
-    assert refused(frame).startswith("Leave: ")
+    assert rejection_of(frame).startswith("Leave: ")
 
 
 def test_text_that_is_not_utf8_is_sent_within_its_length_limit():

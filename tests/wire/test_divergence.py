@@ -14,7 +14,7 @@ from tests.client.fakes import participant
 from tests.job import Job
 
 
-def said(name: str, *sums: int, heals: bool = True, **fields: int) -> Participant:
+def reporting(name: str, *sums: int, heals: bool = True, **fields: int) -> Participant:
     state = StateSum(heals, sums) if sums else None
     return participant(name, **{"step": 100, "committed_in": 7, **fields}, data=with_sum(b"a model", state))
 
@@ -37,42 +37,42 @@ def test_data_without_a_valid_checksum_is_left_unchanged(data: bytes) -> None:
 
 
 def test_the_minority_replica_is_named_and_heals_if_enabled() -> None:
-    divergence = found(said("a", 1), said("b", 2), said("c", 1))
+    divergence = found(reporting("a", 1), reporting("b", 2), reporting("c", 1))
     assert divergence == Divergence(100, ("b",), ("a", "c"), ("b",))
     assert str(divergence) == "the state of b differs from that of a and c after step 100; b will heal"
-    assert found(said("a", 1), said("b", 2, heals=False), said("c", 1)) == Divergence(
+    assert found(reporting("a", 1), reporting("b", 2, heals=False), reporting("c", 1)) == Divergence(
         100, ("b",), ("a", "c"), ()
     )
 
 
 def test_no_replica_heals_without_a_majority() -> None:
-    divergence = found(said("a", 1), said("b", 2))
+    divergence = found(reporting("a", 1), reporting("b", 2))
     assert divergence == Divergence(100, ("a", "b"), (), ())
     assert str(divergence) == (
         "the states of a and b differ after step 100; there is no majority, so no replica is healed"
     )
-    assert found(said("a", 1), said("b", 1), said("c", 2), said("d", 2)) == Divergence(
+    assert found(reporting("a", 1), reporting("b", 1), reporting("c", 2), reporting("d", 2)) == Divergence(
         100, tuple("abcd"), (), ()
     )
 
 
 def test_the_divergence_message_abbreviates_long_replica_lists() -> None:
-    divergence = found(said("odd", 2), *[said(f"r{number:02d}", 1) for number in range(40)])
+    divergence = found(reporting("odd", 2), *[reporting(f"r{number:02d}", 1) for number in range(40)])
     assert "that of r00, r01, r02, r03, r04 and 35 more after" in str(divergence)
 
 
 def test_only_replicas_with_equal_progress_and_a_checksum_are_compared() -> None:
-    assert found(said("a", 1), said("b", 1), said("c")) is None
-    assert found(said("a", 1), said("b")) is None
-    assert found(said("a", 1), said("b", 2, step=90)) is None
-    assert found(said("a", 1), said("b", 2, committed_in=6)) is None
+    assert found(reporting("a", 1), reporting("b", 1), reporting("c")) is None
+    assert found(reporting("a", 1), reporting("b")) is None
+    assert found(reporting("a", 1), reporting("b", 2, step=90)) is None
+    assert found(reporting("a", 1), reporting("b", 2, committed_in=6)) is None
 
 
 def test_a_group_has_a_checksum_only_if_all_its_ranks_do() -> None:
-    ranks = [said("a", 1), said("a", 2, heals=False)]
+    ranks = [reporting("a", 1), reporting("a", 2, heals=False)]
     assert of_group(ranks) == StateSum(False, (1, 2))
-    assert of_group([*ranks, said("a")]) is None
-    assert found(said("a", 1, 2), said("b", 1, 3), said("c", 1, 2)) == Divergence(
+    assert of_group([*ranks, reporting("a")]) is None
+    assert found(reporting("a", 1, 2), reporting("b", 1, 3), reporting("c", 1, 2)) == Divergence(
         100, ("b",), ("a", "c"), ("b",)
     )
 

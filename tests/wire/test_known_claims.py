@@ -18,9 +18,9 @@ def hello(replica_id: str, number: int, quorum: QuorumClaim | None) -> Hello:
 
 
 def test_members_of_one_quorum_have_it_decoded_once() -> None:
-    said = [hello("a", 1, QUORUM), hello("b", 2, QUORUM)]
-    first, second = heard = [decode(encode(each)) for each in said]
-    assert heard == said
+    sent = [hello("a", 1, QUORUM), hello("b", 2, QUORUM)]
+    first, second = decoded = [decode(encode(each)) for each in sent]
+    assert decoded == sent
     assert isinstance(first, Hello)
     assert isinstance(second, Hello)
     assert first.claim is not None

@@ -113,7 +113,7 @@ def test_every_cause_kind_has_a_printable_description(kind):
     assert str(Cause(kind)).isprintable()
 
 
-def test_a_notice_reads_as_a_sentence():
+def test_a_notice_prints_its_replica_cause_and_step():
     notice = Notice("b", Incarnation(1, 2), Cause(CauseKind.PROCESS_EXIT, signal=9), 59)
     assert str(notice) == "b: killed by SIGKILL, step 59"
 
@@ -125,7 +125,7 @@ def test_notice_left_distinguishes_a_departure_from_a_failure():
 
 
 @given(JOB_IDS, JOB_IDS, st.binary())
-def test_a_job_hears_its_own_notices_only(job_id, other, packed):
+def test_a_job_topic_matches_only_the_notifications_of_that_job(job_id, other, packed):
     notice = notice_topic(other) + packed
     assert notice.startswith(notice_topic(job_id)) == (job_id == other)
 

@@ -31,8 +31,16 @@ class Assessment(NamedTuple):
 
 def quorum_members(job: Job) -> list[Member]:
     """Return the live members of the job's last quorum."""
-    found = [(job.members.get(name), life) for name, life in job.previous.members] if job.previous else []
-    return [member for member, life in found if member and member.live and member.incarnation == life]
+    found = (
+        [(job.members.get(name), incarnation) for name, incarnation in job.previous.members]
+        if job.previous
+        else []
+    )
+    return [
+        member
+        for member, incarnation in found
+        if member and member.live and member.incarnation == incarnation
+    ]
 
 
 def busy_ranks(member: Member) -> list[Slot]:
@@ -106,7 +114,7 @@ def _failing(job: Job) -> str:
 
 
 def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, ...]]:
-    if job.standing is not None and job.standing.is_held:
+    if job.standing is not None and job.standing.is_unreachable:
         return "no heartbeats from any member of the quorum, which may still be training", ()
     waiting = job.waiting
     if waiting and waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing:

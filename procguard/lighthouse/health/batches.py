@@ -68,11 +68,11 @@ class Batches:
                 trial = self._trials.setdefault(batch, _Trial())
                 trial.failed_on.add(name)
                 trial.attempts += 1
-                self._judge(batch, trial, report, succeeded, len(reports), findings)
+                self._check_batch(batch, trial, report, succeeded, len(reports), findings)
         self.shift = self.shift + 1 if self._trials and can_rotate else 0
         return findings
 
-    def _judge(
+    def _check_batch(
         self,
         batch: int,
         trial: _Trial,

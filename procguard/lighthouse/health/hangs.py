@@ -20,10 +20,10 @@ from procguard.wire.snapshot_messages import MemberState
 FLOOR_S = 15.0
 
 
-def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
+def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
     """Evict the hung members of the current quorum."""
     progress = job.health.progress
-    _time_healing(job, now)
+    _update_healing_watchdogs(job, now)
     for member in members:
         if member.state is not MemberState.ALIVE:  # its last heartbeat is outdated
             member.watchdog.skip(inf, now)
@@ -60,7 +60,7 @@ def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, n
                 member_list.end(member, Trigger.STALLED, cause, now)
 
 
-def _time_healing(job: Job, now: float) -> None:
+def _update_healing_watchdogs(job: Job, now: float) -> None:
     """Count a rank in a state transfer as waiting only while a peer may be receiving from it."""
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)

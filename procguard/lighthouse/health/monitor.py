@@ -22,13 +22,13 @@ from procguard.lighthouse.health.assessment import (
     stall_cost_s,
 )
 from procguard.lighthouse.health.attribution import Blame, Fault, Link
-from procguard.lighthouse.health.hangs import leave_behind
+from procguard.lighthouse.health.hangs import evict_hung
 from procguard.lighthouse.health.probes import Probes, reliable, ring_pairs
 from procguard.lighthouse.health.quarantine import (
     Quarantines,
     can_continue,
     can_force_heal,
-    held,
+    in_quarantine,
     only_holder,
 )
 from procguard.lighthouse.health.records import HealthOptions, Stall
@@ -105,25 +105,25 @@ class HealthMonitor:
 
     # --- forming a quorum
 
-    def requested(self, job: Job, member: Member, asks: Participant, now: float) -> Participant:
+    def requested(self, job: Job, member: Member, participant: Participant, now: float) -> Participant:
         """Record a quorum request, and return it without its report, which other replicas do not need."""
-        record, report = member.health, asks.report
+        record, report = member.health, participant.report
         if report is not None:
-            asks = Participant(*asks[:-1])
-        is_new = record.request is None or record.request.round != asks.round
+            participant = Participant(*participant[:-1])
+        is_new = record.request is None or record.request.round != participant.round
         if is_new and record.must_heal and record.request is not None:
-            record.must_heal = asks.step == record.request.step and not (report and report.has_healed)
-        record.request, record.report = asks, report
+            record.must_heal = participant.step == record.request.step and not (report and report.has_healed)
+        record.request, record.report = participant, report
         if is_new:
             record.asked_at = now
             if record.quarantine is not None and report is not None:
                 self._quarantines.note_trial(member, report)
-        job.saw_step(member, asks.step, now)
-        return asks
+        job.saw_step(member, participant.step, now)
+        return participant
 
     def eligible(self, job: Job, now: float) -> list[Member]:
         """Return the live members that are not in quarantine, sorted by replica ID."""
-        if not job.health.held:
+        if not job.health.in_quarantine:
             return job.live()
         self._quarantines.release_for_size(job, now)
         return [member for member in job.live() if member.health.quarantine is None]
@@ -142,9 +142,9 @@ class HealthMonitor:
             return Waiting(Reason.TOO_FEW_REPLICAS, len(members), len(members) + 1, (holder.replica_id,))
         if not health.is_reviewed:
             health.is_reviewed = True
-            quarantined = held(job)
+            quarantined = in_quarantine(job)
             self._review.run(job, members, now)
-            if held(job) != quarantined:
+            if in_quarantine(job) != quarantined:
                 return Deferral.MEMBERS_CHANGED
         if now < health.form_at:
             self._timers.start(Timer.BACKOFF, job, now, health.form_at - now)
@@ -213,17 +213,17 @@ class HealthMonitor:
         self._probes.repeat(now)
         for job in jobs:
             members = quorum_members(job)
-            self._compare(job, members, now)
+            self._find_outliers(job, members, now)
             self._quarantines.check(job, now)
-            self._examine(job, members, now)
+            self._check_data_path(job, members, now)
             self._track(job, assess(job, now), now)
-            leave_behind(job, members, self._members, now)
+            evict_hung(job, members, self._members, now)
 
     def refresh(self, job: Job, now: float) -> None:
         """Bring the stragglers up to date for a snapshot."""
-        self._compare(job, quorum_members(job), now)
+        self._find_outliers(job, quorum_members(job), now)
 
-    def _compare(self, job: Job, members: Sequence[Member], now: float) -> None:
+    def _find_outliers(self, job: Job, members: Sequence[Member], now: float) -> None:
         """Find stragglers and replicas with non-finite gradients, and schedule their eviction."""
         progress = job.health.progress
         times = {member.replica_id: seconds for member in members if (seconds := member.compute_s)}
@@ -252,7 +252,7 @@ class HealthMonitor:
             is_safe = blame and (can_continue(job, others) or can_force_heal(member, blame, others, now))
             member.health.eviction = blame if is_safe else None
 
-    def _examine(self, job: Job, members: Sequence[Member], now: float) -> None:
+    def _check_data_path(self, job: Job, members: Sequence[Member], now: float) -> None:
         """Probe the data path if the job does not commit, and abort a step that is stuck on a broken link."""
         health, progress = job.health, job.health.progress
         if len(members) < 2 or health.quorum is None:
@@ -372,4 +372,6 @@ class HealthMonitor:
 
     def due_for_trial(self, job: Job, now: float) -> list[Member]:
         """Return the quarantined members that have waited long enough for their next trial step."""
-        return [m for m in held(job) if m.request is not None and now - m.health.asked_at >= BLOCKED_S]
+        return [
+            m for m in in_quarantine(job) if m.request is not None and now - m.health.asked_at >= BLOCKED_S
+        ]

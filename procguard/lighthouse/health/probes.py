@@ -25,7 +25,7 @@ Finished = Callable[[frozenset[Link] | None, float], None]
 
 
 @dataclass
-class _Round:
+class _ProbeRound:
     members: set[Member]
     finished: Finished
     expires_at: float
@@ -68,49 +68,51 @@ class Probes:
     def __init__(self, outbox: Outbox, numbers: Callable[[], int]) -> None:
         self._outbox = outbox
         self._numbers = numbers
-        self._rounds: dict[int, _Round] = {}
+        self._rounds: dict[int, _ProbeRound] = {}
 
     def start(self, pairs: Iterable[tuple[Member, Member]], finished: Finished, now: float) -> None:
         """Probe from the first member of each pair to the second, where both support it."""
-        this = _Round(set(), finished, now + ROUND_TIMEOUT_S)
+        probe_round = _ProbeRound(set(), finished, now + ROUND_TIMEOUT_S)
         for source, target in pairs:
             if not (can_probe(source) and can_probe(target) and target.health.request):
                 continue
-            this.members |= {source, target}
+            probe_round.members |= {source, target}
             for slot, rank in zip(_ranks(source), target.health.request.ranks, strict=False):
-                peers = this.pending.setdefault(slot, {})
+                peers = probe_round.pending.setdefault(slot, {})
                 if len(peers) < PROBED_MAX:
                     peers[rank.handle] = target.replica_id
-        if not this.pending:
+        if not probe_round.pending:
             finished(frozenset(), now)
             return
         number = self._numbers()
-        self._rounds[number] = this
+        self._rounds[number] = probe_round
         self._outbox.counters["data path probes"] += 1
-        self._send(number, this)
+        self._send(number, probe_round)
 
     def receive(self, slot: Slot, diagnosis: Diagnosis, now: float) -> None:
-        this = self._rounds.get(diagnosis.number)
-        peers = this.pending.pop(slot, None) if this else None
-        if this is None or peers is None:
+        probe_round = self._rounds.get(diagnosis.number)
+        peers = probe_round.pending.pop(slot, None) if probe_round else None
+        if probe_round is None or peers is None:
             return
-        this.failed |= {(slot.member.replica_id, peers[at]) for at in diagnosis.unreachable if at in peers}
-        if not this.pending:
+        probe_round.failed |= {
+            (slot.member.replica_id, peers[at]) for at in diagnosis.unreachable if at in peers
+        }
+        if not probe_round.pending:
             del self._rounds[diagnosis.number]
-            is_valid = all(member.state is MemberState.ALIVE for member in this.members)
-            this.finished(frozenset(this.failed) if is_valid else None, now)
+            is_valid = all(member.state is MemberState.ALIVE for member in probe_round.members)
+            probe_round.finished(frozenset(probe_round.failed) if is_valid else None, now)
 
     def repeat(self, now: float) -> None:
         """Repeat the requests that have not been answered, and end the rounds that cannot complete."""
-        for number, this in list(self._rounds.items()):
-            if now < this.expires_at and all(member.live for member in this.members):
-                self._send(number, this)
+        for number, probe_round in list(self._rounds.items()):
+            if now < probe_round.expires_at and all(member.live for member in probe_round.members):
+                self._send(number, probe_round)
             else:
                 del self._rounds[number]
-                this.finished(None, now)
+                probe_round.finished(None, now)
 
-    def _send(self, number: int, this: _Round) -> None:
-        for slot, peers in this.pending.items():
+    def _send(self, number: int, probe_round: _ProbeRound) -> None:
+        for slot, peers in probe_round.pending.items():
             self._outbox.send(slot.listener_peer, Diagnose(number, tuple(peers)))
 
 

@@ -69,12 +69,12 @@ def can_force_heal(member: Member, blame: Blame, sources: Sequence[Member], now:
     return is_due and is_own and any(source.health.is_current for source in sources)
 
 
-def held(job: Job) -> list[Member]:
+def in_quarantine(job: Job) -> list[Member]:
     """Return the live members that are in quarantine."""
-    if not job.health.held:
+    if not job.health.in_quarantine:
         return []
     members = [m for m in job.members.values() if m.live and m.health.quarantine is not None]
-    job.health.held = len(members)
+    job.health.in_quarantine = len(members)
     return members
 
 
@@ -86,7 +86,7 @@ def cleared_by(job: Job, name: str) -> list[Member]:
     """
     return [
         member
-        for member in held(job)
+        for member in in_quarantine(job)
         if (quarantine := member.health.quarantine) and quarantine.blame.peers == (name,)
         if not quarantine.is_final
     ]
@@ -120,7 +120,7 @@ class Quarantines:
             others = [other for other in members if other is not member]
             cleared = cleared_by(job, name) if blame.fault is Fault.UNREACHABLE else []
             if can_continue(job, [*others, *cleared]):
-                self._hold(job, member, blame._replace(peers=(*blame.peers, *_names(cleared))), now)
+                self._quarantine(job, member, blame._replace(peers=(*blame.peers, *_names(cleared))), now)
                 members = others
                 for other in cleared:
                     self.release(job, other, f"its bad link is explained by replica {name}", now)
@@ -131,7 +131,7 @@ class Quarantines:
                 self._outbox.log(text, job.job_id, name, logging.WARNING)
         return members
 
-    def _hold(self, job: Job, member: Member, blame: Blame, now: float) -> None:
+    def _quarantine(self, job: Job, member: Member, blame: Blame, now: float) -> None:
         record, health = member.health, job.health
         if now - record.readmitted_at > FORGET_STRIKES_S:
             record.strikes = 0
@@ -141,7 +141,7 @@ class Quarantines:
         backoff_s = max(self._options.quarantine_backoff_s, min(trial_s, BACKOFF_S_MAX))
         record.quarantine = Quarantine(blame, incident, backoff_s, now)
         record.straggler = None
-        health.held += 1
+        health.in_quarantine += 1
         health.quarantines += 1
         self._outbox.counters["quarantines"] += 1
         text = f"Replica {member.replica_id} is quarantined: {blame.reason}"
@@ -154,8 +154,8 @@ class Quarantines:
         assert quarantine is not None
         record.strikes += 1
         quarantine.strikes += 1
-        is_first_stay = quarantine.blame.fault is Fault.ERROR and not record.has_healed_for_errors
-        strikes = quarantine.strikes if is_first_stay else record.strikes
+        is_first_period = quarantine.blame.fault is Fault.ERROR and not record.has_healed_for_errors
+        strikes = quarantine.strikes if is_first_period else record.strikes
         doublings = min(record.strikes, self._options.quarantine_probes) - 1
         quarantine.probe_at = now + min(quarantine.backoff_s * 2**doublings, BACKOFF_S_MAX)
         if strikes > self._options.quarantine_probes and _is_superseded(job, member):
@@ -182,7 +182,7 @@ class Quarantines:
 
     def release_for_size(self, job: Job, now: float) -> None:
         """Readmit members without which the job would have fewer than ``min_replicas``."""
-        members = held(job)
+        members = in_quarantine(job)
         if not members:
             return
         others = [m for m in job.members.values() if m.live and m.health.quarantine is None]
@@ -206,7 +206,7 @@ class Quarantines:
 
     def check(self, job: Job, now: float) -> None:
         """Probe the members whose backoff has elapsed."""
-        for member in held(job):
+        for member in in_quarantine(job):
             quarantine = member.health.quarantine
             assert quarantine is not None
             if quarantine.is_final or quarantine.is_probing or now < quarantine.probe_at:
@@ -254,7 +254,7 @@ class Quarantines:
 
     def release_for_shared_error(self, job: Job, now: float) -> None:
         """Readmit members that were quarantined for an error which all others now have too."""
-        for member in held(job):
+        for member in in_quarantine(job):
             quarantine = member.health.quarantine
             assert quarantine is not None
             is_recent = quarantine.incident.step == job.health.progress.step
@@ -266,7 +266,7 @@ class Quarantines:
 def only_holder(job: Job, participants: Sequence[Participant]) -> Member | None:
     """Return a quarantined member whose state is newer than that of all these participants, if any."""
     members = [job.members[participant.replica_id] for participant in participants]
-    quarantined = [member for member in held(job) if not _is_final(member)]
+    quarantined = [member for member in in_quarantine(job) if not _is_final(member)]
     mark_current(job, [*members, *quarantined])
     if any(member.health.is_current for member in members):
         return None

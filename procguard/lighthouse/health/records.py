@@ -154,7 +154,7 @@ class JobHealth:
     """The part of ``stalled_s`` that is not already charged to a failure or departure."""
     incidents: deque[HealthIncident] = field(default_factory=lambda: deque(maxlen=INCIDENTS_MAX))
     quarantines: int = 0
-    held: int = 0
+    in_quarantine: int = 0
     """An upper bound for the number of members in quarantine."""
 
     def add_incident(

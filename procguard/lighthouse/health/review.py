@@ -19,7 +19,7 @@ from procguard.lighthouse.members import Job, Member
 from procguard.wire.messages import Failure, StepReport
 from procguard.wire.snapshot_messages import HealthIncidentKind
 
-FORGIVEN_PER_COMMIT = 0.25
+CREDIT_PER_COMMIT = 0.25
 EXTRA_ERRORS_MAX = 100
 BACKOFF_AFTER = 3
 BACKOFF_FIRST_S = 0.05
@@ -52,7 +52,7 @@ class Review:
         health, last = job.health, job.health.quorum
         assert last is not None
         returned = [member for member in members if member.answer is last]
-        self._forgive(job, returned)
+        self._credit_commits(job, returned)
         reports = {  # a report about an earlier quorum means that no step ran in this one
             member.replica_id: report if report.quorum == last.quorum_id.packed else _NO_STEP
             for member in returned
@@ -74,7 +74,7 @@ class Review:
         if fails_quickly and repeats >= 0 and len(remaining) == len(returned) == len(last.participants):
             health.form_at = now + min(BACKOFF_LAST_S, BACKOFF_FIRST_S * 2 ** min(repeats, 10))
 
-    def _forgive(self, job: Job, members: Sequence[Member]) -> None:
+    def _credit_commits(self, job: Job, members: Sequence[Member]) -> None:
         health = job.health
         commits, health.reviewed_commits = (
             health.progress.commits - health.reviewed_commits,
@@ -87,13 +87,13 @@ class Review:
         first_step = max([participant.step for participant in health.quorum.participants])
         for member in members:
             record = member.health
-            record.score = max(0.0, record.score - FORGIVEN_PER_COMMIT * commits)
+            record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
             has_committed = record.request is not None and record.request.step > first_step  # not just healed
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
-                self._forgive_errors(record)
+                self._reset_errors(record)
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
 
-    def _forgive_errors(self, record: MemberHealth) -> None:
+    def _reset_errors(self, record: MemberHealth) -> None:
         """Reset a member's errors after a commit, and tolerate twice as many from now on."""
         if record.has_error_strikes:
             record.errors += self._limit + record.extra_errors
@@ -103,7 +103,7 @@ class Review:
 
     def _late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
         """Score members that were so late for a step that the next quorum formed without them."""
-        convicted = {}
+        over_limit = {}
         for member in members:
             record = member.health
             missed, record.missed = record.missed, None
@@ -112,8 +112,8 @@ class Review:
             blame = late({"": missed[1], member.replica_id: record.report}).get(member.replica_id)
             record.score += blame is not None
             if blame is not None and record.score >= self._limit:
-                convicted[member.replica_id] = blame
-        return convicted
+                over_limit[member.replica_id] = blame
+        return over_limit
 
     def _failed_step(
         self, job: Job, returned: Sequence[Member], reports: Mapping[str, StepReport], now: float
@@ -132,20 +132,20 @@ class Review:
         if _has_healed_another(job, returned):  # the source was busy, so the others could not heal yet
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._describe(job, reports, blamed, now)
-        convicted = {}
+        over_limit = {}
         for name, blame in blamed.items():
             record = job.members[name].health
             if name in excused:
                 continue
             if blame.fault is Fault.ERROR:
                 record.errors += 1
-                is_convicted = record.errors >= self._limit + record.extra_errors and record.is_at_fault
+                is_over_limit = record.errors >= self._limit + record.extra_errors and record.is_at_fault
             else:
                 record.score += 1
-                is_convicted = record.score >= self._limit or blame.is_confirmed
-            if is_convicted:
-                convicted[name] = blame
-        return convicted
+                is_over_limit = record.score >= self._limit or blame.is_confirmed
+            if is_over_limit:
+                over_limit[name] = blame
+        return over_limit
 
     def _review_batches(
         self, job: Job, reports: Mapping[str, StepReport], *, can_rotate: bool, now: float

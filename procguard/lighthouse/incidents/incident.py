@@ -15,7 +15,7 @@ class Incident:
     number: int
     notice: Notice
     hosts: tuple[str, ...]
-    told_at: float
+    notified_at: float
     silent_s: float
     told_count: int
     costs: bool
@@ -30,8 +30,8 @@ class Incident:
     healed_at: float | None = None
     healed_steps: int | None = None
 
-    def view(self, now: float, being_lost_s: float) -> IncidentView:
-        """Return the view for a snapshot. ``being_lost_s`` is the time lost so far without a new quorum."""
+    def view(self, now: float, pending_s: float) -> IncidentView:
+        """Return the view for a snapshot. ``pending_s`` is the time lost so far without a new quorum."""
         return IncidentView(
             self.number,
             self.notice.replica_id,
@@ -40,17 +40,17 @@ class Incident:
             self.notice.cause,
             self.notice.step,
             self.hosts,
-            now - self.told_at,
+            now - self.notified_at,
             self.silent_s,
             self.told_count,
             self._after(self.quorum_at),
             self._after(self.step_at),
             self.next_step,
             self.steps_lost,
-            self.seconds_lost + being_lost_s,
+            self.seconds_lost + pending_s,
             self._after(self.healed_at),
             self.healed_steps,
         )
 
     def _after(self, at: float | None) -> float | None:
-        return None if at is None else at - self.told_at
+        return None if at is None else at - self.notified_at

@@ -51,7 +51,7 @@ class IncidentLog:
         self._incidents: deque[Incident] = deque()
         self._open: list[Incident] = []
         """Incidents after which no step has been committed yet."""
-        self._away: dict[str, list[Incident]] = {}
+        self._unhealed: dict[str, list[Incident]] = {}
         """Incidents whose replica has not healed yet, by replica ID."""
         self._failures = self._departures = self._steps_lost = 0
         self._seconds_lost = 0.0
@@ -71,12 +71,12 @@ class IncidentLog:
         """When the last step was reported or the last quorum formed."""
         self._asked_at: float | None = None
         """When a member last requested the next quorum after committing a step in the current one."""
-        self._gave_up_at: int | None = None
+        self._discarded_step: int | None = None
         """The highest step that a member of the last quorum discarded before requesting another."""
 
         self._since: float | None = None
         """When the run's first quorum formed, or None if the job has not started or has ended."""
-        self._still_since: float | None = None
+        self._empty_since: float | None = None
         """When the job lost its last member."""
         self._observed_s = 0.0
         """The observed time of earlier runs."""
@@ -107,35 +107,35 @@ class IncidentLog:
         incident = Incident(number, notice, hosts, now, silent_s, told_count, was_in)
         self._incidents.append(incident)
         self._open.append(incident)
-        self._away.setdefault(notice.replica_id, []).append(incident)
+        self._unhealed.setdefault(notice.replica_id, []).append(incident)
         if len(self._incidents) > INCIDENTS_MAX:
             self._drop(self._incidents.popleft())
 
-    def all_ended(self, in_good_order: bool, now: float) -> None:
+    def all_ended(self, gracefully: bool, now: float) -> None:
         """Record that no member is left. If the last one left gracefully, the job has ended."""
-        if self._still_since is None:
-            self._still_since = now
-        if in_good_order and self._since is not None:
+        if self._empty_since is None:
+            self._empty_since = now
+        if gracefully and self._since is not None:
             self._observed_s = self._observed(now)
             self._since = self._quorum = self._asked_at = None
             self._steps = 0
             self._open.clear()
-            self._away.clear()
+            self._unhealed.clear()
 
     def stepped(self, replica_id: str, step: int, answer: Quorum | None, now: float) -> None:
         """Record the number of committed steps in a member's heartbeat."""
-        if (step > self._steps or self._away) and answer is self._quorum:
+        if (step > self._steps or self._unhealed) and answer is self._quorum:
             self._stepped(replica_id, step, now)
 
-    def asked(self, asks: Participant, answer: Quorum | None, now: float) -> None:
+    def requested(self, participant: Participant, answer: Quorum | None, now: float) -> None:
         """Record a member's quorum request."""
         if answer is not self._quorum:
             return
-        if asks.gave_up_step:
-            if asks.step >= self._first_step:  # otherwise it was healing and had no step to lose
-                self._gave_up_at = max(asks.step, self._gave_up_at or 0)
-        elif asks.step > self._first_step:
-            self._stepped(asks.replica_id, asks.step, now)
+        if participant.gave_up_step:
+            if participant.step >= self._first_step:  # otherwise it was healing and had no step to lose
+                self._discarded_step = max(participant.step, self._discarded_step or 0)
+        elif participant.step > self._first_step:
+            self._stepped(participant.replica_id, participant.step, now)
             self._asked_at = now
 
     def formed(self, quorum: Quorum, now: float) -> None:
@@ -143,18 +143,18 @@ class IncidentLog:
         step = max([participant.step for participant in quorum.participants])
         if self._since is None:
             self._since, self._times = now, StepTimes()
-        self._still_since = None
+        self._empty_since = None
         if self._open:
             self._charge(step, now)
         if step < self._steps:
-            self._times.go_back(step)
+            self._times.roll_back(step)
         self._done += max(0, step - self._steps)
         for incident in self._open:
             if incident.quorum_at is None:
                 incident.quorum_at, incident.done_before = now, self._done
         self._quorum, self._first_step, self._steps, self._first_done = quorum, step, step, self._done
-        self._progress_at, self._asked_at, self._gave_up_at = now, None, None
-        self._times.note(step, self._kept(now))
+        self._progress_at, self._asked_at, self._discarded_step = now, None, None
+        self._times.note(step, self._productive_s(now))
 
     def _was_in(self, notice: Notice, last: QuorumClaim | None) -> bool:
         if last is not self._claim:
@@ -168,10 +168,10 @@ class IncidentLog:
                 self._since = now
             self._done += step - self._steps
             self._steps, self._progress_at = step, now
-            self._times.note(step, self._kept(now))
+            self._times.note(step, self._productive_s(now))
         if self._quorum is None or step <= self._first_step:
             return
-        for incident in self._away.pop(replica_id, ()):
+        for incident in self._unhealed.pop(replica_id, ()):
             incident.healed_at = now
             incident.healed_steps = self._first_done + 1 - incident.done_before
         for incident in self._open:
@@ -189,10 +189,10 @@ class IncidentLog:
         charged = [incident for incident in self._open if incident.costs]
         if not charged:
             return
-        steps = max(int(self._gave_up_at is not None), self._steps - step)
+        steps = max(int(self._discarded_step is not None), self._steps - step)
         if step < self._steps:
-            seconds = self._kept(now) - self._times.seconds_at(step)
-        elif self._gave_up_at == step:  # no other replica has committed it
+            seconds = self._productive_s(now) - self._times.seconds_at(step)
+        elif self._discarded_step == step:  # no other replica has committed it
             seconds = now - self._progress_at
         else:
             seconds = self._idle_s(now)
@@ -207,12 +207,12 @@ class IncidentLog:
         return self._clock(now) - (self._progress_at if self._asked_at is None else self._asked_at)
 
     def _clock(self, now: float) -> float:
-        return now if self._still_since is None else self._still_since
+        return now if self._empty_since is None else self._empty_since
 
     def _observed(self, now: float) -> float:
         return self._observed_s + (0.0 if self._since is None else self._clock(now) - self._since)
 
-    def _kept(self, now: float) -> float:
+    def _productive_s(self, now: float) -> float:
         """Return the observed time minus the time that is known to be lost."""
         return self._observed(now) - self._seconds_lost
 
@@ -220,11 +220,11 @@ class IncidentLog:
         """Remove an incident that exceeds the limit from the indexes."""
         if incident in self._open:
             self._open.remove(incident)
-        away = self._away.get(incident.notice.replica_id, [])
-        if incident in away:
-            away.remove(incident)
-            if not away:
-                del self._away[incident.notice.replica_id]
+        unhealed = self._unhealed.get(incident.notice.replica_id, [])
+        if incident in unhealed:
+            unhealed.remove(incident)
+            if not unhealed:
+                del self._unhealed[incident.notice.replica_id]
 
     # --- queries
 
@@ -232,9 +232,9 @@ class IncidentLog:
         """``CostView.observed_s`` as it was at an earlier time of the current run."""
         return self._observed_s + (0.0 if self._since is None else min(at, self._clock(at)) - self._since)
 
-    def may_be_asked_for(self, now: float) -> bool:
+    def is_worth_keeping(self, now: float) -> bool:
         """Return whether the job is worth keeping, because it has trained and had a recent failure."""
-        failed_at = [incident.told_at for incident in self._incidents if not incident.notice.left]
+        failed_at = [incident.notified_at for incident in self._incidents if not incident.notice.left]
         return self._observed_s > 0 and bool(failed_at) and now - failed_at[-1] < KEPT_S
 
     def views(self, now: float) -> tuple[IncidentView, ...]:

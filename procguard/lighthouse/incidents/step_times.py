@@ -13,7 +13,7 @@ MARKS_MAX = 1_000
 
 
 class StepTimes:
-    """Cumulative seconds by step. Both only increase, except in ``go_back``."""
+    """Cumulative seconds by step. Both only increase, except in ``roll_back``."""
 
     def __init__(self) -> None:
         self._steps: list[int] = []
@@ -46,7 +46,7 @@ class StepTimes:
             return seconds
         return seconds + (next_seconds - seconds) * min(1.0, (step - mark) / (next_mark - mark))
 
-    def go_back(self, step: int) -> None:
+    def roll_back(self, step: int) -> None:
         """Forget everything after ``step``, because the job repeats those steps."""
         seconds = self.seconds_at(step)
         kept = bisect_right(self._steps, step)

@@ -20,7 +20,7 @@ SUSPICION_S = 600.0
 class Node(NamedTuple):
     """The last report of one node's launcher."""
 
-    heard_at: float
+    reported_at: float
     running: tuple[str, ...]
     """Its groups that are running or may be restarted."""
 
@@ -32,13 +32,14 @@ class Launch:
         members: the latest member of each replica group.
         holders: the members of the last quorum by replica ID, or the members that they rejoined as.
         synced: the holders that were up to date at some point and have been in every quorum since.
-        companions: the value of ``synced`` when a replica finished. They may still repeat its last steps.
+        synced_at_finish: the value of ``synced`` when a replica finished. They may still repeat its last
+            steps.
         nodes: the last report of each launcher, by node rank.
         informed: the (node rank, group) pairs whose launcher exits knowing that the job has ended.
         has_trained: whether this lighthouse has formed a quorum for the launch.
         previous_step: the step at which the previous launch finished, until this one trains.
-        prequel: the record of the previous launch, if the same processes began this one, as in a script that
-            trains in several phases.
+        previous_phase: the record of the previous launch, if the same processes began this one, as in a
+            script that trains in several phases.
     """
 
     def __init__(self, previous: Launch | None = None) -> None:
@@ -46,11 +47,11 @@ class Launch:
         self.members: dict[str, Member] = {}
         self.holders: dict[str, Member] = {}
         self.synced: set[Member] = set()
-        self.companions: set[Member] = set()
+        self.synced_at_finish: set[Member] = set()
         self.nodes: dict[int, Node] = {}
         self.informed: set[tuple[int, str]] = set()
         self.has_trained = False
-        self.prequel: JobRecord | None = None
+        self.previous_phase: JobRecord | None = None
         self.previous_step = 0
         self.waiting_since = self.ended_at = inf
         if previous is not None:
@@ -66,9 +67,9 @@ class Launch:
         self.record.step = max([self.record.step, *[holder.step for holder in self.holders.values()]])
         return self.record
 
-    def has_finished_prequel(self, group: str, attempt: str) -> bool:
+    def has_finished_previous_phase(self, group: str, attempt: str) -> bool:
         """Return whether these processes also finished the previous phase of their script."""
-        last = self.prequel.departures.get(group) if self.prequel else None
+        last = self.previous_phase.departures.get(group) if self.previous_phase else None
         return last is not None and last.reason is LeaveReason.FINISHED and last.attempt == attempt
 
     def is_holder(self, member: Member) -> bool:
@@ -95,7 +96,7 @@ class Launch:
         The members of a quorum take each step together, so a peer's heartbeat may lag by one step. A replica
         outside the last quorum counts too, because the members of that quorum may have failed since.
         """
-        if member.has_exited or member.is_condemned or self.current_record().is_final:
+        if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False
         step = max([member.step, *[slot.step for slot in member.slots.values()]])  # rank 0 may be missing
         return self.peer_step(member) < max(step - 1, min(step, 1))
@@ -104,7 +105,7 @@ class Launch:
         """Return whether the job's result depends on a launcher that may only be paused or cut off."""
         return any(
             rank != apart_from
-            and now - node.heard_at < SUSPICION_S
+            and now - node.reported_at < SUSPICION_S
             and any(map(self.record.awaits_exit_of, node.running))
             for rank, node in self.nodes.items()
         )
@@ -112,7 +113,7 @@ class Launch:
     def is_running(self, now: float, apart_from: int | None = None) -> bool:
         """Return whether any replica runs or will be restarted, optionally ignoring one launcher."""
         for rank, node in self.nodes.items():
-            if node.running and rank != apart_from and now - node.heard_at < LAUNCHER_SILENCE_S:
+            if node.running and rank != apart_from and now - node.reported_at < LAUNCHER_SILENCE_S:
                 return True
         if self.nodes and self.record.is_final:
             return False  # only launchers know whether a replica still has work to do
@@ -126,6 +127,6 @@ class Launch:
 
 def _is_safe(member: Member) -> bool:
     """Return whether there is no reason to doubt that this replica keeps its state."""
-    if member.state is not MemberState.ALIVE or member.is_condemned or not member.complete:
+    if member.state is not MemberState.ALIVE or member.is_restarting or not member.complete:
         return False
     return not any(slot.stopped for slot in member.slots.values())

@@ -36,7 +36,7 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            is_outdated = launch.prequel and group.exit_code is None  # may be about the previous phase
+            is_outdated = launch.previous_phase and group.exit_code is None  # may be about the previous phase
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
                 group.exit_code is not None
@@ -90,7 +90,7 @@ class Launchers:
         if not member.live and now - max(member.state_since, launch.ended_at) > SUSPICION_S:
             return True  # it was evicted at the last step, and has had time to save
         finishers = {each.group for each in view.departures}
-        is_far_behind = member.step < view.step - 1 and member not in launch.companions
+        is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
             return True  # the job rolled back, but the evicted replica then finished after all
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))

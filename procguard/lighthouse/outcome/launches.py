@@ -98,7 +98,7 @@ class Launches:
                 last.has_exited = True
             elif launch.is_holder(last):
                 launch.holders[member.replica_id] = member
-                member.step, member.is_condemned = last.step, last.is_condemned
+                member.step, member.is_restarting = last.step, last.is_restarting
         if is_new:
             origin, departure = member.provenance or _UNKNOWN, launch.record.departures.get(member.group)
             # Only a launcher's trainers know how their previous attempt ended.
@@ -120,7 +120,7 @@ class Launches:
             return launch
         following = self._begin(job_id, launch)
         if origin.launch_id:
-            following.prequel, following.nodes = launch.record, launch.nodes
+            following.previous_phase, following.nodes = launch.record, launch.nodes
             following.record.replicas = launch.record.replicas
             self._by_id |= {key: following for key, each in self._by_id.items() if each is launch}
         return following
@@ -134,7 +134,7 @@ class Launches:
         launch = member.launch
         if launch is None or member.has_exited:
             return
-        missed_drain = bool(member.stop_reason) and member.stop_told_at is None
+        missed_drain = bool(member.stop_reason) and member.stop_sent_step is None
         reason = reason or _UNSTATED[0 if missed_drain else member.stops]
         was_holder, member.has_exited = launch.is_holder(member), True
         record = launch.current_record()
@@ -145,7 +145,7 @@ class Launches:
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
-            launch.companions = launch.synced
+            launch.synced_at_finish = launch.synced
         attempt = (member.provenance or _UNKNOWN).attempt
         record.depart(Departure(member.group, reason, member.step, attempt))
 
@@ -160,11 +160,11 @@ class Launches:
             reached = max(reached, job.health.progress.step)  # heartbeats miss a rollback by the script
         is_retry = step == reached - 1 and any(map(launch.is_holder, members))
         if launch.record.is_final and step < reached:
-            is_retry |= any(each in launch.companions and launch.is_holder(each) for each in members)
+            is_retry |= any(each in launch.synced_at_finish and launch.is_holder(each) for each in members)
         continues = is_retry or any(each.round > 1 and each.step >= reached for each in participants)
         if not continues and launch.record.is_final:
             if any(member.provenance or member.health.report for member in members):
-                return self._refuse(job, launch, members, now)
+                return self._reject_late(job, launch, members, now)
             launch, reached = self._begin(job.job_id, launch), 0  # earlier releases would train anyway
         lost = 0 if is_retry else max(0, reached - step)
         if lost and (waiting := self._await_holders(job, launch, members, step, now)):
@@ -190,7 +190,9 @@ class Launches:
 
         return max(steps, key=rank)
 
-    def _refuse(self, job: Job, launch: Launch, members: Sequence[Member], now: float) -> Start | Waiting:
+    def _reject_late(
+        self, job: Job, launch: Launch, members: Sequence[Member], now: float
+    ) -> Start | Waiting:
         record = launch.record
         if all(map(_may_begin_a_run, members)) and _may_wait(launch, members, self._join_timeout_s, now):
             missing = tuple([each.group for each in record.finishers][:MISSING_NAMED_MAX])
@@ -226,7 +228,7 @@ class Launches:
         launch.holders = {member.replica_id: member for member in members}
         launch.synced = {each for each in members if 0 < step <= each.step or each in launch.synced}
         if not record.is_final:
-            launch.companions = set()
+            launch.synced_at_finish = set()
         launch.has_trained, launch.previous_step, launch.waiting_since = True, 0, inf
         for member in members:
             if member.launch is not launch:
@@ -263,8 +265,8 @@ def _is_phase_behind(launch: Launch, last: Departure) -> bool:
         for name, each in launch.members.items()
         if each.live and each.provenance
     ]
-    return not launch.has_finished_prequel(last.group, last.attempt) and any(
-        launch.has_finished_prequel(*each) for each in attempts
+    return not launch.has_finished_previous_phase(last.group, last.attempt) and any(
+        launch.has_finished_previous_phase(*each) for each in attempts
     )
 
 

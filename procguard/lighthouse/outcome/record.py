@@ -157,7 +157,7 @@ class JobRecord:
         return JobOutcome.RUNNING if is_running else JobOutcome.FAILED
 
     def view(self, *, is_running: bool) -> OutcomeView:
-        decisive = sorted(self.finishers or self._stoppers, key=_hopeful_first)
+        decisive = sorted(self.finishers or self._stoppers, key=_successful_first)
         return OutcomeView(
             self.outcome(is_running=is_running),
             self.step,
@@ -185,6 +185,6 @@ class JobRecord:
         return self._stopped_at >= self.step
 
 
-def _hopeful_first(departure: Departure) -> tuple[bool, bool]:
+def _successful_first(departure: Departure) -> tuple[bool, bool]:
     """Sort successful exits first, then groups that are still running."""
     return departure.exit_code != DONE, departure.exit_code is not None

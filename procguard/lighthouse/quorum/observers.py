@@ -59,21 +59,23 @@ class Observers:
 
     def take(self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float) -> bool:
         """Handle a request from an observer or for a past transfer quorum. Return False otherwise."""
-        asks = request.participant
-        observes = asks.report is not None and asks.report.observes
+        participant = request.participant
+        observes = participant.report is not None and participant.report.observes
         record = self._records.setdefault(job, _Record()) if observes else self._records.get(job)
         if record is None:
             return False
-        if member in record.answers and asks.round <= record.answers[member][0]:
-            self.repeat(member, peer, asks.round)
+        if member in record.answers and participant.round <= record.answers[member][0]:
+            self.repeat(member, peer, participant.round)
             return True
         record.answers.pop(member, None)
         earlier = record.waiting.pop(member, None)
         if observes and not request.ttl_s:
             self._outbox.acknowledge(peer, Ack(KIND_OF[QuorumRequest], request.token))
-        elif observes and not member.has_asked:
+        elif observes and not member.has_requested:
             member.request_peer = peer
-            record.waiting[member] = _Request(asks, earlier.asked_at if earlier else now, now + request.ttl_s)
+            record.waiting[member] = _Request(
+                participant, earlier.asked_at if earlier else now, now + request.ttl_s
+            )
             self._members.changed(job.job_id)  # repeated requests also trigger the timeout check
             if earlier is not None:
                 self._outbox.send(peer, QuorumWaiting(Reason.QUORUM_STANDS, 0, 1, ()))
@@ -133,15 +135,15 @@ class Observers:
         sources: dict[Member, Participant],
         busy: list[Participant],
     ) -> None:
-        asking = sources | {member: record.waiting.pop(member).participant for member in observers}
+        requesting = sources | {member: record.waiting.pop(member).participant for member in observers}
         participants = [
             each._replace(data=parted(each.data)[0], stops=StopScope.NONE, stop_reason="", report=None)
-            for each in sorted([*asking.values(), *busy], key=lambda each: each.replica_id)
+            for each in sorted([*requesting.values(), *busy], key=lambda each: each.replica_id)
         ]
         directive = Directive(observers=tuple([member.replica_id for member in observers]))
         quorum = Quorum(QuorumId(0, 0), job.job_id, tuple(participants), directive=directive)
-        record.answers |= {member: (each.round, quorum) for member, each in asking.items()}
-        peers = tuple([member.request_peer for member in asking])
+        record.answers |= {member: (each.round, quorum) for member, each in requesting.items()}
+        peers = tuple([member.request_peer for member in requesting])
         self._outbox.effects.append(SendMessage(peers, QuorumFormed(self._ids.epoch, quorum)))
 
 

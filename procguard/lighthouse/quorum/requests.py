@@ -23,7 +23,7 @@ from procguard.lighthouse.quorum.rules import (
     decide,
     formed_by_all,
 )
-from procguard.lighthouse.quorum.standing import ENDED_FOR_CERTAIN, StandingQuorum
+from procguard.lighthouse.quorum.standing import DEFINITE_ENDS, StandingQuorum
 from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
 from procguard.system.text import listed
 from procguard.wire.divergence import divergence_among
@@ -46,7 +46,7 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF
 from procguard.wire.snapshot_messages import MemberState
 
-RANKS_TOLD_PER_S = 4_000_000
+RANKS_SENT_PER_S = 4_000_000
 """Each participant receives about 100 bytes per rank. A 10 Gbit/s network carries twice this rate."""
 
 
@@ -82,20 +82,24 @@ class QuorumRequests:
         if slot is None:
             return
         member = slot.member
-        asks = request.participant
-        if not member.live or asks.incarnation != member.incarnation or asks.replica_id != member.replica_id:
-            self._members.tell_to_rejoin(peer, slot, asks.incarnation)
+        participant = request.participant
+        if (
+            not member.live
+            or participant.incarnation != member.incarnation
+            or participant.replica_id != member.replica_id
+        ):
+            self._members.send_rejoin(peer, slot, participant.incarnation)
             return
-        if not member.complete or len(asks.ranks) != member.group_world_size:
+        if not member.complete or len(participant.ranks) != member.group_world_size:
             self._outbox.counters["quorum requests that do not speak for every rank"] += 1
             return
         job = self._members.jobs[member.job_id]
         if self._observers.take(job, member, peer, request, now):
             return
-        is_outdated = asks.round < (member.request.round if member.request else member.answered_round)
+        is_outdated = participant.round < (member.request.round if member.request else member.answered_round)
         if not is_outdated:  # a delayed request must not redirect answers to a closed connection
             member.request_peer = peer
-        if asks.round == member.answered_round and member.answer is not None:
+        if participant.round == member.answered_round and member.answer is not None:
             to = peer, self._ids.epoch
             if to != member.answered_to or now >= member.answered_at + _sending_s(member.answer):
                 member.answered_to, member.answered_at = to, now
@@ -107,16 +111,16 @@ class QuorumRequests:
         if not request.ttl_s:
             self._withdraw(peer, member, request, now)
             return
-        asks = self._health.requested(job, member, asks, now)
+        participant = self._health.requested(job, member, participant, now)
         is_new = member.request is None
         if is_new:
-            member.starts_asking(asks, now)
+            member.begin_request(participant, now)
             job.requests_missing -= 1
-        self._outbox.later(self._note_request, job, member, request, member.answer, is_new, now)
-        member.has_asked = True
-        member.request, member.request_expires_at = asks, now + request.ttl_s
-        member.step = asks.step
-        if job.requests_missing <= 0 or asks.shrink_only or job.stands:
+        self._outbox.defer(self._note_request, job, member, request, member.answer, is_new, now)
+        member.has_requested = True
+        member.request, member.request_expires_at = participant, now + request.ttl_s
+        member.step = participant.step
+        if job.requests_missing <= 0 or participant.shrink_only or job.stands:
             self._members.changed(job.job_id)
 
     def _note_request(
@@ -124,20 +128,22 @@ class QuorumRequests:
     ) -> None:
         self._timers.start(Timer.REQUEST, member, now, request.ttl_s)
         if is_new:
-            job.incidents.asked(request.participant, last, now)
+            job.incidents.requested(request.participant, last, now)
 
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
         """Drop a withdrawn request and acknowledge that, so that the sender can leave."""
-        asks = request.participant
-        if asks.stops:  # an operator may have requested a wider stop
-            stops, reason = max((member.stops, member.stop_reason), (asks.stops, asks.stop_reason))
-            member.stops, member.stop_reason, member.stop_told_at = stops, reason, asks.step
+        participant = request.participant
+        if participant.stops:  # an operator may have requested a wider stop
+            stops, reason = max(
+                (member.stops, member.stop_reason), (participant.stops, participant.stop_reason)
+            )
+            member.stops, member.stop_reason, member.stop_sent_step = stops, reason, participant.step
             self._members.changed(member.job_id)
             if stops is StopScope.JOB:  # the other members learn this from their next quorum
                 for other in self._members.jobs[member.job_id].live():
                     if other.stops is not StopScope.JOB and not other.is_leaving:
-                        other.stops, other.stop_reason, other.stop_told_at = stops, reason, None
-        self._outbox.later(self._timers.stop, Timer.REQUEST, member)
+                        other.stops, other.stop_reason, other.stop_sent_step = stops, reason, None
+        self._outbox.defer(self._timers.stop, Timer.REQUEST, member)
         self._outbox.acknowledge(peer, Ack(KIND_OF[QuorumRequest], request.token))
         if member.request is not None:
             self.expire(member, now)
@@ -153,7 +159,7 @@ class QuorumRequests:
 
     def expire(self, member: Member, now: float) -> None:
         """Drop a request that the member no longer waits for."""
-        member.stops_asking(now)
+        member.end_request(now)
         self._members.changed(member.job_id)
 
     # --- the standing quorum
@@ -163,24 +169,28 @@ class QuorumRequests:
         standing = job.standing
         if standing is None:
             return
-        standing.see(_step_of(job, standing), now)
-        if _asking(job) or _one_is_to_end(job, standing):
+        standing.observe_step(_step_of(job, standing), now)
+        if _pending_requests(job) or _has_departing_member(job, standing):
             self._members.changed(job.job_id)
 
-    def call_off_standing(self, job: Job, standing: StandingQuorum, now: float) -> None:
+    def invalidate_standing(self, job: Job, standing: StandingQuorum, now: float) -> None:
         """End a standing quorum if a member requests a quorum, a replica can join, or a member must stop.
 
         Call this before the job's notifications are published.
         """
-        asking = _asking(job)
-        steps = [asks.step for asks in asking if standing.has(asks.replica_id, asks.incarnation)]
-        has_joiner = bool(asking) or self._observers.are_waiting(job)
+        requesting = _pending_requests(job)
+        steps = [
+            participant.step
+            for participant in requesting
+            if standing.has(participant.replica_id, participant.incarnation)
+        ]
+        has_joiner = bool(requesting) or self._observers.are_waiting(job)
         regroup = None
         if steps:
-            regroup = standing.member_asks(min(steps), now)
-        elif (has_joiner and not job.shrink_only) or _one_is_to_end(job, standing):
-            regroup = standing.change_wanted(_step_of(job, standing), now)
-        if regroup is not None and not standing.is_told and len(steps) < len(standing.members):
+            regroup = standing.on_member_request(min(steps), now)
+        elif (has_joiner and not job.shrink_only) or _has_departing_member(job, standing):
+            regroup = standing.schedule_regroup(_step_of(job, standing), now)
+        if regroup is not None and not standing.is_end_published and len(steps) < len(standing.members):
             job.notices.regroup(regroup)
 
     # --- decisions
@@ -191,9 +201,9 @@ class QuorumRequests:
         conditions = Conditions(
             job.min_replicas,
             self._timers.runs(Timer.SETTLE),
-            job.claimed and not _is_gone(job),
+            job.claimed and not _previous_quorum_is_gone(job),
             job.join_timeout_expired,
-            quorum_stands=standing is not None and standing.may_go_on(now),
+            quorum_stands=standing is not None and standing.may_be_training(now),
         )
         live = [member for member in self._health.eligible(job, now) if not member.is_regathering]
         outcome = formed_by_all(
@@ -202,7 +212,7 @@ class QuorumRequests:
         job.join_timeout_expired = False
         if sources := self._observers.answer(job, now, could_form=isinstance(outcome, Formed)):
             for member in sources:
-                member.stops_asking(now)
+                member.end_request(now)
                 self._timers.stop(Timer.REQUEST, member)
             self._wait(job, None, now)
         elif not isinstance(outcome, Formed):
@@ -233,27 +243,27 @@ class QuorumRequests:
     def _wait(self, job: Job, waiting: Waiting | None, now: float) -> None:
         """Record what the next quorum waits for and update its timers. None ends the wait."""
         stragglers = waiting is not None and waiting.only_for_stragglers
-        unanswered = waiting is not None and waiting.have > 0 and job.claimed and not job.called_off
+        unanswered = waiting is not None and waiting.have > 0 and job.claimed and not job.claim_invalidated
         self._timers.run_while(stragglers, Timer.JOIN, job, now, self._settings.join_timeout_s)
-        self._timers.run_while(unanswered, Timer.CALL_OFF, job, now, return_timeout_s(self._settings))
+        self._timers.run_while(unanswered, Timer.CLAIMED_QUORUM, job, now, return_timeout_s(self._settings))
         job.waiting = waiting
         job.requests_missing = waiting.need - waiting.have if waiting else 0
 
-    def tell_waiting(self, job: Job, now: float) -> None:
+    def notify_waiting(self, job: Job, now: float) -> None:
         """Send waiting members the reason for the wait, and any stop that is scheduled for them."""
-        asking = [m for m in job.live() if m.request]
-        if not asking:
+        requesting = [m for m in job.live() if m.request]
+        if not requesting:
             return
         self.decide(job, now)
         if job.waiting:
-            peers = tuple([m.request_peer for m in asking])
+            peers = tuple([m.request_peer for m in requesting])
             self._outbox.effects.append(SendMessage(peers, job.waiting.message()))
-        for m in asking:
-            if m.request and m.stop_to_tell:
-                drain = Drain(job.job_id, m.replica_id, m.incarnation, m.stop_to_tell, m.stop_reason)
+        for m in requesting:
+            if m.request and m.unsent_stop:
+                drain = Drain(job.job_id, m.replica_id, m.incarnation, m.unsent_stop, m.stop_reason)
                 self._outbox.send(m.request_peer, drain)
 
-    def call_off(self, job: Job) -> None:
+    def invalidate_claimed(self, job: Job) -> None:
         """Invalidate a quorum that reached only some of its members before the lighthouse restarted.
 
         Those members block in a collective, while the others wait for them in a quorum request. A member that
@@ -263,7 +273,7 @@ class QuorumRequests:
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
         if not job.claimed or not any(m.request for m in members):
             return
-        job.called_off = True
+        job.claim_invalidated = True
         absent = [m for m in members if not m.request]
         for member in absent:
             self._exclude(member, QuorumId(self._ids.epoch, 0))
@@ -288,7 +298,7 @@ class QuorumRequests:
                 m.incarnation,
                 m.state is MemberState.SUSPECT,
                 m.request,
-                m.has_asked and not m.overdue(now, join_timeout_s),
+                m.has_requested and not m.overdue(now, join_timeout_s),
             )
             for m in live
         ]
@@ -322,10 +332,10 @@ class QuorumRequests:
         if lease_s > 0:
             job.standing = StandingQuorum(job.previous, self._settings, now)
             # Record the step now, because the next heartbeats may still report an earlier one.
-            job.standing.see(participants[0].step, now)
+            job.standing.observe_step(participants[0].step, now)
         for replica_id in formed.excluded:
             self._exclude(job.members[replica_id], quorum_id)
-        self._outbox.later(self._note_formed, job, quorum, is_new, now)
+        self._outbox.defer(self._note_formed, job, quorum, is_new, now)
 
     def _answer(self, job: Job, quorum: Quorum, now: float) -> None:
         """Answer all participants, and keep the answer in case it is lost."""
@@ -336,7 +346,7 @@ class QuorumRequests:
             member.answered_round = participant.round
             member.answer = quorum
             member.answered_to, member.answered_at = (member.request_peer, self._ids.epoch), now
-            member.stops_asking(now)
+            member.end_request(now)
         self._outbox.effects.append(SendMessage(tuple(peers), QuorumFormed(self._ids.epoch, quorum)))
 
     def _note_formed(self, job: Job, quorum: Quorum, is_new: bool, now: float) -> None:
@@ -369,7 +379,7 @@ class QuorumRequests:
 def _sending_s(quorum: Quorum) -> float:
     """Estimate how long it takes to deliver the answer to all participants."""
     ranks = sum([len(participant.ranks) for participant in quorum.participants])
-    return len(quorum.participants) * ranks / RANKS_TOLD_PER_S
+    return len(quorum.participants) * ranks / RANKS_SENT_PER_S
 
 
 def _can_stand(participants: Sequence[Participant]) -> bool:
@@ -381,26 +391,26 @@ def _can_stand(participants: Sequence[Participant]) -> bool:
     return step > 0 and divergence_among(participants) is None
 
 
-def _is_gone(job: Job) -> bool:
+def _previous_quorum_is_gone(job: Job) -> bool:
     """Return whether each member of the previous quorum has ended for certain or has already rejoined."""
     members = job.previous.members if job.previous else ()
     live = {member.replica_id for member in job.live()}
     return all(
         job.has_ended(name, incarnation)
-        and (name in live or job.cause_of_end(name, incarnation).kind in ENDED_FOR_CERTAIN)
+        and (name in live or job.cause_of_end(name, incarnation).kind in DEFINITE_ENDS)
         for name, incarnation in members
     )
 
 
-def _asking(job: Job) -> list[Participant]:
+def _pending_requests(job: Job) -> list[Participant]:
     """Return the pending requests of all members that are not in quarantine."""
     return [m.request for m in job.members.values() if m.request and m.health.quarantine is None]
 
 
-def _one_is_to_end(job: Job, standing: StandingQuorum) -> bool:
+def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
     """Return whether a member is to be quarantined, or has not been told of a scheduled stop yet."""
     return any(
-        member.stop_to_tell is not StopScope.NONE or member.health.eviction is not None
+        member.unsent_stop is not StopScope.NONE or member.health.eviction is not None
         for member in job.members.values()
         if standing.has(member.replica_id, member.incarnation)
     )
@@ -413,14 +423,14 @@ def _with_stops(job: Job, requests: Sequence[Participant]) -> tuple[Participant,
     """
     participants = []
     for request in requests:
-        asks = request
-        member = job.members[asks.replica_id]
-        trains_on = member.stop_told_at is not None and asks.step > member.stop_told_at
-        if member.stops > asks.stops and not trains_on:
-            asks = asks._replace(stops=member.stops, stop_reason=member.stop_reason)
-        member.stops, member.stop_reason = asks.stops, asks.stop_reason
-        member.stop_told_at = asks.step if asks.stops else None
-        participants.append(asks)
+        participant = request
+        member = job.members[participant.replica_id]
+        keeps_training = member.stop_sent_step is not None and participant.step > member.stop_sent_step
+        if member.stops > participant.stops and not keeps_training:
+            participant = participant._replace(stops=member.stops, stop_reason=member.stop_reason)
+        member.stops, member.stop_reason = participant.stops, participant.stop_reason
+        member.stop_sent_step = participant.step if participant.stops else None
+        participants.append(participant)
     return tuple(participants)
 
 

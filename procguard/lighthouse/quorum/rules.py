@@ -120,10 +120,12 @@ def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions
     """
     if conditions.settling or conditions.claimed or conditions.quorum_stands:
         return None
-    asking = [asks for asks in requests if asks is not None and not asks.shrink_only]
-    if len(asking) < max(1, conditions.min_replicas, len(requests)):
+    requesting = [
+        participant for participant in requests if participant is not None and not participant.shrink_only
+    ]
+    if len(requesting) < max(1, conditions.min_replicas, len(requests)):
         return None
-    return Formed(tuple(asking), ())
+    return Formed(tuple(requesting), ())
 
 
 def _too_few(
@@ -148,8 +150,8 @@ def _missing(reason: Reason, need: int, missing: tuple[str, ...]) -> Waiting:
 
 
 def _not_among(members: Sequence[MemberStatus], candidates: Sequence[MemberStatus]) -> tuple[str, ...]:
-    asking = {m.replica_id for m in candidates}
-    return tuple([m.replica_id for m in members if m.replica_id not in asking])
+    requesting = {m.replica_id for m in candidates}
+    return tuple([m.replica_id for m in members if m.replica_id not in requesting])
 
 
 def _some_not_among(members: Sequence[MemberStatus], candidates: Sequence[MemberStatus]) -> tuple[str, ...]:

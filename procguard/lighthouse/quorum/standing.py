@@ -16,17 +16,17 @@ from procguard.wire.messages import CauseKind, Incarnation, QuorumClaim, Regroup
 
 CHANGES_KEPT = 4
 """The minimum number of observed step changes that are kept to estimate the step time."""
-WATCHED_S_MIN = 0.4
+OBSERVED_S_MIN = 0.4
 """The minimum time that the observations must span before the step time is estimated."""
-INTERVALS_TO_HEAR = 5
+NOTIFY_INTERVALS = 5
 """The heartbeat intervals within which every member learns the step at which to regroup, counted from the
 heartbeat that reported the last step.
 """
-SEEN_LATE_S = 0.6
+OBSERVATION_DELAY_S = 0.6
 """The maximum delay before a new step is observed: the next heartbeat, plus the beacon after it."""
 LATE_S = 0.3
 """How long to wait for the other members after the first request at the announced step."""
-ENDED_FOR_CERTAIN = frozenset(
+DEFINITE_ENDS = frozenset(
     {
         CauseKind.LEFT,
         CauseKind.PROCESS_EXIT,
@@ -48,8 +48,8 @@ class StandingQuorum:
 
     Attributes:
         is_over: no step can complete, because a member requested another quorum or has definitely exited.
-        is_told: a member's failure or departure was published, so the others request a new quorum anyway.
-        is_held: all members went silent together, so none of them is marked as failed yet.
+        is_end_published: a member's failure or departure was published, so the others request a new quorum.
+        is_unreachable: all members went silent together, so none of them is marked as failed yet.
         regroup: the last ``Regroup`` published for this quorum.
     """
 
@@ -58,13 +58,13 @@ class StandingQuorum:
         self.formation = quorum.formation
         self.members = dict(quorum.members)
         self.is_over = False
-        self.is_told = False
-        self.is_held = False
+        self.is_end_published = False
+        self.is_unreachable = False
         self.regroup: Regroup | None = None
-        self._called_off_at = self._over_at = now
+        self._invalidated_at = self._over_at = now
         self._lease_s = quorum.lease_s
         self._heartbeat_s = settings.heartbeat_interval_s
-        self._to_hear_s = INTERVALS_TO_HEAR * self._heartbeat_s
+        self._notify_s = NOTIFY_INTERVALS * self._heartbeat_s
         self._renewed_at = now
         self._steps: deque[tuple[float, int]] = deque()
         """The time at which each recent step was first observed, and that step."""
@@ -76,8 +76,8 @@ class StandingQuorum:
     def ended(self, replica_id: str, incarnation: Incarnation, kind: CauseKind) -> None:
         """Record that a member has ended. This is called again if its process exits after it timed out."""
         if self.has(replica_id, incarnation):
-            self.is_told = True
-            self.is_over = self.is_over or kind in ENDED_FOR_CERTAIN
+            self.is_end_published = True
+            self.is_over = self.is_over or kind in DEFINITE_ENDS
 
     def rejoins(self, replica_id: str, incarnation: Incarnation) -> None:
         """Record that a process has abandoned this incarnation to rejoin."""
@@ -90,16 +90,16 @@ class StandingQuorum:
 
         The lease is not renewed if those notifications invalidate the quorum.
         """
-        if not self.is_told and (self.regroup is None or self.regroup.at_step):
+        if not self.is_end_published and (self.regroup is None or self.regroup.at_step):
             self._renewed_at = now
 
-    def may_go_on(self, now: float) -> bool:
+    def may_be_training(self, now: float) -> bool:
         """Return whether the members may still be training in this quorum, even if they are silent."""
         return not self.is_over and now < self._renewed_at + self._lease_s
 
     # --- invalidation
 
-    def member_asks(self, step: int, now: float) -> Regroup | None:
+    def on_member_request(self, step: int, now: float) -> Regroup | None:
         """Record a quorum request at ``step``, which no member can now complete. Return what to publish.
 
         Return None if the members are reaching the announced step, since the others are about to request too.
@@ -109,9 +109,9 @@ class StandingQuorum:
         known = self.regroup
         if known is not None and step >= known.at_step and (known.is_over or now < self._over_at + LATE_S):
             return None
-        return self._call_off(step, now, is_over=True)
+        return self._invalidate(step, now, is_over=True)
 
-    def change_wanted(self, step: int, now: float) -> Regroup | None:
+    def schedule_regroup(self, step: int, now: float) -> Regroup | None:
         """Return a ``Regroup`` that announces the step at which all members request a new quorum, or None.
 
         This is called when a replica wants to join or a member must stop. ``step`` is the most advanced
@@ -119,32 +119,32 @@ class StandingQuorum:
         told to regroup at their current step.
         """
         if self.regroup is not None:
-            is_late = self.regroup.at_step > 0 and now >= self._called_off_at + self._lease_s
-            return self._call_off(0, now) if is_late else None
-        self.see(step, now)
-        if now - self._steps[0][0] < WATCHED_S_MIN:
+            is_late = self.regroup.at_step > 0 and now >= self._invalidated_at + self._lease_s
+            return self._invalidate(0, now) if is_late else None
+        self.observe_step(step, now)
+        if now - self._steps[0][0] < OBSERVED_S_MIN:
             return None
-        return self._call_off(step + 1 + self._steps_until_heard(now), now)
+        return self._invalidate(step + 1 + self._steps_until_notified(now), now)
 
-    def _call_off(self, at_step: int, now: float, *, is_over: bool = False) -> Regroup:
+    def _invalidate(self, at_step: int, now: float, *, is_over: bool = False) -> Regroup:
         self.regroup = Regroup(self.quorum_id, self.formation, at_step, is_over)
-        self._called_off_at = now
+        self._invalidated_at = now
         return self.regroup
 
-    def see(self, step: int, now: float) -> None:
+    def observe_step(self, step: int, now: float) -> None:
         """Record the members' step. Call this at least once per beacon."""
         if not self._steps or step > self._steps[-1][1]:
             self._steps.append((now, step))
-        while len(self._steps) > CHANGES_KEPT and now - self._steps[1][0] >= WATCHED_S_MIN:
+        while len(self._steps) > CHANGES_KEPT and now - self._steps[1][0] >= OBSERVED_S_MIN:
             self._steps.popleft()
 
-    def _steps_until_heard(self, now: float) -> int:
+    def _steps_until_notified(self, now: float) -> int:
         """Estimate how many steps complete before all members receive what is published now."""
         (first_at, first), (last_at, last) = self._steps[0], self._steps[-1]
         if last == first:  # the step time is unknown, so this step may end at any moment
-            return int(self._to_hear_s / (now - first_at)) + 1
+            return int(self._notify_s / (now - first_at)) + 1
         # A heartbeat may report many steps just after the previous observation.
         step_s = max(last_at - first_at, self._heartbeat_s) / (last - first)
-        since_last_s = now - last_at + SEEN_LATE_S
-        at_most = int(self._to_hear_s / step_s) + 1  # they may have paused, for example to evaluate
-        return min(int((since_last_s + self._to_hear_s) / step_s), at_most)
+        since_last_s = now - last_at + OBSERVATION_DELAY_S
+        at_most = int(self._notify_s / step_s) + 1  # they may have paused, for example to evaluate
+        return min(int((since_last_s + self._notify_s) / step_s), at_most)

@@ -36,30 +36,30 @@ class Candidate(NamedTuple):
 
 
 def decide(
-    candidates: Sequence[Candidate], absent: Sequence[str], limits: RunLimits, *, has_waited: bool
+    candidates: Sequence[Candidate], absent: Sequence[str], limits: RunLimits, *, wait_expired: bool
 ) -> tuple[str, ...] | RoundWaiting:
     """Return the node names of the next round in group rank order, or what the round waits for.
 
     Args:
         candidates: in order of arrival.
         absent: live nodes of the last round that have not requested to join yet.
-        has_waited: the ``patience_s`` timeout of the previous result has expired.
+        wait_expired: the ``wait_timeout_s`` timeout of the previous result has expired.
     """
     ready = [candidate for candidate in candidates if not candidate.suspect]
     missing = (*absent, *(candidate.name for candidate in candidates if candidate.suspect))
     have, shown = len(ready), missing[:MISSING_SHOWN_MAX]
     if have < limits.min_nodes:
         return RoundWaiting(RoundReason.TOO_FEW_NODES, have, limits.min_nodes, shown)
-    if missing and not has_waited:
+    if missing and not wait_expired:
         return RoundWaiting(RoundReason.NODES_MISSING, have, have + len(missing), shown)
     is_first = all(candidate.last_rank is None for candidate in ready)
-    if is_first and have < limits.max_nodes and limits.last_call_s > 0 and not has_waited:
+    if is_first and have < limits.max_nodes and limits.last_call_s > 0 and not wait_expired:
         return RoundWaiting(RoundReason.LAST_CALL, have, limits.max_nodes, ())
     incumbents_first = sorted(ready, key=lambda node: (node.last_rank is None, _or_last(node.node_rank)))
     return by_rank(incumbents_first[: limits.max_nodes])
 
 
-def patience_s(waiting: RoundWaiting, limits: RunLimits) -> float | None:
+def wait_timeout_s(waiting: RoundWaiting, limits: RunLimits) -> float | None:
     """Return the timeout for this kind of wait, or None to wait indefinitely."""
     return {RoundReason.NODES_MISSING: STOP_S, RoundReason.LAST_CALL: limits.last_call_s}.get(waiting.reason)
 
@@ -67,12 +67,12 @@ def patience_s(waiting: RoundWaiting, limits: RunLimits) -> float | None:
 def by_rank(nodes: Sequence[Candidate]) -> tuple[str, ...]:
     """Return the node names, indexed by group rank."""
     places: dict[int, str] = {}
-    wishes: list[Mapping[str, int | None]] = [
+    preferences: list[Mapping[str, int | None]] = [
         {node.name: node.node_rank for node in nodes},
         {node.name: node.last_rank for node in nodes if node.node_rank is None},
     ]
-    for wish in wishes:
-        for name, rank in wish.items():
+    for preferred in preferences:
+        for name, rank in preferred.items():
             if rank is not None and rank < len(nodes):
                 places.setdefault(rank, name)
     placed = set(places.values())
@@ -87,6 +87,6 @@ def _or_last(rank: int | None) -> float:
     return inf if rank is None else rank
 
 
-def is_wanted(newcomers: int, nodes: int, limits: RunLimits) -> bool:
+def should_grow(joining: int, nodes: int, limits: RunLimits) -> bool:
     """Return whether to cancel a running round to admit new nodes, which happens unless it is full."""
-    return newcomers > 0 and nodes < limits.max_nodes
+    return joining > 0 and nodes < limits.max_nodes

@@ -8,7 +8,7 @@ from procguard.wire.messages import Rejected, Rejection
 from procguard.wire.rendezvous_messages import NodeOffer, RunLimits
 
 
-def refuse(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected | None:
+def _check_offer(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected | None:
     """Return a rejection if the offer is invalid or conflicts with another live node's, or else None."""
     limits = offer.limits
     if not 1 <= limits.min_nodes <= limits.max_nodes:

@@ -13,7 +13,7 @@ from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.leases import RECHECK_S, Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Slot
-from procguard.lighthouse.rendezvous.formation import patience_s
+from procguard.lighthouse.rendezvous.formation import wait_timeout_s
 from procguard.lighthouse.rendezvous.run import LiveNode, Run
 from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
 from procguard.system.text import listed
@@ -35,7 +35,7 @@ JOB_PREFIX = "rdzv/"
 OUTAGE_S = 600.0
 """How long an eviction may be postponed, unless the run's replica has a longer quorum timeout."""
 
-NOTHING_TOLD = Run("").status(0)
+INITIAL_STATUS = Run("").status(0)
 
 
 class RendezvousRequests:
@@ -68,7 +68,7 @@ class RendezvousRequests:
             return
         job_id, name = slot.member.job_id, slot.member.replica_id
         if not slot.member.live or slot.member.incarnation != report.incarnation:
-            self._members.tell_to_rejoin(peer, slot, report.incarnation)
+            self._members.send_rejoin(peer, slot, report.incarnation)
             return
         if not job_id.startswith(JOB_PREFIX):
             self._outbox.counters["reports of nodes outside a run"] += 1
@@ -76,7 +76,7 @@ class RendezvousRequests:
         run = self.runs.setdefault(job_id, Run(job_id))
         if run.end is RunEnd.SUCCEEDED and name not in run.nodes and not report.round:
             # This may be the next job with the same ID. It repeats its report until this run is deleted.
-            self._outbox.send(peer, NOTHING_TOLD._replace(epoch=self._ids.epoch))
+            self._outbox.send(peer, INITIAL_STATUS._replace(epoch=self._ids.epoch))
             return
         if report.claim is not None:
             run.claimed_at = now
@@ -84,13 +84,13 @@ class RendezvousRequests:
             keep_alive_s = max((node.offer.keep_alive_s for node in report.claim.nodes), default=0.0)
             self._timers.start(Timer.NODES_RETURN, self._members.jobs[job_id], now, keep_alive_s)
         is_new = run.serial_of(name, report.incarnation) != report.serial or report.claim is not None
-        refusal = run.report(peer, name, report)
-        if refusal is not None:
-            self._outbox.send(peer, refusal)
+        rejection = run.report(peer, name, report)
+        if rejection is not None:
+            self._outbox.send(peer, rejection)
             return
-        place = run.place_of(name, report.serial)
-        if place is not None and report.offer is not None:  # the node missed RoundFormed
-            self._outbox.send(peer, RoundFormed(self._ids.epoch, place))
+        assigned = run.round_for_report(name, report.serial)
+        if assigned is not None and report.offer is not None:  # the node missed RoundFormed
+            self._outbox.send(peer, RoundFormed(self._ids.epoch, assigned))
         if is_new:
             run.unanswered[name] = max(report.serial, run.unanswered.get(name, 0))
             self._members.changed(job_id)
@@ -106,7 +106,7 @@ class RendezvousRequests:
                 self._outbox.send(peer, run.notes.exchange(slot.member.replica_id, request))
                 return
             if run.store.is_over and not run.called_off and run.end is RunEnd.OPEN:
-                run.call_off("the lighthouse restarted during the rendezvous")
+                run.cancel_round("the lighthouse restarted during the rendezvous")
                 self._members.changed(run.job_id)
             self._answer(run, run.store.request(slot.member.replica_id, request))
 
@@ -120,14 +120,14 @@ class RendezvousRequests:
 
     # --- decisions
 
-    def has_waited(self, run: Run) -> None:
+    def wait_expired(self, run: Run) -> None:
         """Handle the expiry of the wait for more nodes."""
-        run.has_waited = True
+        run.wait_expired = True
         self._members.changed(run.job_id)
 
-    def judge(self, run: Run) -> None:
+    def confirm_failure(self, run: Run) -> None:
         """Blame a worker failure on the workers, because no lost node was detected in the meantime."""
-        run.is_judged = True
+        run.is_failure_confirmed = True
         self._members.changed(run.job_id)
 
     def postpones_eviction(self, slot: Slot, now: float) -> bool:
@@ -144,10 +144,14 @@ class RendezvousRequests:
         if not offers:
             return False
         replica = offers[0].replica
-        has_witness = any(self._is_witness(each, run, now) for each in _slots(self._members.jobs[run.job_id]))
-        return self._spares(replica, now - slot.heartbeat_at, is_outage=not has_witness)
+        is_any_reachable = any(
+            self._stayed_reachable(each, run, now) for each in _slots(self._members.jobs[run.job_id])
+        )
+        return self._postpones_node_eviction(replica, now - slot.heartbeat_at, is_outage=not is_any_reachable)
 
-    def _spares(self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False) -> bool:
+    def _postpones_node_eviction(
+        self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False
+    ) -> bool:
         """Return whether to keep waiting for a node. If not, mark its replica as about to restart."""
         launch = self._members.launches.latest.get(replica.job_id) if replica else None
         holder = launch.members.get(replica.group) if launch and replica else None
@@ -157,13 +161,17 @@ class RendezvousRequests:
             if launch and replica and launch.current_record().awaits_exit_of(replica.group):
                 return True
         if holder is not None:
-            holder.is_condemned = True
+            holder.is_restarting = True
         return False
 
-    def _is_witness(self, slot: Slot, run: Run, now: float) -> bool:
+    def _stayed_reachable(self, slot: Slot, run: Run, now: float) -> bool:
         """Return whether a node was reachable throughout the time that a silent node had to reconnect."""
-        is_heard = now - slot.heartbeat_at <= self._settings.heartbeat_timeout_s
-        return is_heard and not (slot.suspect or slot.stopped) and now - slot.returned_at >= run.keep_alive_s
+        has_heartbeat = now - slot.heartbeat_at <= self._settings.heartbeat_timeout_s
+        return (
+            has_heartbeat
+            and not (slot.suspect or slot.stopped)
+            and now - slot.returned_at >= run.keep_alive_s
+        )
 
     def decide(self, job: Job, now: float) -> None:
         """Update a run after a change in its job, and notify its nodes."""
@@ -177,13 +185,13 @@ class RendezvousRequests:
             self._timers.stop(Timer.NODES_RETURN, job)
         elif run.round and not (settling or self._timers.runs(Timer.NODES_RETURN, job)):
             replica = run.round.nodes[0].offer.replica  # a node is missing since the lighthouse restarted
-            if self._spares(replica, now - run.claimed_at):
+            if self._postpones_node_eviction(replica, now - run.claimed_at):
                 self._timers.start(Timer.NODES_RETURN, job, now, RECHECK_S)
         settling |= self._timers.runs(Timer.NODES_RETURN, job)
-        run.look(live, ended, settling=settling)
-        if run.is_deserted(live) and not settling:
+        run.update(live, ended, settling=settling)
+        if run.is_abandoned(live) and not settling:
             self._timers.stop(Timer.NODES_AWAITED, run)
-            self._timers.stop(Timer.TRIAL, run)
+            self._timers.stop(Timer.RESTART_LIMIT, run)
             del self.runs[job.job_id]
             return
         if run.called_off or run.end is not RunEnd.OPEN:
@@ -191,12 +199,12 @@ class RendezvousRequests:
         outcome = run.form(live, self._ids.epoch, settling=settling)
         self._set_timer(run, now)
         self._tolerate_stalls(job, run, now)
-        is_open = run.is_on_trial and not run.is_judged
-        self._timers.run_while(is_open, Timer.TRIAL, run, now, self._settings.disconnect_grace_s)
+        is_open = run.exceeds_restart_limit and not run.is_failure_confirmed
+        self._timers.run_while(is_open, Timer.RESTART_LIMIT, run, now, self._settings.disconnect_grace_s)
         if isinstance(outcome, Round):
             peers = [run.nodes[node.name].peer for node in outcome.nodes]
             self._outbox.effects.append(SendMessage(tuple(peers), RoundFormed(self._ids.epoch, outcome)))
-        self._tell(run)
+        self._broadcast_status(run)
         self._answer_reports(run)
 
     def _tolerate_stalls(self, job: Job, run: Run, now: float) -> None:
@@ -212,30 +220,30 @@ class RendezvousRequests:
 
     def _set_timer(self, run: Run, now: float) -> None:
         """Run the wait timer, and restart it whenever the reason for waiting changes."""
-        length_s = patience_s(run.waiting, run.limits) if run.limits else None
-        if run.told is None or run.waiting.reason is not run.told.waiting.reason:
+        length_s = wait_timeout_s(run.waiting, run.limits) if run.limits else None
+        if run.last_status is None or run.waiting.reason is not run.last_status.waiting.reason:
             self._timers.stop(Timer.NODES_AWAITED, run)
         self._timers.run_while(length_s is not None, Timer.NODES_AWAITED, run, now, length_s or 0.0)
 
-    def _tell(self, run: Run) -> None:
+    def _broadcast_status(self, run: Run) -> None:
         """Broadcast a change of status.
 
         The wait reason changes with every new node, so it triggers no broadcast, and nodes get it in the
         answers to their reports.
         """
-        before, run.told = run.told, run.status(self._ids.epoch)
-        status = run.told
+        before, run.last_status = run.last_status, run.status(self._ids.epoch)
+        status = run.last_status
         if before is not None and status._replace(waiting=before.waiting) == before:
             return
         peers = tuple([node.peer for node in run.nodes.values()])
         if peers:
             self._outbox.effects.append(SendMessage(peers, status))
-        for text in _news(run, before or NOTHING_TOLD):
+        for text in _change_messages(run, before or INITIAL_STATUS):
             self._outbox.log(text, run.job_id)
 
     def _answer_reports(self, run: Run) -> None:
         """Answer new reports once their consequences are known, including whether a failure ends the run."""
-        if run.is_on_trial:
+        if run.exceeds_restart_limit:
             return
         for name, serial in run.unanswered.items():
             if name in run.nodes:
@@ -252,7 +260,7 @@ def _slots(job: Job) -> Iterable[Slot]:
     return (slot for member in job.members.values() if member.live for slot in member.slots.values())
 
 
-def _news(run: Run, before: RunStatus) -> list[str]:
+def _change_messages(run: Run, before: RunStatus) -> list[str]:
     """Return log messages for the changes since ``before``."""
     texts = []
     if run.called_off and run.called_off != before.called_off:

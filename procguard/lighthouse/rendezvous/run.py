@@ -14,9 +14,9 @@ from collections.abc import Collection, Mapping
 from math import inf
 from typing import NamedTuple
 
-from procguard.lighthouse.rendezvous.formation import Candidate, decide, is_wanted
+from procguard.lighthouse.rendezvous.formation import Candidate, decide, should_grow
 from procguard.lighthouse.rendezvous.notes import Notes
-from procguard.lighthouse.rendezvous.offers import refuse
+from procguard.lighthouse.rendezvous.offers import _check_offer
 from procguard.lighthouse.rendezvous.store import Store
 from procguard.wire.messages import Cause, Incarnation, Rejected
 from procguard.wire.rendezvous_messages import (
@@ -34,7 +34,7 @@ from procguard.wire.rendezvous_messages import (
 )
 
 NO_ROUND = RoundId(0, 0)
-NOBODY_WAITS = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
+NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
 
 
 class LiveNode(NamedTuple):
@@ -82,17 +82,17 @@ class Run:
         It counts as a restart only when the next round forms, because its cause may turn out to be a lost
         node, which is detected slightly later.
         """
-        self.is_judged = False
+        self.is_failure_confirmed = False
         """Whether enough time has passed since the failure to detect any lost node."""
         self.restart_count = 0
         self.end = RunEnd.OPEN
         self.end_reason = ""
-        self.waiting = NOBODY_WAITS
-        self.has_waited = False
+        self.waiting = NOT_WAITING
+        self.wait_expired = False
         """Whether the wait for more nodes has timed out. Applies to the next decision only."""
         self.unanswered: dict[str, int] = {}
         """The serial of each node's report that has not been answered yet."""
-        self.told: RunStatus | None = None
+        self.last_status: RunStatus | None = None
         """The last status that was broadcast."""
         self.store = Store(0)
         self.notes = Notes()
@@ -115,9 +115,9 @@ class Run:
             return None
         is_new = report.serial > node.serial
         if is_new and report.offer is not None:
-            refusal = refuse(report.offer, self._offers_beside(name))
-            if refusal is not None:
-                return refusal
+            rejection = _check_offer(report.offer, self._other_offers(name))
+            if rejection is not None:
+                return rejection
         node.peer, node.serial = peer, report.serial
         if report.claim is not None:
             self._learn(report.claim)
@@ -129,7 +129,7 @@ class Run:
             self.finished[name] = report.finish
         return None
 
-    def _offers_beside(self, name: str) -> dict[str, NodeOffer]:
+    def _other_offers(self, name: str) -> dict[str, NodeOffer]:
         """Return the last offers of all other live nodes."""
         nodes = self.round.nodes if self.round else ()
         offers = {node.name: node.offer for node in nodes if node.name in self.nodes}
@@ -140,23 +140,23 @@ class Run:
     def _change(self, name: str, node: Node, report: NodeReport) -> None:
         """Apply a report that has not been seen before."""
         self._last_number = max(self._last_number, report.round)
-        is_in_it = self._rank_of(name, node) is not None
+        is_in_round = self._rank_of(name, node) is not None
         if report.failure and self._is_about_round(name, node, report) and not self.called_off:
             self.failure = f"workers failed on {name}: {report.failure}"
-            self.call_off(self.failure)
+            self.cancel_round(self.failure)
         if report.end is not RunEnd.OPEN:
             self.finish(report.end, report.end_reason)
         node.offer, node.can_restart = report.offer, report.finish is not Finish.FOR_GOOD
         if report.offer is not None:
-            if is_in_it:
+            if is_in_round:
                 self.finished.pop(name, None)
             self.keep_alive_s = max(self.keep_alive_s, report.offer.keep_alive_s)
             self.limits = report.offer.limits
             self.nodes[name] = self.nodes.pop(name)  # move it to the end of the arrival order
 
     def _is_about_round(self, name: str, node: Node, report: NodeReport) -> bool:
-        is_in_it = self._rank_of(name, node) is not None
-        return is_in_it and self.round is not None and report.round == self.round.id.number
+        is_in_round = self._rank_of(name, node) is not None
+        return is_in_round and self.round is not None and report.round == self.round.id.number
 
     def _learn(self, claim: Round) -> None:
         """Restore the current round from a node's claim after a lighthouse restart."""
@@ -167,7 +167,7 @@ class Run:
             self.limits = claim.nodes[0].offer.limits if claim.nodes else None
 
     def _begin(self, round: Round) -> None:
-        self.round, self.called_off, self.failure, self.is_judged = round, "", "", False
+        self.round, self.called_off, self.failure, self.is_failure_confirmed = round, "", "", False
         self.finished.clear()
         self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
         self.store = Store(round.id.number)
@@ -177,13 +177,13 @@ class Run:
     # --- decisions
 
     @property
-    def is_on_trial(self) -> bool:
+    def exceeds_restart_limit(self) -> bool:
         """Whether the last failure exceeds the restart limit, unless a lost node caused it."""
         allowed = self.limits.max_restarts if self.limits else None
         is_last = allowed is not None and self.restart_count >= allowed
         return bool(self.failure) and is_last and self.end is RunEnd.OPEN
 
-    def call_off(self, reason: str) -> None:
+    def cancel_round(self, reason: str) -> None:
         """Cancel the current round. The first reason is kept."""
         self.called_off = self.called_off or reason
 
@@ -192,42 +192,46 @@ class Run:
         if self.end is RunEnd.OPEN:
             self.end, self.end_reason = end, reason
 
-    def look(self, live: Mapping[str, LiveNode], ended: Mapping[str, Cause], *, settling: bool) -> None:
+    def update(self, live: Mapping[str, LiveNode], ended: Mapping[str, Cause], *, settling: bool) -> None:
         """Cancel the round or end the run if the set of live nodes requires it.
 
         Args:
             ended: the known causes for the nodes of the current round that are gone.
             settling: the lighthouse has restarted, and unknown nodes may still reconnect.
         """
-        for name in [n for n, node in self.nodes.items() if not _is(node, live.get(n))]:
+        for name in [n for n, node in self.nodes.items() if not _is_alive(node, live.get(n))]:
             del self.nodes[name]
         if self.round is None:
             return
         for name, known in self.nodes.items():
             if known.offer is not None and self._rank_of(name, known) is not None:
-                self.call_off(f"{name} is restarting its workers")
-        left = {node.name for node in self.round.nodes if _is(node, live.get(node.name))}
+                self.cancel_round(f"{name} is restarting its workers")
+        survivors = {node.name for node in self.round.nodes if _is_alive(node, live.get(node.name))}
         if settling and self.unaccounted(live, ended):
             return
         if all(node.name in self.finished for node in self.round.nodes):
             self.finish(RunEnd.SUCCEEDED, "the workers of all nodes have finished")
         for node in self.round.nodes:
-            if node.name not in left and node.name not in self.finished:
+            if node.name not in survivors and node.name not in self.finished:
                 cause = ended.get(node.name, "it did not reconnect after the lighthouse restarted")
-                self.call_off(f"{node.name} was lost: {cause}")
+                self.cancel_round(f"{node.name} was lost: {cause}")
                 self.failure = ""
-        if self.is_on_trial and self.is_judged and not any(live[name].suspect for name in left):
+        if (
+            self.exceeds_restart_limit
+            and self.is_failure_confirmed
+            and not any(live[name].suspect for name in survivors)
+        ):
             assert self.limits is not None
             self.finish(RunEnd.FAILED, f"restart limit ({self.limits.max_restarts}) reached: {self.failure}")
         if self.called_off and not settling:
             self._check_restart_is_possible(len(live))
-        newcomers = [
+        joining = [
             name
             for name, node in self.nodes.items()
             if node.offer and self._rank_of(name, node) is None and not live[name].suspect
         ]
-        if self.limits and not self.finished and is_wanted(len(newcomers), len(left), self.limits):
-            self.call_off(f"{newcomers[0]} is waiting to join")
+        if self.limits and not self.finished and should_grow(len(joining), len(survivors), self.limits):
+            self.cancel_round(f"{joining[0]} is waiting to join")
 
     def _check_restart_is_possible(self, live_count: int) -> None:
         finished = sum(not node.can_restart for node in self.nodes.values())
@@ -237,31 +241,31 @@ class Run:
     def unaccounted(self, live: Mapping[str, LiveNode], ended: Collection[str]) -> bool:
         """Whether a node of the current round has not reconnected since the lighthouse restarted."""
         nodes = self.round.nodes if self.round else ()
-        return any(not _is(node, live.get(node.name)) and node.name not in ended for node in nodes)
+        return any(not _is_alive(node, live.get(node.name)) and node.name not in ended for node in nodes)
 
     def form(self, live: Mapping[str, LiveNode], epoch: int, *, settling: bool) -> Round | RoundWaiting:
         """Form the next round if possible, or return what it waits for."""
-        self.waiting = NOBODY_WAITS
-        has_waited, self.has_waited = self.has_waited, False
-        asking = {name: node.offer for name, node in self.nodes.items() if node.offer is not None}
-        if not asking or self.limits is None or self.end is not RunEnd.OPEN:
+        self.waiting = NOT_WAITING
+        wait_expired, self.wait_expired = self.wait_expired, False
+        requesting = {name: node.offer for name, node in self.nodes.items() if node.offer is not None}
+        if not requesting or self.limits is None or self.end is not RunEnd.OPEN:
             return self.waiting
-        if settling or self.is_on_trial:
-            self.waiting = RoundWaiting(RoundReason.SETTLING, len(asking), self.limits.min_nodes, ())
+        if settling or self.exceeds_restart_limit:
+            self.waiting = RoundWaiting(RoundReason.SETTLING, len(requesting), self.limits.min_nodes, ())
             return self.waiting
         if self.round is not None and not self.called_off:
-            self.waiting = RoundWaiting(RoundReason.GOES_ON, len(asking), 0, ())
+            self.waiting = RoundWaiting(RoundReason.GOES_ON, len(requesting), 0, ())
             return self.waiting
         candidates = [
             Candidate(name, live[name].suspect, offer.node_rank, self._rank_of(name, self.nodes[name]))
-            for name, offer in asking.items()
+            for name, offer in requesting.items()
         ]
-        outcome = decide(candidates, self._absent(live, asking), self.limits, has_waited=has_waited)
+        outcome = decide(candidates, self._absent(live, requesting), self.limits, wait_expired=wait_expired)
         if isinstance(outcome, RoundWaiting):
             self.waiting = outcome
             return outcome
         nodes = tuple(
-            [RoundNode(n, self.nodes[n].incarnation, self.nodes[n].serial, asking[n]) for n in outcome]
+            [RoundNode(n, self.nodes[n].incarnation, self.nodes[n].serial, requesting[n]) for n in outcome]
         )
         self.restart_count += bool(self.failure)
         formed = Round(RoundId(epoch, self._last_number + 1), self.restart_count, nodes)
@@ -270,10 +274,10 @@ class Run:
             self.nodes[name].offer = None
         return formed
 
-    def is_deserted(self, live: Mapping[str, LiveNode]) -> bool:
+    def is_abandoned(self, live: Mapping[str, LiveNode]) -> bool:
         """Return whether all nodes are gone, so that another run can reuse the ID."""
         nodes = self.round.nodes if self.round else ()
-        return not self.nodes and not any(_is(node, live.get(node.name)) for node in nodes)
+        return not self.nodes and not any(_is_alive(node, live.get(node.name)) for node in nodes)
 
     def serial_of(self, name: str, incarnation: Incarnation) -> int:
         """Return the serial of a node's last report, or 0 if there was none."""
@@ -293,22 +297,22 @@ class Run:
             self.waiting,
         )
 
-    def place_of(self, name: str, serial: int) -> Round | None:
+    def round_for_report(self, name: str, serial: int) -> Round | None:
         """Return the current round if it was formed in response to this report of the node."""
         nodes = self.round.nodes if self.round else ()
         return self.round if any((node.name, node.serial) == (name, serial) for node in nodes) else None
 
-    def _absent(self, live: Mapping[str, LiveNode], asking: Collection[str]) -> list[str]:
+    def _absent(self, live: Mapping[str, LiveNode], requesting: Collection[str]) -> list[str]:
         """Return the live nodes of the last round whose request to rejoin is still expected."""
         nodes = self.round.nodes if self.round else ()
-        names = [node.name for node in nodes if _is(node, live.get(node.name))]
-        return [n for n in names if n not in asking and self.finished.get(n) is not Finish.FOR_GOOD]
+        names = [node.name for node in nodes if _is_alive(node, live.get(node.name))]
+        return [n for n in names if n not in requesting and self.finished.get(n) is not Finish.FOR_GOOD]
 
     def _rank_of(self, name: str, node: Node) -> int | None:
         """Return a node's group rank in the current or last round."""
         return self._ranks.get((name, node.incarnation))
 
 
-def _is(node: Node | RoundNode, live: LiveNode | None) -> bool:
+def _is_alive(node: Node | RoundNode, live: LiveNode | None) -> bool:
     """Return whether this incarnation of the node is alive."""
     return live is not None and live.incarnation == node.incarnation

@@ -35,7 +35,7 @@ class Store:
     def request(self, node: str, request: StoreRequest) -> list[tuple[str, StoreAnswer]]:
         """Handle a request of a node. Returns answers, each with the node that it is for."""
         if self.is_over or request.round != self.round:
-            return [(node, _over(request))]
+            return [(node, _round_over_answer(request))]
         last = self._written.get(node)
         if last is not None and request.serial <= last.serial:
             return [(node, last)] if request.serial == last.serial else []
@@ -50,7 +50,7 @@ class Store:
     def end(self) -> list[tuple[str, StoreAnswer]]:
         """Close the store, and return the answers for all waiting nodes."""
         self.is_over = True
-        answers = [(node, _over(request)) for node, request in self._waiting.items()]
+        answers = [(node, _round_over_answer(request)) for node, request in self._waiting.items()]
         for table in (self._values, self._written, self._waiting, self._wanted):
             table.clear()
         return answers
@@ -107,7 +107,7 @@ def _answer(
     return StoreAnswer(request.round, request.serial, values, amount, problem, round_over=False)
 
 
-def _over(request: StoreRequest) -> StoreAnswer:
+def _round_over_answer(request: StoreRequest) -> StoreAnswer:
     return StoreAnswer(
         request.round, request.serial, (), 0, "this round is no longer active", round_over=True
     )

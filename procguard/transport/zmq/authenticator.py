@@ -39,7 +39,7 @@ class Authenticator:
         self.socket: Socket = context.socket(zmq.REP)
         self.socket.set(zmq.LINGER, 0)
         self.socket.bind(ENDPOINT)
-        self.news = ""
+        self.reload_result = ""
         """The result of the last allow-list reload. The reader clears it."""
 
     def serve(self, count_max: int) -> list[RefusedKey]:
@@ -51,7 +51,7 @@ class Authenticator:
                 version, request_id = (*request, b"", b"")[:2]
                 asked = len(request) == _REQUEST_PARTS and request[5] == b"CURVE"
                 public = request[6].hex() if asked else ""
-                listed = self._judge(public)
+                listed = self._look_up(public)
                 status, text = (b"200", b"") if listed else (b"400", b"key not listed")
                 user = public.encode() if listed else b""
                 self.socket.send_multipart([version, request_id, status, text, user, b""], _NOBLOCK)
@@ -65,12 +65,12 @@ class Authenticator:
         return self._allowed.find(public)
 
     def refresh(self) -> bool:
-        """Reload the allow-list if it has changed. If so, set ``news`` and return True."""
-        news = self._allowed.refresh()
-        self.news = news or self.news
-        return bool(news)
+        """Reload the allow-list if it has changed. If so, set ``reload_result`` and return True."""
+        reload_result = self._allowed.refresh()
+        self.reload_result = reload_result or self.reload_result
+        return bool(reload_result)
 
-    def _judge(self, public: str) -> Listed | None:
+    def _look_up(self, public: str) -> Listed | None:
         """Look up a key, reloading the allow-list on a miss in case the key was just added."""
         listed = self._allowed.find(public)
         if listed is None and self.refresh():

@@ -114,9 +114,9 @@ class ZmqLighthouseTransport:
         self._authenticator = Authenticator(self._context, keys.allowed) if keys else None
         self._plain_members: set[bytes] = set()
         self._list_seen_at = time.monotonic()
-        locks = keys.server_options() if keys else None
-        self._router = open_socket(self._context, zmq.ROUTER, ROUTER, locks)
-        self._notices = NoticeSockets(self._context, locks)
+        curve_options = keys.server_options() if keys else None
+        self._router = open_socket(self._context, zmq.ROUTER, ROUTER, curve_options)
+        self._notices = NoticeSockets(self._context, curve_options)
         self._monitor = watch_handshakes(self._context, self._router)
         self._wakeup = Wakeup()
         try:
@@ -179,8 +179,8 @@ class ZmqLighthouseTransport:
     def drain(self, count_max: int) -> list[Inbound]:
         arrived: list[Inbound] = []
         if self._authenticator:
-            self._look_at_list(self._authenticator, arrived)
-        self._look_at_files(arrived)
+            self._check_allow_list(self._authenticator, arrived)
+        self._check_descriptors(arrived)
         ready, self._ready = self._ready, None
         if ready is None:
             ready = self._poll(0)  # as cheap as querying a single socket
@@ -206,11 +206,11 @@ class ZmqLighthouseTransport:
                 elif self._authenticator is None or peer in self._plain_members:
                     add(Frame(peer, payload.bytes))
                 else:
-                    add(self._judged(self._authenticator, peer, payload))
+                    add(self._authenticated(self._authenticator, peer, payload))
         except zmq.Again:  # ``suppress`` would add latency to each quorum
             return
 
-    def _judged(self, authenticator: Authenticator, peer: bytes, payload: zmq.Frame) -> Inbound:
+    def _authenticated(self, authenticator: Authenticator, peer: bytes, payload: zmq.Frame) -> Inbound:
         """Classify a frame by its sender's key, for a peer that is not cached as a member."""
         public = str(payload.get("User-Id"))
         listed = authenticator.find(public)
@@ -223,17 +223,17 @@ class ZmqLighthouseTransport:
         self._plain_members.add(peer)
         return Frame(peer, payload.bytes)
 
-    def _look_at_list(self, authenticator: Authenticator, arrived: list[Inbound]) -> None:
+    def _check_allow_list(self, authenticator: Authenticator, arrived: list[Inbound]) -> None:
         now = time.monotonic()
         if now - self._list_seen_at >= LIST_INTERVAL_S:
             self._list_seen_at = now
             authenticator.refresh()
-        if authenticator.news:
-            arrived.append(KeysRead(authenticator.news))
-            authenticator.news = ""
+        if authenticator.reload_result:
+            arrived.append(KeysRead(authenticator.reload_result))
+            authenticator.reload_result = ""
             self._plain_members.clear()
 
-    def _look_at_files(self, arrived: list[Inbound]) -> None:
+    def _check_descriptors(self, arrived: list[Inbound]) -> None:
         """Emit ``FilesRunOut`` once each time that descriptor usage crosses the threshold."""
         now = time.monotonic()
         if now < self._files_seen_at + FILES_INTERVAL_S:
@@ -243,8 +243,8 @@ class ZmqLighthouseTransport:
             count = count_open(self._wakeup_fd)
         except OSError:
             count = self._files_max
-        told, self._files_run_out = self._files_run_out, count >= FILES_SHARE_MAX * self._files_max
-        if self._files_run_out and not told:
+        was_reported, self._files_run_out = self._files_run_out, count >= FILES_SHARE_MAX * self._files_max
+        if self._files_run_out and not was_reported:
             arrived.append(FilesRunOut(count, self._files_max))
 
     def _take_refused_keys(self, arrived: list[Inbound], count_max: int) -> None:
@@ -252,8 +252,8 @@ class ZmqLighthouseTransport:
         for key, address in self._authenticator.serve(count_max - len(arrived)):
             text = f"key {key} from {address} was rejected: it is not listed, or was revoked"
             arrived.append(KeyRefused("refused keys", text))
-        if self._authenticator.news:
-            self._look_at_list(self._authenticator, arrived)
+        if self._authenticator.reload_result:
+            self._check_allow_list(self._authenticator, arrived)
 
     def _take_from_listeners(self, arrived: list[Inbound], count_max: int) -> None:
         add = arrived.append
@@ -387,7 +387,7 @@ class ZmqMemberTransport:
         wanted = frozenset(topics)
         if self._sub is None or notice_port != self._notice_port:
             self._notice_port, self._topics = notice_port, wanted
-            self._subscribe_afresh()
+            self._resubscribe()
             return
         for topic in wanted - self._topics:
             self._sub.send(b"\1" + topic)
@@ -397,9 +397,9 @@ class ZmqMemberTransport:
 
     def reconnect(self) -> None:
         is_known = ":" in self._host or (self._host, self._port) in heard_over_ipv6
-        self._connect_afresh(ipv6=self._ipv6 if is_known else not self._ipv6)
+        self._replace_sockets(ipv6=self._ipv6 if is_known else not self._ipv6)
 
-    def _connect_afresh(self, *, ipv6: bool) -> None:
+    def _replace_sockets(self, *, ipv6: bool) -> None:
         before, self._ipv6 = self._ipv6, ipv6
         try:
             dealer = self._connect(zmq.DEALER, self._port)
@@ -409,7 +409,7 @@ class ZmqMemberTransport:
         self._dealer.close(linger=0)
         self._dealer = dealer
         if self._notice_port:
-            self._subscribe_afresh()
+            self._resubscribe()
         self._poller = self._watch()
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
@@ -424,7 +424,7 @@ class ZmqMemberTransport:
     def receive(self, count_max: int) -> list[bytes]:
         frames = self._read(self._dealer, count_max)
         if self._sent in frames:
-            self._connect_afresh(ipv6=self._ipv6)
+            self._replace_sockets(ipv6=self._ipv6)
             return []
         if frames:
             heard_over_ipv6[self._host, self._port] = self._ipv6
@@ -462,7 +462,7 @@ class ZmqMemberTransport:
         self._dealer.close()
         self._context.term()
 
-    def _subscribe_afresh(self) -> None:
+    def _resubscribe(self) -> None:
         if self._sub is not None:
             self._sub.close(linger=0)
             self._sub = None

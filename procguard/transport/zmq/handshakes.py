@@ -40,7 +40,7 @@ _EVENTS = (
     | zmq.EVENT_DISCONNECTED
 )
 _ADDRESS = "inproc://handshakes"
-_LOOK_S = 1.0
+_PROBE_TIMEOUT_S = 1.0
 
 
 def watch_handshakes(context: Context, server: Socket) -> Socket:
@@ -78,13 +78,13 @@ class Handshakes:
             unexplained = value in self._fresh and not self._explained
             self._fresh.discard(value)
             self._explained = False
-            return self._mixed_up() if unexplained else None
+            return self._wrong_protocol() if unexplained else None
         else:
             self._explained = True  # the same connection's DISCONNECTED comes next
             return None if number == zmq.EVENT_HANDSHAKE_FAILED_AUTH else self._failed(number, value)
         return None
 
-    def _mixed_up(self) -> str:
+    def _wrong_protocol(self) -> str:
         return (
             f"rejected a non-ProcGuard connection on port {self._port}, possibly an HTTP or gRPC client. "
             f"The HTTP API and dashboard use a separate port, and notifications use port {self._notice_port}"
@@ -92,7 +92,7 @@ class Handshakes:
 
     def _failed(self, number: int, value: int) -> str:
         if number != zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-            return f"rejected a ZeroMQ peer on port {self._port}: {self._other_keys(value)}"
+            return f"rejected a ZeroMQ peer on port {self._port}: {self._key_mismatch(value)}"
         if value == errno.EAGAIN:
             return (
                 f"closed a connection to port {self._port} after {HANDSHAKE_MS / 1000:g} s without a "
@@ -108,7 +108,7 @@ class Handshakes:
             f"check, a port scan, a crashed client, or a member whose {member}"
         )
 
-    def _other_keys(self, value: int) -> str:
+    def _key_mismatch(self, value: int) -> str:
         if value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
             if self._with_keys:
                 return f"it has no key; set {VARIABLE} on the client"
@@ -129,12 +129,12 @@ def why_refused(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse:
     mechanism, address = _mechanism(host, port)
     if mechanism == _WITH_KEYS and keys is None:
         return f"the server requires authentication; set {VARIABLE} to a key file created by `procguard keys`"
-    if mechanism == _WITHOUT and keys is not None:
+    if mechanism == _WITHOUT_KEYS and keys is not None:
         return (
             f"the server does not use authentication, but {VARIABLE} is set ({keys.origin}); start the "
             f"lighthouse with --keys, or unset {VARIABLE}"
         )
-    if mechanism == _WITHOUT:
+    if mechanism == _WITHOUT_KEYS:
         return _check_version(address, port, None) if is_lighthouse else ""
     if mechanism != _WITH_KEYS or keys is None:
         return ""
@@ -155,7 +155,7 @@ def _check_version(address: str, port: int, keys: MemberKeys | None) -> str:
     with suppress(zmq.ZMQError), _probe_socket(address, keys) as dealer:
         dealer.connect(endpoint(address, port))
         dealer.send(LIGHTHOUSE_PROBE, zmq.NOBLOCK)
-        if dealer.poll(int(_LOOK_S * 1000)) and is_legacy(dealer.recv()):
+        if dealer.poll(int(_PROBE_TIMEOUT_S * 1000)) and is_legacy(dealer.recv()):
             return version_mismatch("the lighthouse")
     return ""
 
@@ -170,7 +170,7 @@ def _probe_socket(address: str, keys: MemberKeys | None) -> Iterator[Socket]:
         context.destroy(linger=0)
 
 
-_WITH_KEYS, _WITHOUT = b"CURVE", b"NULL"
+_WITH_KEYS, _WITHOUT_KEYS = b"CURVE", b"NULL"
 _GREETING_BYTES = 64
 _GREETING_BEGINS = b"\xff" + bytes(7) + b"\x01\x7f\x03\x00"
 """The ZMTP 3.0 signature and version. A server replies with its greeting, which includes the mechanism."""
@@ -180,7 +180,7 @@ _MECHANISM = slice(12, 32)
 def _mechanism(host: str, port: int) -> tuple[bytes, str]:
     """Return the server's ZMTP security mechanism (empty if unknown) and its IP address."""
     greeting, address = b"", ""
-    with suppress(OSError), socket.create_connection((host, port), timeout=_LOOK_S) as probe:
+    with suppress(OSError), socket.create_connection((host, port), timeout=_PROBE_TIMEOUT_S) as probe:
         address = str(probe.getpeername()[0])
         probe.sendall(_GREETING_BEGINS)
         while len(greeting) < _GREETING_BYTES and (more := probe.recv(_GREETING_BYTES - len(greeting))):
@@ -194,7 +194,7 @@ def _outcome(address: str, port: int, keys: MemberKeys) -> int:
         monitor = dealer.get_monitor_socket(_OUTCOMES)
         try:
             dealer.connect(endpoint(address, port))
-            if not monitor.poll(int(_LOOK_S * 1000)):
+            if not monitor.poll(int(_PROBE_TIMEOUT_S * 1000)):
                 return 0
             number: int = struct.unpack("=Hi", monitor.recv_multipart()[0])[0]
             return number

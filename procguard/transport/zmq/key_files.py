@@ -68,7 +68,7 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
     twice = sorted({name for _, name in wanted if [n for _, n in wanted].count(name) > 1})
     if twice:
         raise UsageError(f"{', '.join(twice)}: duplicate name; member and operator names must be unique")
-    with _in_words(directory):
+    with _as_config_error(directory):
         is_taken = directory.exists() and (not directory.is_dir() or any(directory.iterdir()))
     if is_taken:
         raise UsageError(
@@ -76,11 +76,11 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
             f"{directory} NAME`"
         )
     public, secret = _new_pair()
-    with _in_words(directory):
+    with _as_config_error(directory):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)
-        for folder in FOLDERS.values():
-            (directory / folder).mkdir(mode=0o700)
+        for subdirectory in FOLDERS.values():
+            (directory / subdirectory).mkdir(mode=0o700)
         _write_new(
             directory / LIGHTHOUSE_FILE,
             f"# ProcGuard: the secret key of the lighthouse. Whoever reads it can pose as the lighthouse.\n"
@@ -106,7 +106,7 @@ def add_key(directory: Path, listed: Listed) -> Path:
     require_curve()
     _check_name(listed.name)
     server = _read_lighthouse(directory)["public"]
-    with _one_writer(directory):
+    with _locked(directory):
         known = read_allowed(directory / ALLOWED_FILE)
         path = directory / FOLDERS[listed.role] / f"{listed.name}{SUFFIX}"
         if any(other.name == listed.name for other in known.values()) or path.exists():
@@ -127,14 +127,14 @@ def add_key(directory: Path, listed: Listed) -> Path:
 
 def revoke_key(directory: Path, name: str) -> None:
     """Remove a key from the allow-list, and delete its file if it is in the directory."""
-    with _one_writer(directory):
+    with _locked(directory):
         known = read_allowed(directory / ALLOWED_FILE)
         kept = {public: listed for public, listed in known.items() if listed.name != name}
         if len(kept) == len(known):
             raise UsageError(f"{name}: no such key; run `procguard keys list {directory}` to list the keys")
         _write_allowed(directory, kept)
-        for folder in FOLDERS.values():
-            (directory / folder / f"{name}{SUFFIX}").unlink(missing_ok=True)
+        for subdirectory in FOLDERS.values():
+            (directory / subdirectory / f"{name}{SUFFIX}").unlink(missing_ok=True)
 
 
 def _check_name(name: str) -> None:
@@ -168,7 +168,7 @@ def _write_allowed(directory: Path, entries: dict[str, Listed]) -> None:
 
 
 @contextmanager
-def _in_words(path: Path) -> Iterator[None]:
+def _as_config_error(path: Path) -> Iterator[None]:
     """Convert an ``OSError`` to a one-line ``ConfigError``."""
     try:
         yield
@@ -177,9 +177,9 @@ def _in_words(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _one_writer(directory: Path) -> Iterator[None]:
+def _locked(directory: Path) -> Iterator[None]:
     """Lock the directory so that concurrent allow-list updates are not lost."""
-    with _in_words(directory), locked_folder(directory):
+    with _as_config_error(directory), locked_folder(directory):
         yield
 
 
@@ -207,7 +207,7 @@ def read_member(path: Path) -> MemberKeys:
 def find_member(path: Path, name: str) -> Path:
     """Return the named member's key file if ``path`` is a key directory, or else ``path`` itself."""
     found = path / FOLDERS[MEMBER] / f"{name}{SUFFIX}"
-    with _in_words(path):
+    with _as_config_error(path):
         if not path.is_dir():
             return path
         if _NAME.fullmatch(name) and found.exists():
@@ -227,26 +227,26 @@ def find_person(path: Path) -> Path:
     """
     if not os.path.isdir(path):  # also if inaccessible; reading it reports the error
         return path
-    for role, folder in ((OPERATOR, FOLDERS[OPERATOR]), (MEMBER, FOLDERS[MEMBER])):
-        names = _names_in(path / folder)
+    for role, subdirectory in ((OPERATOR, FOLDERS[OPERATOR]), (MEMBER, FOLDERS[MEMBER])):
+        names = _names_in(path / subdirectory)
         if len(names) == 1 or (names and role == MEMBER):
-            return path / folder / f"{names[0]}{SUFFIX}"
+            return path / subdirectory / f"{names[0]}{SUFFIX}"
         if names:
             raise ConfigError(
                 f"{path}: contains keys of several operators ({', '.join(names)}); specify your key file, "
-                f"such as {path / folder / names[0]}{SUFFIX}"
+                f"such as {path / subdirectory / names[0]}{SUFFIX}"
             )
     raise ConfigError(f"{path}: contains no operator or member key; specify a key file")
 
 
-def _names_in(folder: Path) -> list[str]:
-    with _in_words(folder):
-        return sorted(path.stem for path in folder.glob(f"*{SUFFIX}"))[:_SHOWN_MAX]
+def _names_in(subdirectory: Path) -> list[str]:
+    with _as_config_error(subdirectory):
+        return sorted(path.stem for path in subdirectory.glob(f"*{SUFFIX}"))[:_SHOWN_MAX]
 
 
 def _read_lighthouse(directory: Path) -> dict[str, str]:
     path = directory / LIGHTHOUSE_FILE
-    with _in_words(directory):
+    with _as_config_error(directory):
         is_missing = directory.is_dir() and not path.exists()
     if is_missing:
         raise ConfigError(
@@ -287,8 +287,8 @@ def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
     if not stat.S_ISREG(status.st_mode):
         raise ConfigError(f"{path}: is not a regular file")
     mode = stat.S_IMODE(status.st_mode)
-    handed_over = stat.S_IRGRP if status.st_uid == 0 and os.geteuid() != 0 else 0
-    if mode & forbidden & ~handed_over:
+    allowed_bits = stat.S_IRGRP if status.st_uid == 0 and os.geteuid() != 0 else 0
+    if mode & forbidden & ~allowed_bits:
         raise ConfigError(f"{path}: its permissions are {mode:04o}; {why} {path}")
     if len(content) > bytes_max:
         raise ConfigError(f"{path}: is larger than {bytes_max} bytes, the limit for a key file")
@@ -331,37 +331,40 @@ class AllowList:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._seen = self._look()
+        self._seen = self._signature()
         self._entries = read_allowed(path)
-        self._told = ""
+        self._last_error = ""
         """The last read error, kept so that it is reported only once."""
 
     def find(self, public: str) -> Listed | None:
         return self._entries.get(public)
 
     def refresh(self) -> str:
-        seen = self._look()
+        seen = self._signature()
         if seen == self._seen:
             return ""
         self._seen = seen
-        told, self._told = self._told, ""
+        last_error, self._last_error = self._last_error, ""
         try:
             entries = read_allowed(self._path)
         except ConfigError as error:
             if isinstance(error, _Unreadable):
-                self._seen, self._told = (), str(error)  # retry even if the file is unchanged
-                if self._told == told:
+                self._seen, self._last_error = (), str(error)  # retry even if the file is unchanged
+                if self._last_error == last_error:
                     return ""
             return f"Failed to reload the allow-list; keeping the previous one: {error}"
         before, self._entries = self._entries, entries
         changes = [
             f"{len(names)} {verb} ({', '.join(names[:_SHOWN_MAX])})"
-            for verb, names in (("added", _beyond(entries, before)), ("revoked", _beyond(before, entries)))
+            for verb, names in (
+                ("added", _names_only_in(entries, before)),
+                ("revoked", _names_only_in(before, entries)),
+            )
             if names
         ]
         return f"Reloaded the allow-list: {', '.join(changes) or 'no change'}, {len(entries)} keys"
 
-    def _look(self) -> tuple[int, ...]:
+    def _signature(self) -> tuple[int, ...]:
         try:
             at = self._path.stat()
         except OSError as error:
@@ -369,7 +372,7 @@ class AllowList:
         return at.st_ino, at.st_size, at.st_mtime_ns, at.st_mode
 
 
-def _beyond(entries: dict[str, Listed], others: dict[str, Listed]) -> list[str]:
+def _names_only_in(entries: dict[str, Listed], others: dict[str, Listed]) -> list[str]:
     return sorted({listed.name for public, listed in entries.items() if others.get(public) != listed})
 
 

@@ -32,8 +32,8 @@ _SUBSCRIBES, _UNSUBSCRIBES = b"\1", b"\0"
 class NoticeSockets:
     """The XPUB sockets. Call ``listen`` before publishing."""
 
-    def __init__(self, context: Context, locks: Options | None) -> None:
-        self._sockets = [open_socket(context, zmq.XPUB, XPUB, locks) for _ in range(SOCKETS_COUNT)]
+    def __init__(self, context: Context, curve_options: Options | None) -> None:
+        self._sockets = [open_socket(context, zmq.XPUB, XPUB, curve_options) for _ in range(SOCKETS_COUNT)]
         self._epoll = select.epoll()
         self._by_fd = {int(one.get(zmq.FD)): one for one in self._sockets}
         for fd in self._by_fd:
@@ -42,16 +42,16 @@ class NoticeSockets:
         """Sockets that may have input that their edge-triggered descriptor no longer signals."""
         self._in_parts: dict[Socket, bool] = {}
         """Whether the last frame read from a socket is continued by the next one."""
-        self._holders: Counter[bytes] = Counter()
+        self._subscribers: Counter[bytes] = Counter()
         """The number of sockets with a subscriber, by topic."""
 
-    def listen(self, beside: Socket, bind: str, port: int) -> int:
-        """Listen on the same address as ``beside``, and return the port. Port 0 picks a free one.
+    def listen(self, reference: Socket, bind: str, port: int) -> int:
+        """Listen on the same address as ``reference``, and return the port. Port 0 picks a free one.
 
         Raises:
             UsageError: the port is in use or not allowed. The message names ``bind``.
         """
-        return listen_together(self._sockets, beside, bind, port)
+        return listen_together(self._sockets, reference, bind, port)
 
     def fileno(self) -> int:
         """Return the descriptor to poll after ``has_input`` has returned False."""
@@ -88,7 +88,7 @@ class NoticeSockets:
                     frame = recv(_NOBLOCK, False)
                     read_max -= 1
                     in_parts, self._in_parts[one] = self._in_parts.get(one, False), frame.more
-                    if self._is_news(frame.bytes):
+                    if self._is_first_or_last(frame.bytes):
                         count_max -= 1
                         yield frame, in_parts or frame.more
                 self._unread[fd] = self._unread.pop(fd)  # read the other sockets first next time
@@ -96,17 +96,17 @@ class NoticeSockets:
             except zmq.Again:
                 del self._unread[fd]
 
-    def _is_news(self, text: bytes) -> bool:
+    def _is_first_or_last(self, text: bytes) -> bool:
         """Count subscriptions. Returns False if another socket also has the topic, as after a reconnect."""
         kind, topic = text[:1], text[1:]
         if kind == _SUBSCRIBES:
-            self._holders[topic] += 1
-            return self._holders[topic] == 1
+            self._subscribers[topic] += 1
+            return self._subscribers[topic] == 1
         if kind == _UNSUBSCRIBES:
-            self._holders[topic] -= 1
-            if self._holders[topic] > 0:
+            self._subscribers[topic] -= 1
+            if self._subscribers[topic] > 0:
                 return False
-            del self._holders[topic]
+            del self._subscribers[topic]
         return True
 
     def close(self) -> None:

@@ -29,7 +29,7 @@ from procguard.transport.zmq.sockets import (
 )
 from procguard.wire.messages import ANSWER_BYTES_MAX
 
-EVERYWHERE = "*"
+ALL_INTERFACES = "*"
 ADVICE = Advice(
     in_use="by another program; stop it, choose another port, or use 0 to pick a free port",
     port="or use 0 to pick a free port",
@@ -60,13 +60,13 @@ class ZmqRankServer:
         self._context: Context = zmq.Context(io_threads=1)
         server = keys.as_server() if keys else None
         self._authenticator = Authenticator(self._context, server.allowed) if server else None
-        locks = server.server_options() if server else None
-        self._router = open_socket(self._context, zmq.ROUTER, ROUTER, locks)
-        self._both: select.epoll | None = None
+        curve_options = server.server_options() if server else None
+        self._router = open_socket(self._context, zmq.ROUTER, ROUTER, curve_options)
+        self._epoll: select.epoll | None = None
         if self._authenticator:
-            self._both = select.epoll()  # one descriptor for two sockets
+            self._epoll = select.epoll()  # one descriptor for two sockets
             for watched in (self._router, self._authenticator.socket):
-                self._both.register(int(watched.get(zmq.FD)), select.EPOLLIN)
+                self._epoll.register(int(watched.get(zmq.FD)), select.EPOLLIN)
         try:
             port = self._listen(host, bind, port)
         except UsageError:
@@ -87,14 +87,14 @@ class ZmqRankServer:
         try:
             return bind_socket(self._router, host, port, ADVICE)
         except UsageError:
-            return bind_socket(self._router, EVERYWHERE, port, ADVICE)
+            return bind_socket(self._router, ALL_INTERFACES, port, ADVICE)
 
     @property
     def address(self) -> str:
         return self._address
 
     def fileno(self) -> int:
-        return self._both.fileno() if self._both else int(self._router.get(zmq.FD))
+        return self._epoll.fileno() if self._epoll else int(self._router.get(zmq.FD))
 
     def has_input(self) -> bool:
         return _readable(self._router) or (
@@ -128,9 +128,9 @@ class ZmqRankServer:
             return
         self._closed = True
         self._router.close()
-        if self._authenticator and self._both:
+        if self._authenticator and self._epoll:
             self._authenticator.close()
-            self._both.close()
+            self._epoll.close()
         self._context.term()
 
 

@@ -41,7 +41,7 @@ CURVE_BYTES = 33
 """Encryption overhead per frame."""
 WAIT_S_MAX = 3600.0
 PORT_MAX = (1 << 16) - 1
-LENT_PORTS_FILE = "/proc/sys/net/ipv4/ip_local_port_range"
+EPHEMERAL_PORTS_FILE = "/proc/sys/net/ipv4/ip_local_port_range"
 _ZERO_COPY_RECV = 10
 """An option of libzmq's contexts since 4.3.0, for which pyzmq has no name."""
 
@@ -121,7 +121,7 @@ class Advice(NamedTuple):
     address: str
 
 
-LIGHTHOUSES_ADVICE = Advice(
+LIGHTHOUSE_ADVICE = Advice(
     in_use=(
         "most likely by another lighthouse; stop it, or choose another port with --port (the next port is "
         "used for notifications)"
@@ -131,7 +131,7 @@ LIGHTHOUSES_ADVICE = Advice(
 )
 
 
-def bind_socket(server: Socket, bind: str, port: int, advice: Advice = LIGHTHOUSES_ADVICE) -> int:
+def bind_socket(server: Socket, bind: str, port: int, advice: Advice = LIGHTHOUSE_ADVICE) -> int:
     """Bind a socket and return its port. Port 0 picks a free one.
 
     Raises:
@@ -147,16 +147,16 @@ def bind_socket(server: Socket, bind: str, port: int, advice: Advice = LIGHTHOUS
     return _last_endpoint(server)[1]
 
 
-def listen_together(servers: Sequence[Socket], beside: Socket, bind: str, port: int) -> int:
-    """Bind all sockets to one port on the address of ``beside``, and return the port.
+def listen_together(servers: Sequence[Socket], reference: Socket, bind: str, port: int) -> int:
+    """Bind all sockets to one port on the address of ``reference``, and return the port.
 
     The kernel distributes connections among them. Port 0 picks a free one.
 
     Raises:
         UsageError: the port is in use or not allowed. The message names ``bind``.
     """
-    _check_port(port, LIGHTHOUSES_ADVICE)
-    host = _last_endpoint(beside)[0]
+    _check_port(port, LIGHTHOUSE_ADVICE)
+    host = _last_endpoint(reference)[0]
     listening: list[socket.socket] = []
     try:
         for _ in servers:
@@ -165,7 +165,7 @@ def listen_together(servers: Sequence[Socket], beside: Socket, bind: str, port: 
     except OSError as error:
         for one in listening:
             one.close()
-        raise UsageError(_why_not_bound(error, bind, port, LIGHTHOUSES_ADVICE)) from None
+        raise UsageError(_why_not_bound(error, bind, port, LIGHTHOUSE_ADVICE)) from None
     for server, one in zip(servers, listening, strict=True):
         server.set(zmq.IPV6, int(":" in host))
         server.set(zmq.USE_FD, one.detach())
@@ -237,15 +237,15 @@ def _address(bind: str) -> str:
 
 def _why_not_bound(error: zmq.ZMQError | OSError, bind: str, port: int, advice: Advice) -> str:
     if error.errno == errno.EADDRINUSE:
-        return f"port {port} on {bind} is in use, {advice.in_use}{_if_lent(port)}"
+        return f"port {port} on {bind} is in use, {advice.in_use}{_ephemeral_port_hint(port)}"
     if error.errno == errno.EACCES:
         return f"permission denied for port {port} on {bind}; choose one above 1023 {advice.port}"
     return f"cannot listen on {bind!r}, port {port}: {error.strerror}; {advice.address}"
 
 
-def _if_lent(port: int) -> str:
+def _ephemeral_port_hint(port: int) -> str:
     """Return a hint if the port is ephemeral, because any outgoing connection may have taken it."""
-    with suppress(OSError, ValueError), open(LENT_PORTS_FILE, encoding="ascii") as file:
+    with suppress(OSError, ValueError), open(EPHEMERAL_PORTS_FILE, encoding="ascii") as file:
         first, last = map(int, file.read().split())
         if first <= port <= last:
             return (

@@ -21,7 +21,7 @@ def faults(links=(), up_to_date="abcd", others=PEER, **reports):
     return {name: blame.fault for name, blame in blamed.items()}
 
 
-def test_a_local_error_explains_everything_else():
+def test_a_local_error_is_blamed_before_any_other_evidence():
     assert faults([("a", "c")], b=LOCAL, c=HEAL, d=WAITED) == {"b": Fault.ERROR}
 
 
@@ -47,7 +47,7 @@ def test_an_outage_of_the_whole_network_is_blamed_on_no_replica():
     assert faults(list(combinations("abcd", 2))) == {}
 
 
-def test_a_replica_is_late_only_by_most_of_the_timeout():
+def test_a_replica_is_blamed_as_late_only_if_its_delay_is_most_of_the_timeout():
     assert faults(others=WAITED, b=PEER._replace(compute_s=70.0)) == {"b": Fault.LATE}
     assert faults(others=WAITED, b=WAITED._replace(compute_s=20.0)) == {}
 
@@ -79,7 +79,7 @@ def test_in_a_large_job_the_cover_names_the_replicas_that_are_cut_off():
     assert set(smallest_cover(links, names)) == {"r10", "r50"}
 
 
-def test_a_lone_one_way_failure_must_repeat():
+def test_an_isolated_one_way_probe_failure_counts_only_if_it_repeats():
     lone = frozenset({("a", "b")})
     assert reliable(lone, frozenset()) == frozenset()
     assert reliable(lone, lone) == lone

@@ -46,7 +46,7 @@ class AutoJob(TrainingJob):
 
 
 @pytest.mark.parametrize(("step_s", "seconds"), [(0.5, 16), (3.0, 31)])
-def test_a_replica_is_left_behind_after_ten_steps_and_at_least_15_seconds(step_s, seconds):
+def test_a_replica_is_evicted_after_ten_steps_and_at_least_15_seconds(step_s, seconds):
     job = AutoJob(step_s=step_s)
     assert job.hang("b") == pytest.approx(seconds, abs=1)
     assert "left behind" in job.expect_notice("b", CauseKind.STALLED).cause.text
@@ -61,7 +61,7 @@ def test_repeated_hangs_do_not_raise_the_threshold():
         job.heal("b", steps=4)
 
 
-def test_first_steps_get_more_time_until_they_fit():
+def test_the_limit_for_first_steps_doubles_after_each_eviction():
     job = AutoJob(steps=1)
     assert job.hang("b") == 61
     job.heal("b", steps=0)
@@ -82,7 +82,7 @@ def test_a_declared_pause_is_waited_for():
     assert job.hang("b", 100) is None
 
 
-def test_if_all_are_late_none_is_left_behind_and_the_slowest_gets_twice_the_time():
+def test_a_delay_shared_by_all_replicas_evicts_none_and_extends_the_limit():
     job = AutoJob()
     job.advance(100.0)
     job.expect_no_notice()
@@ -90,14 +90,14 @@ def test_if_all_are_late_none_is_left_behind_and_the_slowest_gets_twice_the_time
 
 
 @pytest.mark.parametrize(("saved", "seconds"), [(None, None), (SavedState(1.0, None, None, False), 601)])
-def test_the_only_up_to_date_replica_is_left_behind_only_after_timeout_and_with_a_snapshot(saved, seconds):
+def test_the_only_up_to_date_replica_is_evicted_only_after_timeout_and_with_a_snapshot(saved, seconds):
     job = AutoJob("ab")
     job.trainer("a").step = 0
     job.send(job.trainer("b").listener_peer, Vitals(job.trainer("b").token, 0, 0, saved))
     assert job.hang("b") == seconds
 
 
-def test_a_replica_that_the_others_need_is_left_behind_before_they_time_out():
+def test_a_replica_that_the_others_need_is_evicted_before_they_time_out():
     assert AutoJob("ab", min_replicas=2).hang("b") == 301
 
 
@@ -109,7 +109,7 @@ def test_time_in_which_the_lighthouse_was_suspended_does_not_count():
     assert job.hang("b") == pytest.approx(11, abs=1)
 
 
-def test_without_auto_no_replica_is_left_behind():
+def test_without_the_auto_progress_timeout_no_replica_is_evicted():
     job = TrainingJob("ab")
     job.commit(5)
     job.set_phase("a", Phase.COLLECTIVE)
@@ -134,7 +134,7 @@ def test_a_drained_replica_stops_waiting_for_a_hung_peer_in_its_first_step():
     assert [message for message in job.trainer("a").inbox if isinstance(message, Abort)]
 
 
-def test_a_lighthouse_restart_does_not_begin_the_first_steps_again():
+def test_a_lighthouse_restart_does_not_reapply_the_longer_limit_for_first_steps():
     job = AutoJob()
     assert job.hang("b", 6) is None
     job.restart()
@@ -142,7 +142,7 @@ def test_a_lighthouse_restart_does_not_begin_the_first_steps_again():
 
 
 @pytest.mark.parametrize("source_phase", [Phase.COLLECTIVE, Phase.HEAL])
-def test_a_replica_that_hangs_while_it_heals_is_left_behind_but_a_slow_transfer_is_not(source_phase):
+def test_a_replica_that_hangs_while_it_heals_is_evicted_but_a_slow_transfer_is_not(source_phase):
     job = AutoJob("a")
     joiner = job.join("b", phase=Phase.QUORUM)
     job.request("b")
@@ -158,7 +158,7 @@ def test_a_replica_that_hangs_while_it_heals_is_left_behind_but_a_slow_transfer_
     assert (job.state("a"), job.state("b")) == (MemberState.ALIVE, MemberState.FAILED)
 
 
-def test_a_source_that_hangs_after_its_receiver_aborts_is_left_behind():
+def test_a_source_that_hangs_after_its_receiver_aborts_is_evicted():
     job = AutoJob()
     job.set_phase("b", Phase.HEAL)
     assert job.hang("b") == 16

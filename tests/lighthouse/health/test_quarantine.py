@@ -125,7 +125,7 @@ def test_a_replica_that_keeps_failing_after_it_has_healed_must_exit():
     assert [job.trial("b", **ERROR).directive.must_exit for _ in range(10)][-1]
 
 
-def test_a_replica_that_keeps_failing_stays_until_the_job_is_past_its_state():
+def test_a_replica_that_keeps_failing_is_not_told_to_exit_before_the_job_commits_a_later_step():
     job = TrainingJob(quarantine_probes=2)
     job.commit()
     job.fail(3, b=ERROR)
@@ -299,7 +299,7 @@ def fail_on_batches(job, is_bad):
 
 
 @pytest.mark.parametrize("bad", [{1}, {0, 1}, {1, 2, 3}])
-def test_a_failure_that_follows_the_batch_names_the_samples_and_quarantines_none(job, bad):
+def test_a_batch_that_fails_on_any_replica_is_reported_without_a_quarantine(job, bad):
     for _ in range(8):
         fail_on_batches(job, lambda name, batch: batch in bad)
     assert job.members == "abcd"
@@ -308,7 +308,7 @@ def test_a_failure_that_follows_the_batch_names_the_samples_and_quarantines_none
     assert "7, 9" in job.health.reason
 
 
-def test_a_failure_that_follows_the_replica_quarantines_it(job):
+def test_a_replica_that_fails_on_any_batch_is_quarantined(job):
     for _ in range(3):
         fail_on_batches(job, lambda name, batch: name == "b")
     assert (job.members, job.quorum.directive.bad_batches) == ("acd", ())

@@ -49,22 +49,22 @@ def test_a_kill_in_the_middle_of_a_step_costs_that_step() -> None:
     scenario = training("a", "b", "c")
     scenario.advance(0.2)
     scenario.kill("c")
-    told = incident(scenario)
-    assert (told.number, told.replica_id, told.departure, told.told_count) == (1, "c", False, 2)
-    assert told.cause.kind is CauseKind.PROCESS_EXIT
-    assert told.next_quorum_s is None
-    assert told.next_step_s is None
-    assert told.seconds_lost == pytest.approx(0.2), "what is lost by now can be seen before all is over"
+    opened = incident(scenario)
+    assert (opened.number, opened.replica_id, opened.departure, opened.told_count) == (1, "c", False, 2)
+    assert opened.cause.kind is CauseKind.PROCESS_EXIT
+    assert opened.next_quorum_s is None
+    assert opened.next_step_s is None
+    assert opened.seconds_lost == pytest.approx(0.2), "the loss so far is shown before recovery"
     scenario.advance(0.1)
     scenario.ask("a", "b", commit_failures=1)
     scenario.advance(STEP_S)
     scenario.ask("a", "b", step=4)
-    over = incident(scenario)
-    assert over.next_quorum_s == pytest.approx(0.1)
-    assert over.next_step_s == pytest.approx(0.1 + STEP_S)
-    assert (over.next_step, over.steps_lost) == (4, 1)
-    assert over.seconds_lost == pytest.approx(0.3), "from the quorum whose step was lost to the next one"
-    assert (over.healed_s, over.healed_steps) == (None, None)
+    closed = incident(scenario)
+    assert closed.next_quorum_s == pytest.approx(0.1)
+    assert closed.next_step_s == pytest.approx(0.1 + STEP_S)
+    assert (closed.next_step, closed.steps_lost) == (4, 1)
+    assert closed.seconds_lost == pytest.approx(0.3), "from the quorum whose step was lost to the next one"
+    assert (closed.healed_s, closed.healed_steps) == (None, None)
     seen = cost(scenario)
     assert (seen.failures, seen.departures, seen.steps_lost) == (1, 0, 1)
     assert seen.seconds_lost == pytest.approx(0.3)
@@ -98,7 +98,7 @@ def test_a_replica_counts_as_healed_once_it_commits_a_step_with_its_peers() -> N
     scenario.ask("b", step=0)
     scenario.ask("a", step=4)
     scenario.advance(STEP_S)
-    assert incident(scenario).healed_s is None, "it is a member again, and not up to date"
+    assert incident(scenario).healed_s is None, "it has rejoined, but is not up to date"
     scenario.ask("a", "b", step=5)
     assert incident(scenario).healed_s == pytest.approx(2 * STEP_S)
     assert incident(scenario).healed_steps == 2
@@ -113,7 +113,7 @@ def test_a_silent_replica_costs_the_time_in_which_it_was_waited_for() -> None:
     stopped = incident(scenario)
     assert stopped.cause.kind is CauseKind.HEARTBEAT_TIMEOUT
     assert stopped.silent_s == pytest.approx(1.0)
-    assert stopped.next_quorum_s == pytest.approx(0.0), "a had asked already"
+    assert stopped.next_quorum_s == pytest.approx(0.0), "replica a had already requested the quorum"
     assert stopped.steps_lost == 0
     assert 0.3 < stopped.seconds_lost < 0.7
 
@@ -181,7 +181,7 @@ def test_resuming_from_a_checkpoint_loses_the_steps_since_that_checkpoint() -> N
     scenario = training("a", "b", steps=9)
     scenario.kill("a", "b")
     scenario.advance(30.0)
-    assert cost(scenario).observed_s == pytest.approx(9 * STEP_S), "nobody knows yet whether it goes on"
+    assert cost(scenario).observed_s == pytest.approx(9 * STEP_S), "the clock pauses without members"
     assert incident(scenario).seconds_lost == 0.0
     scenario.join("a", "b")
     scenario.ask("a", "b", step=5)
@@ -189,7 +189,7 @@ def test_resuming_from_a_checkpoint_loses_the_steps_since_that_checkpoint() -> N
     scenario.ask("a", "b", step=6)
     seen = cost(scenario)
     assert seen[:3] == (2, 0, 4)
-    assert seen.seconds_lost == pytest.approx(4 * STEP_S + 30.0), "what the four steps had taken is lost, too"
+    assert seen.seconds_lost == pytest.approx(4 * STEP_S + 30.0), "the four repeated steps count too"
     assert seen.observed_s == pytest.approx(10 * STEP_S + 30.0)
     assert [i.healed_s for i in scenario.job().incidents] == pytest.approx([30.0 + STEP_S] * 2)
 
@@ -307,7 +307,7 @@ def test_the_last_incidents_are_remembered_and_all_are_counted() -> None:
 # --- members that take several steps per quorum and report them only in heartbeats
 
 
-def train_on(scenario: Scenario, *names: str, steps: int) -> None:
+def train_without_requests(scenario: Scenario, *names: str, steps: int) -> None:
     """Take ``steps`` steps without a quorum request, then wait for one heartbeat interval."""
     for _ in range(steps):
         scenario.advance(STEP_S)
@@ -318,21 +318,21 @@ def train_on(scenario: Scenario, *names: str, steps: int) -> None:
 
 def test_steps_reported_in_heartbeats_count_toward_an_incident() -> None:
     scenario = training("a", "b", "c")
-    train_on(scenario, "a", "b", "c", steps=20)
+    train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
     scenario.kill("c")
     scenario.ask("a", "b", commit_failures=1)
-    train_on(scenario, "a", "b", steps=4)
-    over = incident(scenario)
-    assert (over.steps_lost, over.next_step) == (1, 24)
-    assert over.seconds_lost == pytest.approx(0.3, abs=INTERVAL_S)
-    assert over.next_step_s == pytest.approx(STEP_S, abs=INTERVAL_S)
+    train_without_requests(scenario, "a", "b", steps=4)
+    closed = incident(scenario)
+    assert (closed.steps_lost, closed.next_step) == (1, 24)
+    assert closed.seconds_lost == pytest.approx(0.3, abs=INTERVAL_S)
+    assert closed.next_step_s == pytest.approx(STEP_S, abs=INTERVAL_S)
     assert cost(scenario).observed_s == pytest.approx(scenario.now)
 
 
 def test_a_standing_quorum_that_is_left_between_two_steps_costs_nothing() -> None:
     scenario = training("a", "b", "c")
-    train_on(scenario, "a", "b", "c", steps=20)
+    train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.kill("c")
     scenario.ask("a", "b")
     assert cost(scenario)[:4] == (1, 0, 0, pytest.approx(0.0, abs=INTERVAL_S))
@@ -340,7 +340,7 @@ def test_a_standing_quorum_that_is_left_between_two_steps_costs_nothing() -> Non
 
 def test_a_step_that_one_replica_aborted_and_another_had_not_started_loses_its_time() -> None:
     scenario = training("a", "b", "c")
-    train_on(scenario, "a", "b", "c", steps=20)
+    train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
     scenario.kill("c")
     scenario.ask("b", commit_failures=1)
@@ -352,7 +352,7 @@ def test_a_step_that_one_replica_aborted_and_another_had_not_started_loses_its_t
 def test_a_restarted_lighthouse_tracks_the_cost_of_a_quorum_that_it_did_not_form() -> None:
     scenario = training("a", "b", "c")
     scenario.restart()
-    train_on(scenario, "a", "b", "c", steps=20)
+    train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
     scenario.kill("c")
     scenario.ask("a", "b", commit_failures=1)

@@ -32,8 +32,8 @@ def test_a_rollback_discards_the_times_of_later_steps() -> None:
     times = StepTimes()
     for step in range(10):
         times.note(step, float(step))
-    times.go_back(4)
+    times.roll_back(4)
     times.note(5, 20.0)
     assert [times.seconds_at(step) for step in (3, 4, 5)] == [3.0, 4.0, 20.0]
-    times.go_back(0)
+    times.roll_back(0)
     assert times.seconds_at(5) == 0.0

@@ -104,7 +104,7 @@ def test_an_evicted_replica_does_not_train_after_the_finish():
 
 
 @pytest.mark.parametrize(("exited_attempt", "is_late"), [("", True), ("#0", False)])
-def test_only_a_deliberate_exit_retracts_a_finish(exited_attempt, is_late):
+def test_a_finished_replica_may_train_again_only_after_a_deliberate_error_exit(exited_attempt, is_late):
     job = job_without_b()
     job.finish("a")
     job.start("a", attempt=1, exited_attempt=exited_attempt)
@@ -281,7 +281,7 @@ def test_a_drain_that_never_reached_the_replica_does_not_make_its_exit_a_stop():
     assert job.outcome.outcome is JobOutcome.FINISHED
 
 
-def test_a_peer_at_the_same_step_replaces_a_replica_only_while_it_requests_a_quorum():
+def test_a_peer_at_the_same_step_can_replace_a_replica_only_while_it_requests_a_quorum():
     job = LaunchScenario()
     job.start("a", "b")
     job.train("a", "b", until=10)

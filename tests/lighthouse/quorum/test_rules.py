@@ -23,7 +23,9 @@ from procguard.wire.messages import Incarnation, Participant, QuorumClaim, Quoru
 PLAIN = Conditions(min_replicas=1, settling=False, claimed=False, join_timeout_expired=False)
 
 
-def asking(name: str, number: int = 1, *, suspect: bool = False, shrink_only: bool = False) -> MemberStatus:
+def requesting(
+    name: str, number: int = 1, *, suspect: bool = False, shrink_only: bool = False
+) -> MemberStatus:
     incarnation = Incarnation(1, number)
     request = Participant(name, incarnation, 1, 0, 0, 1, "", shrink_only, 0, b"", ())
     return MemberStatus(name, incarnation, suspect, request, counted=True)
@@ -54,45 +56,45 @@ class TestFirstQuorum:
         assert decide([starting("a")], None, PLAIN) == Waiting(Reason.NOBODY_ASKED, 0, 1)
 
     def test_a_quorum_forms_when_every_live_member_requests_it(self) -> None:
-        assert names(decide([asking("a"), asking("b"), asking("c")], None, PLAIN)) == "abc"
+        assert names(decide([requesting("a"), requesting("b"), requesting("c")], None, PLAIN)) == "abc"
 
     def test_a_member_that_is_starting_is_waited_for(self) -> None:
-        outcome = decide([asking("a"), starting("b"), asking("c")], None, PLAIN)
+        outcome = decide([requesting("a"), starting("b"), requesting("c")], None, PLAIN)
         assert outcome == Waiting(Reason.MEMBERS_MISSING, 2, 3, ("b",))
         assert outcome.only_for_stragglers
 
     def test_a_member_that_is_starting_is_waited_for_until_the_join_timeout(self) -> None:
         over = replace(PLAIN, join_timeout_expired=True)
-        outcome = decide([asking("a"), starting("b"), asking("c")], None, over)
+        outcome = decide([requesting("a"), starting("b"), requesting("c")], None, over)
         assert names(outcome) == "ac"
         assert outcome.excluded == (), "it was in no quorum, so there is nothing to abort"
 
     def test_no_quorum_forms_below_min_replicas(self) -> None:
         for join_timeout_expired in (False, True):
             conditions = replace(PLAIN, min_replicas=3, join_timeout_expired=join_timeout_expired)
-            outcome = decide([asking("a"), asking("b"), starting("c")], None, conditions)
+            outcome = decide([requesting("a"), requesting("b"), starting("c")], None, conditions)
             assert outcome == Waiting(Reason.TOO_FEW_REPLICAS, 2, 3, ("c",))
             assert not outcome.only_for_stragglers
 
     def test_no_quorum_forms_without_a_majority_of_counted_members(self) -> None:
         for join_timeout_expired in (False, True):
             conditions = replace(PLAIN, join_timeout_expired=join_timeout_expired)
-            outcome = decide([asking("a"), asking("b"), idle("c"), idle("d")], None, conditions)
+            outcome = decide([requesting("a"), requesting("b"), idle("c"), idle("d")], None, conditions)
             assert outcome == Waiting(Reason.NO_MAJORITY, 2, 3, ("c", "d"))
             assert not outcome.only_for_stragglers
 
-    def test_a_member_past_its_progress_bound_does_not_count_toward_the_majority(self) -> None:
-        live = [asking("a"), asking("b"), idle("c"), idle("d", counted=False)]
+    def test_an_overdue_member_does_not_count_toward_the_majority(self) -> None:
+        live = [requesting("a"), requesting("b"), idle("c"), idle("d", counted=False)]
         assert decide(live, None, PLAIN) == Waiting(Reason.MEMBERS_MISSING, 2, 4, ("c", "d"))
 
-    def test_a_suspect_member_counts_but_is_no_candidate(self) -> None:
-        live = [asking("a"), asking("b", suspect=True)]
+    def test_a_suspect_member_counts_toward_the_majority_but_cannot_enter_the_quorum(self) -> None:
+        live = [requesting("a"), requesting("b", suspect=True)]
         assert decide(live, None, PLAIN) == Waiting(Reason.NO_MAJORITY, 1, 2, ("b",))
-        live = [asking("a"), asking("b", suspect=True), asking("c")]
+        live = [requesting("a"), requesting("b", suspect=True), requesting("c")]
         assert decide(live, None, PLAIN) == Waiting(Reason.MEMBERS_MISSING, 2, 3, ("b",))
 
     def test_some_of_the_missing_members_are_named(self) -> None:
-        live = [asking("a"), *[starting(f"s{number:02d}") for number in range(50)]]
+        live = [requesting("a"), *[starting(f"s{number:02d}") for number in range(50)]]
         outcome = decide(live, None, PLAIN)
         assert outcome[:3] == (Reason.MEMBERS_MISSING, 1, 51)
         assert len(outcome.missing) == MISSING_NAMED_MAX
@@ -100,60 +102,67 @@ class TestFirstQuorum:
 
 class TestNextQuorum:
     def test_previous_members_do_not_wait_for_a_new_one_that_is_starting(self) -> None:
-        assert names(decide([asking("a"), asking("b"), starting("n")], quorum("a", "b"), PLAIN)) == "ab"
+        assert (
+            names(decide([requesting("a"), requesting("b"), starting("n")], quorum("a", "b"), PLAIN)) == "ab"
+        )
 
-    def test_a_new_member_that_asks_is_in_the_quorum(self) -> None:
-        assert names(decide([asking("a"), asking("b"), asking("n")], quorum("a", "b"), PLAIN)) == "abn"
+    def test_a_new_member_with_a_request_enters_the_quorum(self) -> None:
+        assert (
+            names(decide([requesting("a"), requesting("b"), requesting("n")], quorum("a", "b"), PLAIN))
+            == "abn"
+        )
 
     def test_a_straggler_is_waited_for(self) -> None:
-        live = [asking("a"), idle("b"), asking("c")]
+        live = [requesting("a"), idle("b"), requesting("c")]
         outcome = decide(live, quorum("a", "b", "c"), PLAIN)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 2, 3, ("b",))
 
     def test_a_straggler_is_excluded_after_the_join_timeout(self) -> None:
-        live = [asking("a"), idle("b"), asking("c"), starting("n")]
+        live = [requesting("a"), idle("b"), requesting("c"), starting("n")]
         outcome = decide(live, quorum("a", "b", "c"), replace(PLAIN, join_timeout_expired=True))
         assert names(outcome) == "ac"
         assert outcome.excluded == ("b",)
 
     def test_failed_members_are_not_waited_for(self) -> None:
-        assert names(decide([asking("a"), asking("b")], quorum("a", "b", "c", "d", "e"), PLAIN)) == "ab"
+        assert (
+            names(decide([requesting("a"), requesting("b")], quorum("a", "b", "c", "d", "e"), PLAIN)) == "ab"
+        )
 
     def test_a_new_incarnation_is_another_member(self) -> None:
         reborn = replace(starting("c"), incarnation=Incarnation(1, 2))
-        assert names(decide([asking("a"), asking("b"), reborn], quorum("a", "b", "c"), PLAIN)) == "ab"
+        assert names(decide([requesting("a"), requesting("b"), reborn], quorum("a", "b", "c"), PLAIN)) == "ab"
 
     def test_new_members_alone_wait_for_the_previous_ones(self) -> None:
-        live = [idle("a"), asking("n"), asking("o")]
+        live = [idle("a"), requesting("n"), requesting("o")]
         outcome = decide(live, quorum("a"), PLAIN)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1, ("a",))
 
-    def test_min_replicas_holds_though_all_previous_members_ask(self) -> None:
-        outcome = decide([asking("a")], quorum("a", "b"), replace(PLAIN, min_replicas=2))
+    def test_min_replicas_applies_even_if_all_live_previous_members_request_a_quorum(self) -> None:
+        outcome = decide([requesting("a")], quorum("a", "b"), replace(PLAIN, min_replicas=2))
         assert outcome == Waiting(Reason.TOO_FEW_REPLICAS, 1, 2)
 
 
 class TestShrinkOnly:
     def test_shrink_only_excludes_new_members(self) -> None:
-        live = [asking("a", shrink_only=True), asking("b"), asking("n")]
+        live = [requesting("a", shrink_only=True), requesting("b"), requesting("n")]
         assert names(decide(live, quorum("a", "b", "c"), PLAIN)) == "ab"
 
-    def test_members_kept_out_do_not_count_for_the_majority(self) -> None:
-        live = [asking("a", shrink_only=True), asking("n"), asking("o"), asking("p")]
+    def test_members_excluded_by_shrink_only_do_not_count_toward_the_majority(self) -> None:
+        live = [requesting("a", shrink_only=True), requesting("n"), requesting("o"), requesting("p")]
         assert names(decide(live, quorum("a", "b", "c", "d"), PLAIN)) == "a"
 
     def test_shrink_only_from_a_new_member_is_ignored(self) -> None:
-        assert names(decide([asking("a"), asking("n", shrink_only=True)], quorum("a"), PLAIN)) == "an"
+        assert names(decide([requesting("a"), requesting("n", shrink_only=True)], quorum("a"), PLAIN)) == "an"
 
     def test_shrink_only_is_ignored_before_the_first_quorum(self) -> None:
-        assert names(decide([asking("a", shrink_only=True), asking("b")], None, PLAIN)) == "ab"
+        assert names(decide([requesting("a", shrink_only=True), requesting("b")], None, PLAIN)) == "ab"
 
     def test_shrink_only_is_ignored_when_no_previous_member_is_left(self) -> None:
-        live = [asking("a", number=2, shrink_only=True), asking("b", number=2, shrink_only=True)]
+        live = [requesting("a", number=2, shrink_only=True), requesting("b", number=2, shrink_only=True)]
         assert names(decide(live, quorum("a", "b"), PLAIN)) == "ab"
 
     def test_a_missing_previous_member_is_still_waited_for(self) -> None:
-        live = [asking("a", shrink_only=True), asking("b"), idle("c"), asking("n")]
+        live = [requesting("a", shrink_only=True), requesting("b"), idle("c"), requesting("n")]
         outcome = decide(live, quorum("a", "b", "c"), PLAIN)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 2, 3, ("c",))
 
@@ -163,25 +172,25 @@ class TestAfterARestart:
     CLAIMED = replace(PLAIN, claimed=True)
 
     def test_new_members_wait_while_the_lighthouse_is_settling(self) -> None:
-        assert decide([asking("n")], None, self.SETTLING) == Waiting(Reason.SETTLING, 0, 1)
-        assert names(decide([asking("n")], None, PLAIN)) == "n"
+        assert decide([requesting("n")], None, self.SETTLING) == Waiting(Reason.SETTLING, 0, 1)
+        assert names(decide([requesting("n")], None, PLAIN)) == "n"
 
     def test_previous_members_do_not_wait_while_the_lighthouse_is_settling(self) -> None:
         conditions = replace(PLAIN, settling=True, claimed=True)
-        assert names(decide([asking("a"), asking("b")], quorum("a", "b"), conditions)) == "ab"
-        live = [asking("a"), asking("b"), idle("c", suspect=True)]
+        assert names(decide([requesting("a"), requesting("b")], quorum("a", "b"), conditions)) == "ab"
+        live = [requesting("a"), requesting("b"), idle("c", suspect=True)]
         outcome = decide(live, quorum("a", "b", "c"), conditions)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 2, 3, ("c",))
 
     def test_a_quorum_without_claimed_members_needs_the_join_timeout(self) -> None:
-        live = [asking("n"), asking("o")]
+        live = [requesting("n"), requesting("o")]
         outcome = decide(live, quorum("a", "b"), self.CLAIMED)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1)
         assert outcome.only_for_stragglers
         assert names(decide(live, quorum("a", "b"), replace(self.CLAIMED, join_timeout_expired=True))) == "no"
 
 
-class TestBesideAStandingQuorum:
+class TestDuringAStandingQuorum:
     STANDS = replace(PLAIN, quorum_stands=True)
 
     @pytest.mark.parametrize("expired", [False, True])
@@ -190,7 +199,7 @@ class TestBesideAStandingQuorum:
         self, members: list[MemberStatus], expired: bool
     ) -> None:
         conditions = replace(self.STANDS, join_timeout_expired=expired)
-        outcome = decide([*members, asking("m"), asking("n")], quorum("a", "b"), conditions)
+        outcome = decide([*members, requesting("m"), requesting("n")], quorum("a", "b"), conditions)
         assert outcome == Waiting(Reason.QUORUM_STANDS, 0, 2, ("a", "b"))
 
     def test_a_standing_quorum_is_not_the_wait_reason_without_a_request(self) -> None:
@@ -219,7 +228,7 @@ def variants(name: str) -> list[MemberStatus | None]:
     """Return every status that a member named ``name`` can have, including absence."""
     found: list[MemberStatus | None] = [ABSENT]
     for number, suspect, flag in product((1, 2), (False, True), (False, True)):
-        found.append(asking(name, number, suspect=suspect, shrink_only=flag and number == 1))
+        found.append(requesting(name, number, suspect=suspect, shrink_only=flag and number == 1))
         found.append(idle(name, number, suspect=suspect, counted=flag))
     return found
 
@@ -233,14 +242,14 @@ CONDITIONS = st.builds(
 
 @settings(derandomize=True, max_examples=500)
 @given(LIVE, PREVIOUS, CONDITIONS)
-def test_the_rules_hold_in_any_situation(
+def test_the_quorum_rules_hold_for_random_member_states(
     statuses: tuple[MemberStatus | None, ...], previous: QuorumClaim | None, conditions: Conditions
 ) -> None:
     live = [status for status in statuses if status is not ABSENT]
     conditions = replace(conditions, claimed=conditions.claimed and previous is not None)
     outcome = decide(live, previous, conditions)
     by_all = formed_by_all([None if m.suspect else m.request for m in live], conditions)
-    assert by_all in (None, outcome), "the short way leads elsewhere"
+    assert by_all in (None, outcome), "the fast path disagrees with decide()"
     was_in = set(previous.members) if previous else set()
     incumbents = {m.replica_id for m in live if (m.replica_id, m.incarnation) in was_in}
     waiting = {m.replica_id for m in live if m.request and not m.suspect}
@@ -255,11 +264,11 @@ def test_the_rules_hold_in_any_situation(
         assert outcome.have < outcome.need
         assert set(outcome.missing) <= {m.replica_id for m in live} - waiting
         assert outcome.only_for_stragglers <= enough_ask
-        assert not (enough_ask and incumbents and incumbents <= waiting), "previous members are held up"
+        assert not (enough_ask and incumbents and incumbents <= waiting), "previous members are blocked"
         assert not (enough_ask and conditions.join_timeout_expired and not conditions.settling)
         return
     formed = [p.replica_id for p in outcome.participants]
-    assert formed == sorted(waiting), "every candidate, no one else, each once, in order"
+    assert formed == sorted(waiting), "exactly the candidates, in sorted order"
     assert enough_ask
     assert set(outcome.excluded) == incumbents - waiting
     left_behind = {m.replica_id for m in live} - waiting

@@ -36,13 +36,13 @@ class Nodes(Scenario):
         for name in names:
             self.join(f"{RUN}:{name}")
             self.trainers[name] = self.trainers.pop(f"{RUN}:{name}")
-            self.ask_place(name, **offer)
+            self.request_round(name, **offer)
 
     @property
     def offer(self) -> NodeOffer:
         return NodeOffer("10.0.0.1", 29500, 2, None, self.limits)
 
-    def ask_place(self, *names: str, **offer: Any) -> None:
+    def request_round(self, *names: str, **offer: Any) -> None:
         for name in names:
             self.report(name, offer=self.offer._replace(**offer))
 

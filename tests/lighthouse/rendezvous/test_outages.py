@@ -84,7 +84,7 @@ def test_two_replicas_are_not_evicted_in_favor_of_each_other():
     nodes = running_nodes("a", "b")
     for name in ("v", "w"):
         nodes.join(f"rdzv/other:{name}")
-        nodes.ask_place(
+        nodes.request_round(
             f"rdzv/other:{name}", keep_alive_s=KEEP_ALIVE_S, replica=HostedReplica(JOB, "b", 600.0)
         )
     nodes.silence("y", "rdzv/other:w")

@@ -73,14 +73,14 @@ class TestForming:
         assert nodes.expect("a", RoundFormed).round.id.number == 1
 
 
-class TestCallingOff:
+class TestCanceling:
     def test_a_node_failure_cancels_the_round_and_the_other_nodes_continue(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
         nodes.kill("b")
         assert nodes.status("a").called_off == "b was lost: killed by SIGKILL"
-        nodes.ask_place("a")
+        nodes.request_round("a")
         formed = nodes.expect_round("a")
         assert (formed.id.number, formed.restart_count) == (2, 0)
         assert nodes.status("a").called_off == ""
@@ -90,9 +90,9 @@ class TestCallingOff:
         nodes.start("a", "b", "c")
         nodes.expect_round("a", "b", "c")
         nodes.kill("a")
-        nodes.ask_place("c")
+        nodes.request_round("c")
         assert nodes.reason("c") is RoundReason.NODES_MISSING
-        nodes.ask_place("b")
+        nodes.request_round("b")
         nodes.expect_round("c", "b")  # b keeps its rank, c fills the gap
 
     def test_the_wait_for_nodes_to_stop_their_workers_is_bounded(self) -> None:
@@ -100,15 +100,15 @@ class TestCallingOff:
         nodes.start("a")
         nodes.expect_round("a")
         nodes.start("b", "c")
-        nodes.ask_place("a")
+        nodes.request_round("a")
         nodes.expect_round("a", "b", "c")
         nodes.kill("a")
-        nodes.ask_place("c")
+        nodes.request_round("c")
         nodes.advance(STOP_S - 0.1)
         nodes.expect_no_round()
         nodes.advance(0.2)
         nodes.expect_round("c")
-        nodes.ask_place("b")
+        nodes.request_round("b")
         assert nodes.status("c").called_off == "b is waiting to join"
 
     def test_a_new_node_restarts_a_round_that_is_not_full(self) -> None:
@@ -118,7 +118,7 @@ class TestCallingOff:
         nodes.expect_round("a")
         nodes.start("b")
         assert nodes.status("a").called_off == "b is waiting to join"
-        nodes.ask_place("a")
+        nodes.request_round("a")
         nodes.expect_round("a", "b")
 
     def test_a_spare_waits_and_replaces_a_failed_node(self) -> None:
@@ -128,7 +128,7 @@ class TestCallingOff:
         assert nodes.reason("spare") is RoundReason.GOES_ON
         nodes.kill("a")
         assert nodes.reason("spare") is RoundReason.TOO_FEW_NODES
-        nodes.ask_place("b")
+        nodes.request_round("b")
         nodes.expect_round("spare", "b")
 
     def test_a_spare_does_not_displace_a_live_node(self) -> None:
@@ -136,7 +136,7 @@ class TestCallingOff:
         nodes.start("s", "t")
         nodes.kill("a")
         assert nodes.reason("s") is RoundReason.NODES_MISSING
-        nodes.ask_place("b")
+        nodes.request_round("b")
         nodes.expect_round("s", "b")
         nodes.expect_nothing("t", RoundFormed)
 
@@ -167,14 +167,14 @@ class TestKeepAlive:
         nodes.advance(0.4)
         assert nodes.status("a").called_off
 
-    def test_proven_exit_is_immediate(self, nodes) -> None:
+    def test_an_exit_report_cancels_the_round_without_waiting_for_the_keep_alive(self, nodes) -> None:
         nodes.kill("b")
         assert "SIGKILL" in nodes.status("a").called_off
 
     def test_disconnected_node_does_not_delay_a_restart(self, nodes) -> None:
         nodes.cut("b")
         nodes.report("a", failure="connection reset")
-        nodes.ask_place("a")
+        nodes.request_round("a")
         nodes.advance(SETTINGS.disconnect_grace_s + 0.1)
         assert nodes.expect_round("a").restart_count == 0
 
@@ -185,7 +185,7 @@ class TestFailures:
         nodes.report("b", failure="exit code 1 (local rank 0)")
         nodes.report("a", failure="connection reset")
         assert nodes.status("a").called_off == "workers failed on b: exit code 1 (local rank 0)"
-        nodes.ask_place("a", "b")
+        nodes.request_round("a", "b")
         assert nodes.expect_round("a", "b").restart_count == 1
 
     def test_worker_failures_caused_by_a_lost_node_do_not_count_as_a_restart(self) -> None:
@@ -194,7 +194,7 @@ class TestFailures:
         nodes.expect_round("a", "b")
         nodes.kill("b")
         nodes.report("a", failure="connection reset")
-        nodes.ask_place("a")
+        nodes.request_round("a")
         assert nodes.expect_round("a").restart_count == 0
 
     def with_one_restart(self) -> Nodes:
@@ -204,19 +204,19 @@ class TestFailures:
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
         nodes.report("a", failure="exit code 1")
-        nodes.ask_place("a", "b")
+        nodes.request_round("a", "b")
         nodes.expect_round("a", "b")
         return nodes
 
-    def test_the_run_ends_when_the_budget_is_spent(self) -> None:
+    def test_the_run_fails_when_the_restart_limit_is_exceeded(self) -> None:
         nodes = self.with_one_restart()
         nodes.trainer("b").inbox.clear()
         nodes.report("b", failure="exit code 1")
-        assert all(status.answers == 0 for status in nodes.trainer("b").inbox), "it must wait for the verdict"
+        assert all(status.answers == 0 for status in nodes.trainer("b").inbox), "the answer is delayed"
         nodes.advance(SETTINGS.disconnect_grace_s)
         assert nodes.status("a").end is RunEnd.FAILED
         assert nodes.status("a").end_reason == "restart limit (1) reached: workers failed on b: exit code 1"
-        nodes.ask_place("a", "b")
+        nodes.request_round("a", "b")
         nodes.expect_no_round()
 
     def test_a_worker_failure_just_before_a_node_loss_is_detected_does_not_end_the_run(self) -> None:
@@ -224,7 +224,7 @@ class TestFailures:
         nodes.report("a", failure="connection reset")
         nodes.cut("b")
         nodes.advance(SETTINGS.disconnect_grace_s + 0.1)
-        nodes.ask_place("a")
+        nodes.request_round("a")
         assert nodes.expect_round("a").restart_count == 1
         assert nodes.status("a").end is RunEnd.OPEN
 
@@ -236,7 +236,7 @@ class TestEnding:
         nodes.report("a", finish=Finish.FOR_NOW)
         nodes.kill("b")
         assert nodes.status("a").end is RunEnd.OPEN
-        nodes.ask_place("a")
+        nodes.request_round("a")
         nodes.expect_round("a", "spare")
 
     def test_run_fails_if_too_few_nodes_can_restart(self) -> None:
@@ -273,9 +273,9 @@ class TestEnding:
         nodes.expect_round("a", "b")
         nodes.report("a", finish=Finish.FOR_NOW)
         nodes.report("b", failure="exit code 1")
-        nodes.ask_place("b")
+        nodes.request_round("b")
         nodes.expect_no_round()
-        nodes.ask_place("a")
+        nodes.request_round("a")
         nodes.expect_round("a", "b")
 
     def test_permanently_finished_nodes_are_not_awaited(self) -> None:
@@ -284,7 +284,7 @@ class TestEnding:
         nodes.expect_round("a", "b")
         nodes.report("a", finish=Finish.FOR_GOOD)
         nodes.report("b", failure="exit code 1")
-        nodes.ask_place("b")
+        nodes.request_round("b")
         nodes.expect_round("b")
         assert nodes.status("a").end is RunEnd.OPEN
         nodes.report("b", finish=Finish.FOR_GOOD)
@@ -298,7 +298,7 @@ class TestEnding:
         nodes.start("b")
         assert nodes.status("b").end is RunEnd.OPEN
         nodes.leave("a")
-        nodes.ask_place("b")
+        nodes.request_round("b")
         nodes.expect_round("b")
 
     def test_the_first_node_to_end_the_run_decides_its_result(self) -> None:
@@ -317,12 +317,12 @@ class TestEnding:
 
 
 class TestRanks:
-    def test_ranks_stay_and_gaps_are_filled(self) -> None:
+    def test_surviving_nodes_keep_their_ranks_and_new_nodes_fill_the_gaps(self) -> None:
         nodes = Nodes("3:3")
         nodes.start("a", "b", "c")
         nodes.expect_round("a", "b", "c")
         nodes.kill("b")
-        nodes.ask_place("c", "a")
+        nodes.request_round("c", "a")
         nodes.start("d")
         nodes.expect_round("a", "d", "c")
 
@@ -338,7 +338,7 @@ class TestRanks:
         nodes.start("a", "b", node_rank=1)
         assert nodes.expect("b", Rejected).text.startswith("node rank 1 ")
         nodes.kill("a")
-        nodes.ask_place("b", node_rank=1)
+        nodes.request_round("b", node_rank=1)
         nodes.expect_nothing("b", Rejected)
 
 
@@ -376,7 +376,7 @@ def test_a_large_job_restarts_with_a_linear_number_of_name_comparisons() -> None
                 b"", incarnation, serial, serial - 1, offer, Finish.NOT_YET, "", RunEnd.OPEN, "", None
             )
             assert run.report(b"peer", name, report) is None
-        run.look(live, {}, settling=False)
+        run.update(live, {}, settling=False)
         assert isinstance(run.form(live, 1, settling=False), Round)
     assert CountedName.compared < 10 * count
 
@@ -385,7 +385,7 @@ def test_nodes_of_different_runs_do_not_form_a_round() -> None:
     nodes = Nodes("2:2")
     nodes.start("a")
     nodes.join("rdzv/job2:b")
-    nodes.ask_place("rdzv/job2:b")
+    nodes.request_round("rdzv/job2:b")
     nodes.expect_no_round()
 
 

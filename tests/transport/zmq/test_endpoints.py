@@ -45,7 +45,7 @@ def member(lighthouse: ZmqLighthouseTransport) -> Iterator[ZmqMemberTransport]:
 
 
 @pytest.fixture
-def stranger() -> Iterator[Callable[..., zmq.Socket]]:
+def raw_socket() -> Iterator[Callable[..., zmq.Socket]]:
     """Yield a factory for raw ZeroMQ sockets that ignore ProcGuard's protocol."""
     context = zmq.Context()
     kept: list[zmq.Socket] = []  # garbage collection would close them
@@ -114,7 +114,7 @@ def free_port() -> int:
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             socket.create_server(("127.0.0.1", port + 1)).close()
             return port
-    raise AssertionError("no two neighbouring ports are free")
+    raise AssertionError("no two consecutive ports are free")
 
 
 def test_the_notice_port_is_the_next_one(free_port):
@@ -129,15 +129,15 @@ def test_a_port_in_use_is_named_with_a_suggested_fix(lighthouse):
 
 
 def test_the_port_in_use_error_mentions_the_ephemeral_range_if_it_applies(tmp_path, monkeypatch, free_port):
-    monkeypatch.setattr(sockets, "LENT_PORTS_FILE", tmp_path / "range")
-    told = {}
+    monkeypatch.setattr(sockets, "EPHEMERAL_PORTS_FILE", tmp_path / "range")
+    reported = {}
     for first in (free_port, free_port + 1):
         (tmp_path / "range").write_text(f"{first}\t{first + 9}\n")
         with socket.create_server(("127.0.0.1", free_port)), pytest.raises(UsageError) as caught:
             ZmqLighthouseTransport("127.0.0.1", free_port)
-        told[first - free_port] = str(caught.value)
-    assert f"{free_port} to {free_port + 9}" in told[0]
-    assert "outside" not in told[1]
+        reported[first - free_port] = str(caught.value)
+    assert f"{free_port} to {free_port + 9}" in reported[0]
+    assert "outside" not in reported[1]
 
 
 def test_a_notice_port_in_use_is_named_and_the_other_freed(free_port):
@@ -178,7 +178,7 @@ def test_an_invalid_host_is_rejected(host):
         ("::", "127.0.0.1"),
     ],
 )
-def test_names_and_both_families_reach_each_other(bind, host):
+def test_members_connect_by_host_name_ipv4_and_ipv6(bind, host):
     if ":" in bind + host and not _has_ipv6():
         pytest.skip("no IPv6 here")
     lighthouse = ZmqLighthouseTransport(bind, 0)
@@ -244,7 +244,7 @@ def test_a_tcp_self_connection_is_replaced(lighthouse, member):
     assert introduce(lighthouse, member) != peer
 
 
-def test_without_a_free_descriptor_the_connection_stays_until_one_is_free(lighthouse, member, monkeypatch):
+def test_reconnect_keeps_the_old_connection_while_no_descriptor_is_free(lighthouse, member, monkeypatch):
     def too_many(*_):
         raise zmq.ZMQError(errno.EMFILE)
 
@@ -300,18 +300,18 @@ def test_an_unresolvable_host_does_not_raise():
 # --- misbehaving peers ---------------
 
 
-def test_frames_under_a_chosen_routing_id_are_dropped(lighthouse, member, stranger):
+def test_frames_under_a_chosen_routing_id_are_dropped(lighthouse, member, raw_socket):
     for chosen in (b"me", b"\0", b"\0abc", b"\0abcde"):
-        stranger(zmq.DEALER, lighthouse.port, routing_id=chosen).send(b"chosen")
-    plain = stranger(zmq.DEALER, lighthouse.port)
+        raw_socket(zmq.DEALER, lighthouse.port, routing_id=chosen).send(b"chosen")
+    plain = raw_socket(zmq.DEALER, lighthouse.port)
     plain.send(b"plain")
     assert [at.payload for at in arrived(lighthouse, Frame)] == [b"plain"]
     assert lighthouse.drain(100) == []
 
 
-def test_the_id_of_another_peer_cannot_be_taken(lighthouse, member, stranger):
+def test_the_id_of_another_peer_cannot_be_taken(lighthouse, member, raw_socket):
     peer = introduce(lighthouse, member)
-    thief = stranger(zmq.DEALER, lighthouse.port, routing_id=peer)
+    thief = raw_socket(zmq.DEALER, lighthouse.port, routing_id=peer)
     thief.send(b"stolen")
     member.send(b"mine")
     assert arrived(lighthouse, Frame) == [Frame(peer, b"mine")]
@@ -322,16 +322,18 @@ def test_the_id_of_another_peer_cannot_be_taken(lighthouse, member, stranger):
 
 
 @pytest.mark.parametrize("count_max", [1, 2, 3, 100])
-def test_multipart_messages_are_dropped_without_losing_other_frames(lighthouse, member, stranger, count_max):
+def test_multipart_messages_are_dropped_without_losing_other_frames(
+    lighthouse, member, raw_socket, count_max
+):
     peer = introduce(lighthouse, member)
-    rude = stranger(zmq.DEALER, lighthouse.port)
+    misbehaving = raw_socket(zmq.DEALER, lighthouse.port)
     for parts in range(2, 30):
-        rude.send_multipart([b"part", peer, b"forged"] * parts)
-        rude.send_multipart([b"part", peer] * parts)
-        rude.send(b"single")
+        misbehaving.send_multipart([b"part", peer, b"forged"] * parts)
+        misbehaving.send_multipart([b"part", peer] * parts)
+        misbehaving.send(b"single")
         member.send(b"%d" % parts)
     member.send(b"end")
-    rude.send(b"rude end")
+    misbehaving.send(b"rude end")
     found: list[Inbound] = []
     while len(found) < 28 * 2 + 2:
         found += arrived(lighthouse, Frame, count_max)
@@ -358,52 +360,52 @@ def test_a_member_drops_answers_of_several_parts():
         context.destroy(linger=0)
 
 
-def test_a_shared_topic_is_subscribed_and_unsubscribed_once(lighthouse, stranger):
+def test_a_shared_topic_is_subscribed_and_unsubscribed_once(lighthouse, raw_socket):
     """The subscribers reach different, independent sockets of the notice port."""
-    listeners = [stranger(zmq.XSUB, lighthouse.notice_port, linger=0) for _ in range(3 * SOCKETS_COUNT)]
+    listeners = [raw_socket(zmq.XSUB, lighthouse.notice_port, linger=0) for _ in range(3 * SOCKETS_COUNT)]
     for n, listener in enumerate(listeners):
         listener.send(b"\1shared")
         listener.send(b"\1own %d" % n)
     own = {Subscribed(b"own %d" % n) for n in range(len(listeners))}
-    told = several(lighthouse, Subscribed, 1 + len(listeners))
-    assert sorted(told) == sorted([Subscribed(b"shared"), *own])
-    assert len(lighthouse._notices._holders) == 1 + len(listeners)
-    assert lighthouse._notices._holders[b"shared"] > 1, "they are shared out"
+    reported = several(lighthouse, Subscribed, 1 + len(listeners))
+    assert sorted(reported) == sorted([Subscribed(b"shared"), *own])
+    assert len(lighthouse._notices._subscribers) == 1 + len(listeners)
+    assert lighthouse._notices._subscribers[b"shared"] > 1, "the subscribers are spread over sockets"
 
     lighthouse.publish(b"shared: news")
     assert all(listener.poll(DEADLINE_S * 1000) for listener in listeners)
     for listener in listeners:
         listener.close()
-    told = several(lighthouse, Unsubscribed, 1 + len(listeners))
-    assert sorted(told) == sorted([Unsubscribed(b"shared"), *(Unsubscribed(one.topic) for one in own)])
-    assert not lighthouse._notices._holders
+    reported = several(lighthouse, Unsubscribed, 1 + len(listeners))
+    assert sorted(reported) == sorted([Unsubscribed(b"shared"), *(Unsubscribed(one.topic) for one in own)])
+    assert not lighthouse._notices._subscribers
 
 
-def test_a_frame_over_the_limit_cuts_off_only_its_sender(lighthouse, member, stranger):
-    rude = stranger(zmq.DEALER, lighthouse.port)
-    rude.send(bytes(FRAME_BYTES_MAX + 1))
-    rude.send(b"after")
+def test_a_frame_over_the_limit_cuts_off_only_its_sender(lighthouse, member, raw_socket):
+    misbehaving = raw_socket(zmq.DEALER, lighthouse.port)
+    misbehaving.send(bytes(FRAME_BYTES_MAX + 1))
+    misbehaving.send(b"after")
     peer = introduce(lighthouse, member)
     member.send(b"still here")
     assert [at for at in arrived(lighthouse, Frame) if isinstance(at, Frame)] == [Frame(peer, b"still here")]
 
 
-def test_only_single_part_messages_from_subscribers_are_accepted(lighthouse, stranger):
-    rude = stranger(zmq.XSUB, lighthouse.notice_port)
-    rude.send_multipart([b"hello", b"there"])
-    rude.send_multipart([b"one", b"two", b"three"])
-    rude.send(b"")
-    rude.send(b"\2")
-    rude.send(b"\1topic")
+def test_only_single_part_messages_from_subscribers_are_accepted(lighthouse, raw_socket):
+    misbehaving = raw_socket(zmq.XSUB, lighthouse.notice_port)
+    misbehaving.send_multipart([b"hello", b"there"])
+    misbehaving.send_multipart([b"one", b"two", b"three"])
+    misbehaving.send(b"")
+    misbehaving.send(b"\2")
+    misbehaving.send(b"\1topic")
     assert arrived(lighthouse, Subscribed) == [OneWayFrame(b""), OneWayFrame(b"\2"), Subscribed(b"topic")]
-    rude.close(linger=0)
+    misbehaving.close(linger=0)
     assert arrived(lighthouse, Unsubscribed) == [Unsubscribed(b"topic")]
 
 
-def test_an_oversized_topic_is_not_subscribed(lighthouse, stranger):
-    rude = stranger(zmq.SUB, lighthouse.notice_port)
-    rude.subscribe(b"x" * (SUBSCRIPTION_BYTES_MAX + 1))
-    fair = stranger(zmq.SUB, lighthouse.notice_port)
+def test_an_oversized_topic_is_not_subscribed(lighthouse, raw_socket):
+    misbehaving = raw_socket(zmq.SUB, lighthouse.notice_port)
+    misbehaving.subscribe(b"x" * (SUBSCRIPTION_BYTES_MAX + 1))
+    fair = raw_socket(zmq.SUB, lighthouse.notice_port)
     fair.subscribe(b"y" * (SUBSCRIPTION_BYTES_MAX // 2))
     assert arrived(lighthouse, Subscribed) == [Subscribed(b"y" * (SUBSCRIPTION_BYTES_MAX // 2))]
 
@@ -413,7 +415,7 @@ READY = b"\x04\x1c\x05READY\x0bSocket-Type\0\0\0\x06DEALER"
 
 
 @pytest.mark.parametrize("opening", [b"", GREETING, GREETING + READY], ids=["raw", "greeted", "ready"])
-def test_garbage_on_the_wire_stops_nothing(lighthouse, opening):
+def test_the_lighthouse_keeps_serving_after_garbage_input(lighthouse, opening):
     rng = random.Random(3)
     for _ in range(30):
         for port in (lighthouse.port, lighthouse.notice_port):
@@ -428,7 +430,7 @@ def test_garbage_on_the_wire_stops_nothing(lighthouse, opening):
     member.close()
 
 
-def test_a_large_answer_to_many_is_held_once():
+def test_a_large_answer_to_many_peers_is_stored_only_once():
     output = run(
         f"""
         import resource, socket
@@ -487,8 +489,8 @@ def test_a_client_that_closes_silently_is_reported_as_a_health_check(lighthouse)
     assert "health check" in failed.text
 
 
-def test_a_subscriber_on_the_wrong_port_is_reported(lighthouse, stranger):
-    stranger(zmq.SUB, lighthouse.port).subscribe(b"")
+def test_a_subscriber_on_the_wrong_port_is_reported(lighthouse, raw_socket):
+    raw_socket(zmq.SUB, lighthouse.port).subscribe(b"")
     [failed] = arrived(lighthouse, HandshakeFailed)  # either end may disconnect first
     assert f"port {lighthouse.port}" in failed.text
 
@@ -512,7 +514,7 @@ def monitored(event: zmq.Event, value: int) -> bytes:
 def test_each_handshake_failure_is_reported_once():
     handshakes = Handshakes(29510, 29511)
 
-    def told(*events: tuple[zmq.Event, int]) -> list[str]:
+    def reported(*events: tuple[zmq.Event, int]) -> list[str]:
         return [text for text in (handshakes.failure(monitored(*event)) for event in events) if text]
 
     accepted, succeeded, ended = (
@@ -521,22 +523,22 @@ def test_each_handshake_failure_is_reported_once():
         zmq.EVENT_DISCONNECTED,
     )
     failed, refused = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    assert told((accepted, 7), (succeeded, 0), (ended, 7)) == []
-    [text] = told((accepted, 7), (failed, errno.EAGAIN), (ended, 7))
+    assert reported((accepted, 7), (succeeded, 0), (ended, 7)) == []
+    [text] = reported((accepted, 7), (failed, errno.EAGAIN), (ended, 7))
     assert "5 s without a handshake" in text
-    [text] = told((accepted, 7), (failed, errno.EPIPE), (ended, 7))
+    [text] = reported((accepted, 7), (failed, errno.EPIPE), (ended, 7))
     assert "before its handshake" in text
-    [text] = told((accepted, 7), (refused, 0x11000002), (ended, 7))
+    [text] = reported((accepted, 7), (refused, 0x11000002), (ended, 7))
     assert "it has a key" in text
-    [text] = told((accepted, 7), (accepted, 8), (ended, 7), (succeeded, 0), (ended, 8))
+    [text] = reported((accepted, 7), (accepted, 8), (ended, 7), (succeeded, 0), (ended, 8))
     assert "HTTP" in text
-    assert told((accepted, 7), (accepted, 8), (succeeded, 0), (ended, 7), (ended, 8)) == []
+    assert reported((accepted, 7), (accepted, 8), (succeeded, 0), (ended, 7), (ended, 8)) == []
 
 
 # --- processes, threads, signals
 
 
-def test_a_signal_handler_can_wake(lighthouse):
+def test_a_signal_handler_can_interrupt_a_wait(lighthouse):
     before = signal.signal(signal.SIGALRM, lambda *_: lighthouse.wake())
     began = time.monotonic()
     try:
@@ -547,7 +549,7 @@ def test_a_signal_handler_can_wake(lighthouse):
     assert time.monotonic() - began < DEADLINE_S / 2
 
 
-def test_a_forked_child_closes_and_collects_without_harm():
+def test_closing_or_garbage_collecting_a_transport_in_a_forked_child_does_not_affect_the_parent():
     output = run(
         """
         import os, sys, warnings
@@ -606,7 +608,7 @@ def test_a_forked_child_holds_no_connection_and_no_port():
     assert output == ""
 
 
-def test_a_process_that_forgets_to_close_still_ends():
+def test_a_process_exits_even_if_its_transports_are_not_closed():
     run(
         """
         import warnings
@@ -622,7 +624,7 @@ def test_a_process_that_forgets_to_close_still_ends():
     )
 
 
-def test_close_gives_up_on_a_lighthouse_that_does_not_answer():
+def test_close_returns_even_if_the_lighthouse_does_not_answer():
     with socket.create_server(("127.0.0.1", 0)) as mute:
         for port in (mute.getsockname()[1], 1):
             member = ZmqMemberTransport("127.0.0.1", port)

@@ -194,7 +194,7 @@ def test_an_allow_list_writable_by_others_is_rejected(keys: Keys) -> None:
         read_server(keys.directory)
 
 
-def test_what_is_not_there(keys: Keys, tmp_path: Path) -> None:
+def test_a_missing_key_file_or_directory_raises_config_error(keys: Keys, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot be read .*procguard keys new"):
         read_server(tmp_path / "nowhere")
     with pytest.raises(ConfigError, match="cannot be read"):
@@ -219,7 +219,7 @@ def test_an_inaccessible_key_directory_raises_config_error(
     ):
         with pytest.raises(ConfigError, match=f"^{keys.directory}.*: Permission denied"):
             attempt()
-    assert find_person(keys.path("a")) == keys.path("a"), "who reads it says what is wrong"
+    assert find_person(keys.path("a")) == keys.path("a"), "the error is left to read_member"
 
 
 def test_the_wrong_kind_of_key_file_raises_config_error(keys: Keys, tmp_path: Path) -> None:
@@ -326,7 +326,7 @@ def test_a_broken_allow_list_leaves_the_previous_one_in_effect(keys: Keys) -> No
     allowed = AllowList(path)
     path.write_text("half a li")
     assert "Failed to reload" in allowed.refresh()
-    assert allowed.refresh() == "", "said once"
+    assert allowed.refresh() == "", "the error is reported only once"
     assert allowed.find(keys.member().public)
     path.unlink()
     assert "Failed to reload" in allowed.refresh()
@@ -343,7 +343,7 @@ def test_a_list_that_cannot_be_read_for_a_moment_is_tried_again(
     revoke_key(keys.directory, "a")
     monkeypatch.setattr(Path, "open", too_many)
     assert "Too many open files" in allowed.refresh()
-    assert allowed.refresh() == "", "said once"
+    assert allowed.refresh() == "", "the error is reported only once"
     assert allowed.find(a.public)
     monkeypatch.undo()
     assert "1 revoked (a)" in allowed.refresh()

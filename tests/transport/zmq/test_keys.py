@@ -119,9 +119,9 @@ def test_an_unlisted_key_is_rejected_on_both_ports(lighthouse, keys):
     b = keys.member("b")
     revoke_key(keys.directory, "b")
     lighthouse._authenticator.refresh()
-    with member(lighthouse, b) as stranger, member(lighthouse, keys.member()) as a:
-        stranger.send(b"stranger")
-        stranger.listen(lighthouse.notice_port, [b"topic"])
+    with member(lighthouse, b) as unauthorized, member(lighthouse, keys.member()) as a:
+        unauthorized.send(b"stranger")
+        unauthorized.listen(lighthouse.notice_port, [b"topic"])
         refused = first(lighthouse, KeyRefused)
         assert refused.counter == "refused keys"
         assert f"key {fingerprint(b.public)} from 127.0.0.1 was rejected" in refused.text
@@ -137,24 +137,24 @@ def test_no_state_is_kept_for_rejected_peers(lighthouse, keys, tmp_path):
     with served(lighthouse) as found:
         for n in range(5):
             own = read_member(tmp_path / "other" / "members" / f"m{n}.key")
-            stranger = MemberKeys("x", Listed(MEMBER, "x"), own.public, own._secret, keys.server.public)
-            assert "rejected this key" in explanation(lighthouse, stranger)
+            unauthorized = MemberKeys("x", Listed(MEMBER, "x"), own.public, own._secret, keys.server.public)
+            assert "rejected this key" in explanation(lighthouse, unauthorized)
     assert len({at.text for at in found if isinstance(at, KeyRefused)}) == 5
     assert lighthouse._plain_members == set()
     assert vars(lighthouse._authenticator).keys() == {"_allowed", "socket", "news"}
 
 
 def test_a_peer_without_a_key_is_rejected(lighthouse, keys):
-    with member(lighthouse, None) as stranger, member(lighthouse, keys.member()) as a:
-        stranger.send(b"stranger")
+    with member(lighthouse, None) as unauthorized, member(lighthouse, keys.member()) as a:
+        unauthorized.send(b"stranger")
         assert "PROCGUARD_KEYS" in first(lighthouse, HandshakeFailed).text
         a.send(b"member")
         assert frames(until(lighthouse, frames)) == [b"member"]
 
 
 def test_a_lighthouse_without_keys_reports_a_member_with_a_key(plain, keys):
-    with member(plain, keys.member()) as stranger:
-        stranger.send(b"stranger")
+    with member(plain, keys.member()) as unauthorized:
+        unauthorized.send(b"stranger")
         text = first(plain, HandshakeFailed).text
         assert "PROCGUARD_KEYS" in text
         assert "authentication is disabled" in text
@@ -176,14 +176,14 @@ PARTS_MANY = 100
 def test_frames_before_the_handshake_completes_are_not_buffered(lighthouse, keys, greeting):
     """Without keys, libzmq would buffer every part of a multipart message that never ends."""
     part = b"\x03" + FRAME_BYTES_MAX.to_bytes(8, "big") + bytes(FRAME_BYTES_MAX)
-    with socket.create_connection(("127.0.0.1", lighthouse.port), timeout=DEADLINE_S) as stranger:
+    with socket.create_connection(("127.0.0.1", lighthouse.port), timeout=DEADLINE_S) as unauthorized:
         taken = 0
         with suppress(ConnectionError):
-            stranger.sendall(greeting)
+            unauthorized.sendall(greeting)
             while taken < PARTS_MANY:
-                stranger.sendall(part)
+                unauthorized.sendall(part)
                 taken += 1
-        assert taken < PARTS_MANY, "the connection is cut instead"
+        assert taken < PARTS_MANY, "the lighthouse must close the connection"
     with member(lighthouse, keys.member()) as a:
         a.send(b"member")
         assert frames(until(lighthouse, frames)) == [b"member"]
@@ -192,7 +192,7 @@ def test_frames_before_the_handshake_completes_are_not_buffered(lighthouse, keys
 # --- a list that changes while the lighthouse runs
 
 
-def test_a_key_that_was_just_added_is_let_in_at_once(lighthouse, keys):
+def test_a_newly_added_key_is_accepted_immediately(lighthouse, keys):
     c = read_member(add_key(keys.directory, Listed(MEMBER, "c")))
     with member(lighthouse, c) as newcomer:
         newcomer.send(b"hello")
@@ -254,7 +254,7 @@ def explanation(lighthouse: ZmqLighthouseTransport, keys: MemberKeys | None) -> 
         return asking.explain()
 
 
-def test_each_side_of_a_mismatch_names_the_variable(lighthouse, plain, keys, tmp_path):
+def test_explain_describes_each_kind_of_key_mismatch(lighthouse, plain, keys, tmp_path):
     other = Keys(tmp_path / "other")
     b = keys.member("b")
     revoke_key(keys.directory, "b")
@@ -290,8 +290,8 @@ def test_only_ranks_that_hold_the_groups_key_are_served(keys):
     try:
         b = keys.member("b")
         posing = MemberKeys("x", Listed(MEMBER, "a"), b.public, b._secret, keys.member().public)
-        for stranger in (None, b.within_group(), posing):
-            ranks.append(asking_rank(server, stranger))
+        for unauthorized in (None, b.within_group(), posing):
+            ranks.append(asking_rank(server, unauthorized))
         ranks.append(asking_rank(server, keys.member().within_group()))
         got = []
         deadline = time.monotonic() + DEADLINE_S

@@ -77,6 +77,7 @@ def test_close_is_idempotent() -> None:
     server = ZmqRankServer("127.0.0.1")
     server.close()
     server.close()
+    assert server._context.closed
 
 
 def test_the_server_uses_the_given_bind_address_and_port(server: ZmqRankServer) -> None:
@@ -84,18 +85,18 @@ def test_the_server_uses_the_given_bind_address_and_port(server: ZmqRankServer) 
     with pytest.raises(UsageError, match=f"port {taken} on 127.0.0.1 is in use, by another program"):
         ZmqRankServer("elsewhere", bind="127.0.0.1", port=taken)
     server.close()
-    told = ZmqRankServer("elsewhere", bind="127.0.0.1", port=taken)
+    rebound = ZmqRankServer("elsewhere", bind="127.0.0.1", port=taken)
     try:
-        assert told.address == f"elsewhere:{taken}"
+        assert rebound.address == f"elsewhere:{taken}"
         one = ZmqMemberTransport("127.0.0.1", taken)
         one.send(b"hello")
-        assert [frame.payload for frame in drained(told, 1)] == [b"hello"]
+        assert [frame.payload for frame in drained(rebound, 1)] == [b"hello"]
         one.close()
     finally:
-        told.close()
+        rebound.close()
 
 
-def test_explaining_silence_does_not_send_it_the_lighthouse_probe(server):
+def test_explain_does_not_send_the_lighthouse_probe_to_a_group_server(server):
     """A group server never answers that probe, so each timeout would take a second longer."""
     host, _, port = server.address.rpartition(":")
     with closing(ZmqMemberTransport(host, int(port), is_lighthouse=False)) as client:

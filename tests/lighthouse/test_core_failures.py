@@ -34,7 +34,7 @@ ALIVE, SUSPECT, FAILED, LEFT = MemberState
 NO_PROCESS = Process("", "", 0, 0)
 
 
-class TestEnd:
+class TestFailuresAndDepartures:
     def test_an_exit_report_fails_a_member_immediately(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
@@ -109,9 +109,9 @@ class TestEnd:
         scenario.kill(a)
         scenario.expect(a, Ack)
         scenario.send(a.trainer_peer, a.hello())
-        refusal = scenario.expect(a, Rejected)
-        assert refusal.reason is Rejection.BURIED
-        assert "SIGKILL" in refusal.text
+        rejection = scenario.expect(a, Rejected)
+        assert rejection.reason is Rejection.BURIED
+        assert "SIGKILL" in rejection.text
         scenario.join("a")
         assert scenario.state("a") is ALIVE, "another process may have the name"
 
@@ -140,8 +140,8 @@ class TestEnd:
         a = scenario.join("a")
         scenario.leave("a")
         scenario.leave("a")
-        scenario.leave(stranger := scenario.new_trainer("stranger", incarnation=a.incarnation))
-        scenario.expect(stranger, Ack)
+        scenario.leave(unknown := scenario.new_trainer("stranger", incarnation=a.incarnation))
+        scenario.expect(unknown, Ack)
         scenario.expect(a, Ack)
         scenario.expect(a, Ack)
         scenario.expect_notice("a", CauseKind.LEFT)
@@ -184,13 +184,13 @@ class TestEnd:
         assert (notice.left, notice.left_in_good_order, scenario.state("a")) == (True, False, LEFT)
         assert (scenario.count("members that left"), scenario.count("members that failed")) == (1, 0)
 
-    @pytest.mark.parametrize("goodbye", [Scenario.kill, Scenario.leave])
-    def test_a_member_ends_only_once(self, goodbye) -> None:
+    @pytest.mark.parametrize("end", [Scenario.kill, Scenario.leave])
+    def test_a_member_ends_only_once(self, end) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=0.5)
         a.phase, a.stopped = Phase.COMPUTE, True
-        scenario.beat("a")
-        goodbye(scenario, "a")
+        scenario.send_heartbeat("a")
+        end(scenario, "a")
         scenario.notices.clear()
         state = scenario.state("a")
         scenario.step(TopicUnsubscribed(a.topic))
@@ -204,7 +204,7 @@ class TestEnd:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=1.0)
         a.stopped, a.phase = True, Phase.COMPUTE
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         scenario.silence("a")
         scenario.now += 5.0
         scenario.end_turn()
@@ -288,7 +288,7 @@ class TestStalled:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=0.3)
         a.phase = Phase.COMPUTE
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         a.stopped = True
         scenario.advance(0.5)
         scenario.expect_notice("a", CauseKind.STOPPED)
@@ -317,7 +317,7 @@ class TestEarlierIncarnations:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.kill("a")
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         assert scenario.state("a") is FAILED
         assert scenario.expect(a, Rejoin) == (a.token, a.incarnation, Cause(CauseKind.PROCESS_EXIT, signal=9))
 
@@ -333,21 +333,21 @@ class TestEarlierIncarnations:
         rejoin = scenario.expect(a, Rejoin)
         assert rejoin.incarnation == earlier.incarnation
         assert rejoin.cause.kind is CauseKind.HEARTBEAT_TIMEOUT
-        assert a.beating, "its present incarnation has not ended"
+        assert a.sends_heartbeats, "its current incarnation has not ended"
         scenario.silence("a")
         scenario.advance(0.95)
         scenario.send(a.listener_peer, earlier)
         scenario.advance(0.1)
-        assert scenario.state("a") is FAILED, "nor is a lease renewed by it"
+        assert scenario.state("a") is FAILED, "the stale heartbeat must not renew the lease"
 
     def test_a_heartbeat_of_a_superseded_process_gets_a_rejoin(self) -> None:
         scenario = Scenario()
         first = scenario.join("a")
         scenario.cut("a")
         scenario.join("a")
-        scenario.beat(first)
+        scenario.send_heartbeat(first)
         assert scenario.expect(first, Rejoin).cause.kind is CauseKind.SUPERSEDED
-        assert not first.beating
+        assert not first.sends_heartbeats
         scenario.ask(first)
         scenario.expect(first, Rejoin)
         scenario.expect_nothing(first, QuorumFormed)
@@ -391,7 +391,7 @@ class TestEarlierIncarnations:
         scenario.silence("a")
         scenario.advance(7.0)
         assert [m.replica_id for m in scenario.job().members] == ["b"]
-        scenario.beat("a")
+        scenario.send_heartbeat("a")
         scenario.expect(a, HelloWanted)
         assert scenario.expect(a, Rejoin).cause.kind is CauseKind.HEARTBEAT_TIMEOUT
         assert [m.replica_id for m in scenario.job().members] == ["b"]
@@ -418,9 +418,9 @@ class TestEarlierIncarnations:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.silence("a")
-        beat = a.heartbeat()
-        assert isinstance(beat, Heartbeat)
+        heartbeat = a.heartbeat()
+        assert isinstance(heartbeat, Heartbeat)
         for _ in range(12):
             scenario.advance(0.1)
-            scenario.send(b"copycat", beat._replace(token=b"copycat".ljust(16)))
+            scenario.send(b"copycat", heartbeat._replace(token=b"copycat".ljust(16)))
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
