@@ -8,16 +8,16 @@ docs/decisions/protocol.md).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Generic, NamedTuple, TypeVar, get_type_hints
+from functools import lru_cache
+from types import UnionType
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from msgspec import Struct, ValidationError
+from msgspec import Raw, Struct, ValidationError
 from msgspec.msgpack import Decoder, Encoder
 
 from procguard.errors import ProtocolError
 from procguard.wire.capabilities import downgrade
-from procguard.wire.known_claims import UnreadClaim, with_known_claims
-from procguard.wire.later_fields import without_later_fields
-from procguard.wire.messages import CAPABILITY_LEVEL, Hello, Welcome
+from procguard.wire.messages import CAPABILITY_LEVEL, Claim, Hello, Incarnation, QuorumClaim, Welcome
 from procguard.wire.protocol import KINDS, PROTOCOL_VERSION, Message
 
 M = TypeVar("M", bound=tuple[Any, ...])
@@ -56,6 +56,12 @@ _VERSION_AND_KIND = slice(1, 3)
 _ANOTHER_LENGTH = "Expected `array` of length"
 """msgspec's error text for a record with too few or too many fields."""
 
+_HEAD = 2
+"""The number of items before a message's fields: the version and the kind."""
+_CLAIM = _HEAD + Hello._fields.index("claim")
+_QUORUMS_CACHED = 4
+_quorum_of = lru_cache(_QUORUMS_CACHED)(Decoder(QuorumClaim | None).decode)
+_unpack = Decoder().decode
 _pack = Encoder(enc_hook=_as_built_in).encode
 _head_of = Decoder(_Head).decode
 
@@ -122,7 +128,7 @@ class Codec(Generic[M]):
             except ValidationError as error:
                 if _ANOTHER_LENGTH not in str(error):
                     raise
-                fields = fields_of(without_later_fields(frame, kind))
+                fields = fields_of(_without_later_fields(frame, kind))
             return tuple.__new__(kind, fields[2:])
         except Exception as error:  # noqa: BLE001  no invalid input may stop the lighthouse
             raise ProtocolError(_with_field(str(error), kind)) from None
@@ -158,8 +164,8 @@ class Codec(Generic[M]):
         if key not in self._decoders:
             fields_of: Callable[[bytes], tuple[Any, ...]] = Decoder(_frame_type(kind)).decode
             if kind is Hello:
-                unread = Decoder(_frame_type(kind, claim=UnreadClaim | None)).decode
-                fields_of = with_known_claims(unread, fields_of)
+                unread = Decoder(_frame_type(kind, claim=_UnreadClaim | None)).decode
+                fields_of = _with_claim_cache(unread, fields_of)
             self._decoders[key] = kind, fields_of
         return self._decoders[key]
 
@@ -179,6 +185,75 @@ class ClientCodec(Generic[M]):
         if isinstance(message, Welcome):
             self._level = message.capability_level
         return message
+
+
+def _without_later_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
+    """Drop the trailing fields that a later release has added to the frame's records.
+
+    This allows upgrading one side while the other keeps running. Field positions never change, so the known
+    fields come first. It is several times slower than normal decoding, so it is used only for such frames.
+    """
+    values = _unpack(frame)
+    return _pack([*values[:_HEAD], *_known_fields(values[_HEAD:], kind)])
+
+
+def _known_fields(value: Any, hint: Any) -> Any:
+    if not isinstance(value, list):
+        return value
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        return _known_fields(value, arguments[0])
+    if origin in (Union, UnionType):  # the only unions in messages are with None
+        (inner,) = [each for each in arguments if each is not type(None)]
+        return _known_fields(value, inner)
+    if origin is tuple:
+        kinds = arguments[:1] * len(value) if arguments[1:] == (...,) else arguments
+        return [*map(_known_fields, value, kinds), *value[len(kinds) :]]
+    if hasattr(hint, "_fields"):
+        return [
+            _known_fields(each, of_field) for each, of_field in zip(value, _field_types(hint), strict=False)
+        ]
+    return value
+
+
+@lru_cache
+def _field_types(record: Any) -> tuple[Any, ...]:
+    hints = get_type_hints(record, include_extras=True)
+    return tuple([hints[name] for name in record._fields])
+
+
+class _UnreadClaim(NamedTuple):
+    """A ``Claim`` whose quorum is not decoded yet."""
+
+    incarnation: Incarnation
+    quorum: Raw
+
+
+def _with_claim_cache(
+    unread: Callable[[bytes], tuple[Any, ...]], in_full: Callable[[bytes], tuple[Any, ...]]
+) -> Callable[[bytes], tuple[Any, ...]]:
+    """Return a decoder for the fields of a ``Hello`` that caches the decoded quorum claim.
+
+    After a lighthouse restart, every member sends the same list of its last quorum's members, which is 110 KB
+    for 5,000 members. Decoding every copy would take half a minute, and members repeat their Hello sooner.
+
+    Args:
+        unread: decodes the fields with an ``_UnreadClaim``.
+        in_full: decodes everything. It is the fallback after any error, and raises a descriptive one.
+    """
+
+    def fields_of(frame: bytes) -> tuple[Any, ...]:
+        try:
+            fields = unread(frame)
+            claim = fields[_CLAIM]
+            if claim is None:
+                return fields
+            known = Claim(claim.incarnation, _quorum_of(bytes(claim.quorum)))
+            return (*fields[:_CLAIM], known, *fields[_CLAIM + 1 :])
+        except Exception:  # noqa: BLE001  the full decoder reports whatever msgspec raised
+            return in_full(frame)
+
+    return fields_of
 
 
 def _last_field(kind: Any) -> str | None:

@@ -16,9 +16,8 @@ from typing import NamedTuple
 
 from procguard.lighthouse.rendezvous.formation import Candidate, decide, should_grow
 from procguard.lighthouse.rendezvous.notes import Notes
-from procguard.lighthouse.rendezvous.offers import _check_offer
 from procguard.lighthouse.rendezvous.store import Store
-from procguard.wire.messages import Cause, Incarnation, Rejected
+from procguard.wire.messages import Cause, Incarnation, Rejected, Rejection
 from procguard.wire.rendezvous_messages import (
     Finish,
     NodeOffer,
@@ -316,3 +315,33 @@ class Run:
 def _is_alive(node: Node | RoundNode, live: LiveNode | None) -> bool:
     """Return whether this incarnation of the node is alive."""
     return live is not None and live.incarnation == node.incarnation
+
+
+def _check_offer(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected | None:
+    """Return a rejection if the offer is invalid or conflicts with another live node's, or else None."""
+    limits = offer.limits
+    if not 1 <= limits.min_nodes <= limits.max_nodes:
+        return _conflict(
+            f"--nnodes {limits.min_nodes}:{limits.max_nodes} is invalid. Use MIN:MAX with 1 <= MIN <= MAX."
+        )
+    for name, other in others.items():
+        if other.limits != limits:
+            return _conflict(
+                f"this node has {_described(limits)}, but {name} has {_described(other.limits)}; "
+                "use the same settings on all nodes"
+            )
+        if offer.node_rank is not None and other.node_rank == offer.node_rank:
+            return _conflict(
+                f"node rank {offer.node_rank} is already used by {name}. Use a unique --node-rank."
+            )
+    return None
+
+
+def _conflict(text: str) -> Rejected:
+    return Rejected(Rejection.RUN_CONFLICT, text, "", 0)
+
+
+def _described(limits: RunLimits) -> str:
+    restarts = "unlimited" if limits.max_restarts is None else limits.max_restarts
+    nodes = f"{limits.min_nodes}:{limits.max_nodes} nodes"
+    return f"{nodes}, {restarts} restarts, last_call_timeout={limits.last_call_s:g}"
