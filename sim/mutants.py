@@ -478,16 +478,15 @@ MUTANTS = (
     ),
     Mutant(
         "missed notifications are not requested again",
-        "client.membership.session:Session._check_for_gap",
-        "if epoch == self._epoch and seq > self._seq and self._hello is not None:",
+        "client.membership.session:NoticeTracker.check_for_gap",
+        "if epoch == self.epoch and seq > self.seq and hello is not None:",
         "if False:",
     ),
     Mutant(
         "a listener sends heartbeats for the previous incarnation",
-        "client.membership.session:Session._joined",
-        "    self._incarnation, self._quorum = joined.hello.claim\n",
-        "    if self.state is SessionState.NEW:\n"
-        "        self._incarnation, self._quorum = joined.hello.claim\n",
+        "client.membership.session:Session._start_incarnation",
+        "    self._claim = joined.hello.claim\n",
+        "    if self.state is SessionState.NEW:\n        self._claim = joined.hello.claim\n",
     ),
     Mutant(
         "a listener that exited is not replaced",
@@ -497,8 +496,8 @@ MUTANTS = (
     ),
     Mutant(
         "heartbeats use only one connection",
-        "client.membership.session:Session._beat",
-        "self._beats_one_way = not self._beats_one_way",
+        "client.membership.session:HeartbeatSender.send",
+        "self._one_way = not self._one_way",
         "pass",
         _blocked_connections,
     ),

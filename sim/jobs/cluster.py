@@ -26,7 +26,7 @@ from sim.jobs.rank import Checkpoint, Rank
 from sim.jobs.system import virtual_system
 from sim.lighthouse import Lighthouse, WatchedCore
 from sim.listening import numbering
-from sim.member import World
+from sim.member import Checker, World
 from sim.network import Network, Path
 from sim.tasks import OsProcess
 
