@@ -3,6 +3,9 @@
 A mutant is a ProcGuard function with one piece of its source replaced. It is applied in a fresh process and
 run through schedules until an invariant fails. The unmodified code must pass. A surviving mutant shows a gap
 in the simulator's checks. If the text to replace no longer exists, update the mutant to match the code.
+
+Four mutations are omitted because another mechanism masks them: reading the inbox after the clock, dropping
+beacons, not repeating a request, and ignoring ``Rejoin``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,18 @@
 """The invariants of whole jobs, checked against what the processes do and not the lighthouse's record.
 
-- ``last-copy``: ProcGuard never terminates a replica that holds the only up-to-date state or could rejoin
-  without a restart, and a launcher reports every rollback that it can know about.
-- ``true-exit``: each launcher exits with the code for the job's actual outcome, and no replica trains or
-  overwrites the final checkpoint after the job has finished.
+``last-copy``: ProcGuard terminates a replica whose ranks are all alive only if another one holds its state,
+apart from the step in progress, and only if a part of the replica was absent for several seconds. A launcher
+reports every rollback of more than one step, unless the lighthouse and all launchers that saw the newest step
+have exited.
+
+``true-exit``: every launcher exits, with 0 only if training finished and with 143 after a requested stop.
+Once a replica has finished and exited successfully, the launchers exit with 0, and no other replica commits a
+step or replaces the final checkpoint. Processes that cannot know that the job has finished are exempt:
+
+- A launcher may exit with an error if the result never reached it and no process that knows it is left.
+- A quorum may train if it formed before the running lighthouse learned the result: the finisher was cut off,
+  or the lighthouse restarted after the finisher's launcher had exited.
+- A replica that was paused within a step may commit and save that step.
 """
 
 from __future__ import annotations
