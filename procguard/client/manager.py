@@ -28,7 +28,7 @@ from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
 from procguard.client.options import QUORUM_TIMEOUT, ManagerOptions, heals_divergence, parse_may_differ
-from procguard.client.step.process_group import ProcessGroup
+from procguard.client.step.process_group import ProcessGroup, as_process_group
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck
 from procguard.client.step.stop import scope_of
@@ -104,7 +104,7 @@ class Manager(Replica):
 
     def __init__(
         self,
-        pg: ProcessGroup,
+        pg: ProcessGroup | Any,
         load_state_dict: Callable[[Any], None] | None,
         state_dict: Callable[[], Any] | None,
         min_replica_size: int,
@@ -138,12 +138,7 @@ class Manager(Replica):
         on_nonfinite: Literal["ignore", "warn", "exclude"] | None = None,
     ) -> None:
         exit_by_error()
-        if not callable(getattr(pg, "advertise", None)):
-            kind = f"{type(pg).__module__}.{type(pg).__qualname__}"
-            raise UsageError(
-                f"pg is a {kind}, which this Manager cannot configure; use ProcessGroupGloo or "
-                "ProcessGroupNCCL from procguard.adapters.torch"
-            )
+        pg = as_process_group(pg)
         options = ManagerOptions.resolve(
             lighthouse_addr=lighthouse_addr,
             job_id=job_id,
@@ -186,7 +181,7 @@ class Manager(Replica):
             authenticates=options.keys is not None,
             on_nonfinite=options.on_nonfinite,
         )
-        host = hostname or getattr(pg, "given_host", None)
+        host = hostname or pg.given_host
         host = host or local_address_toward(
             options.lighthouse.host, options.lighthouse.port, options.connect_timeout.total_seconds()
         )
