@@ -89,7 +89,7 @@ def run_torchft_lighthouse(link: Link) -> None:
 
 
 def backward_times(setup: Setup, link: Link) -> list[float]:
-    """Time the backward pass without communication, while all ranks compete for the cores."""
+    """Time the backward pass without traffic between the replicas, while all ranks compete for the cores."""
     with Forked() as processes:
         job = Job(setup._replace(library="none"), link, processes)
         job.train(1)
@@ -127,15 +127,17 @@ def measure(
     difference_ppm = abs(ours.loss / theirs.loss - 1) * 1e6
     report.targets += [
         Target.at_most(
-            f"{mode}: step time over PyTorch's", TIME_RATIO, median(ours.step_s) / median(theirs.step_s)
+            f"{mode}: step time relative to PyTorch", TIME_RATIO, median(ours.step_s) / median(theirs.step_s)
         ),
         Target.at_most(
             f"{mode}: gradient copies per direction", GRADIENT_COPIES, median(ours.sent_bytes) / size
         ),
         Target.at_most(
-            f"{mode}: heal stall over state size / rate", STALL_RATIO, stall_s * rate / (STATE_COPIES * size)
+            f"{mode}: heal stall relative to the transfer time",
+            STALL_RATIO,
+            stall_s * rate / (STATE_COPIES * size),
         ),
-        Target.at_most(f"{mode}: loss difference from PyTorch's, ppm", LOSS_DIFFERENCE_PPM, difference_ppm),
+        Target.at_most(f"{mode}: loss difference from PyTorch (ppm)", LOSS_DIFFERENCE_PPM, difference_ppm),
     ]
 
 
@@ -167,14 +169,14 @@ def main(
     with ExitStack() as stack:
         directory, link = stack.enter_context(tempfile.TemporaryDirectory()), Link(stack)
         stack.enter_context(Forked()).start(run_lighthouse, link, directory)
-        setup = Setup("none", "plain", mib, batch, directory)
-        backward_s = backward_times(setup, link)
-        rate = mbit * 1e6 / 8 if mbit else gradient_bytes(mib) / median(backward_s)
-        link.limit(rate)
-        report.cases.append(Case.of("backward", PROCESSES, [each * 1000 for each in backward_s]))
-        report.cases.append(Case.of("link", PROCESSES, [rate * 8 / 1e6], unit="Mbit/s"))
         for mode in modes or ("plain", "fsdp"):
-            measure(report, setup._replace(mode=mode), link, rate, libraries, turns)
+            setup = Setup("none", mode, mib, batch, directory)
+            backward_s = backward_times(setup, link)
+            rate = mbit * 1e6 / 8 if mbit else gradient_bytes(mib) / median(backward_s)
+            link.limit(rate)
+            report.cases.append(Case.of(f"backward, {mode}", PROCESSES, [each * 1000 for each in backward_s]))
+            report.cases.append(Case.of(f"link, {mode}", PROCESSES, [rate * 8 / 1e6], unit="Mbit/s"))
+            measure(report, setup, link, rate, libraries, turns)
     report.show(as_json)
 
 

@@ -27,10 +27,15 @@ LIGHTHOUSE_PORT, STORE_PORT = 29510, 29600
 LIGHTHOUSE = f"{ADDRESSES[0]}:{LIGHTHOUSE_PORT}"
 TORCHFT_LIGHTHOUSE = f"{ADDRESSES[0]}:{LIGHTHOUSE_PORT + 10}"
 TIMEOUT = timedelta(minutes=10)
+HEAD_START_S = 0.2
+"""Lets the request of the replica that is behind arrive before the other begins its step, as after a restart.
+
+Otherwise the other replica would first discard a step that it began on the cached quorum.
+"""
 
 
 class Setup(NamedTuple):
-    """A job. The library "none" does not communicate, and shows how long the backward pass takes."""
+    """A job. With the library "none", the replicas train independently, to time the backward pass."""
 
     library: str
     mode: str
@@ -64,6 +69,9 @@ def _adamw(model: Any) -> Any:
 
 
 def _alone(setup: Setup, model: Any, node: int, rank: int) -> Trainer:
+    if setup.mode == "fsdp":
+        _connect(setup, str(node), rank, RANKS)
+        _shard(model, init_device_mesh("cpu", (RANKS,)))
     return Trainer(model, _adamw(model))
 
 
@@ -158,6 +166,8 @@ def serve(setup: Setup, link: Link, index: int, orders: Any) -> None:
         steps, falls_behind = orders.recv()
         if falls_behind and node:
             trainer.manager.load_state_dict({"step": 0, "batches_committed": 0})
+        elif falls_behind:
+            time.sleep(HEAD_START_S)
         step_s, backward_s = [], []
         for _ in range(steps):
             began, committed = time.perf_counter(), False
