@@ -51,12 +51,32 @@ Event = dict[str, Any]
 class Job:
     """A running job, and the journal that its ranks write."""
 
-    def __init__(self, directory: Path, launcher: subprocess.Popen[bytes]) -> None:
-        self.directory, self.launcher = directory, launcher
+    def __init__(self, directory: Path, ranks: int) -> None:
+        self.directory, self._ranks = directory, ranks
+        self._events: list[Event] = []
+        self._journal_offset = 0
+        self.launch()
+
+    def launch(self) -> None:
+        """Run the job's command, which resumes from the checkpoints of an earlier run."""
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("PROCGUARD_")}
+        flags = [f"--replicas={REPLICAS}", f"--nproc-per-node={self._ranks}"]
+        with open(self.directory / "console", "ab") as console:
+            self.launcher = subprocess.Popen(
+                [sys.executable, "-m", "procguard.agent", *flags, "train.py"],
+                cwd=self.directory,
+                env=environment,
+                stdout=console,
+                stderr=console,
+            )
 
     def events(self, event: str, since: float = 0.0) -> list[Event]:
-        lines = (self.directory / "journal").read_text().split("\n")[:-1]
-        return [each for each in map(json.loads, lines) if each["event"] == event and each["at"] > since]
+        with open(self.directory / "journal", "rb") as journal:
+            journal.seek(self._journal_offset)
+            lines = journal.read().split(b"\n")[:-1]
+        self._journal_offset += sum(len(line) + 1 for line in lines)
+        self._events += map(json.loads, lines)
+        return [each for each in self._events if each["event"] == event and each["at"] > since]
 
     def console(self) -> str:
         return (self.directory / "console").read_text(errors="replace")
@@ -85,17 +105,32 @@ class Job:
 @contextmanager
 def running(script: str, ranks: int) -> Iterator[Job]:
     """Start the script with default settings. It can call ``log`` and ``weights``."""
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("PROCGUARD_")}
-    command = [sys.executable, "-m", "procguard.agent", f"--replicas={REPLICAS}", f"--nproc-per-node={ranks}"]
-    with tempfile.TemporaryDirectory() as name, open(Path(name, "console"), "wb") as console:
+    with tempfile.TemporaryDirectory() as name:
         Path(name, "train.py").write_text(JOURNAL + script)
         Path(name, "journal").touch()
-        options: dict[str, Any] = {"cwd": name, "env": environment, "stdout": console, "stderr": console}
-        with subprocess.Popen([*command, "train.py"], **options) as launcher:
-            try:
-                yield Job(Path(name), launcher)
-            finally:
-                launcher.terminate()
+        job = Job(Path(name), ranks)
+        try:
+            yield job
+        finally:
+            job.launcher.terminate()
+            job.launcher.wait()
+
+
+def _source() -> str:
+    return str(re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)[0])
+
+
+def instrumented(optimizer_step: str, epochs: int, before_loop: str = "") -> str:
+    """Return the README's script, with other code in place of the line that calls ``optimizer.step()``."""
+    script = _source()
+    for pattern, replacement in (
+        (r"(for epoch in loader.epochs)\(500\)", rf"{before_loop}\1({epochs})"),
+        (r" +optimizer.step\(\).*\n", optimizer_step),
+        (r"(?=manager.shutdown)", 'log("final", weights=weights())\n'),
+    ):
+        script, count = re.subn(pattern, replacement, script)
+        assert count == 1, f"the README's script no longer matches {pattern}"
+    return script
 
 
 def hang_trial(ranks: int, seed: int) -> tuple[float, float]:
@@ -104,23 +139,13 @@ def hang_trial(ranks: int, seed: int) -> tuple[float, float]:
     The script is the README's, with two epochs and a journal. Its batches depend on the membership, so the
     reference is one plain PyTorch process that repeats the committed batches.
     """
-    source = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)[0]
-    script = source
-    for pattern, replacement in (
-        (r"(?=while loader.epoch < )(.*) 500", BEFORE_LOOP.format(processes=REPLICAS * ranks) + r"\1 2"),
-        (
-            r" +optimizer.step\(\).*\n",
-            AFTER_STEP.format(victim=divmod(seed % (REPLICAS * ranks), ranks), step=HANG_STEP),
-        ),
-        (r"(?=manager.shutdown)", 'log("final", weights=weights())\n'),
-    ):
-        script, count = re.subn(pattern, replacement, script)
-        assert count == 1, f"the README's script no longer matches {pattern}"
+    optimizer_step = AFTER_STEP.format(victim=divmod(seed % (REPLICAS * ranks), ranks), step=HANG_STEP)
+    script = instrumented(optimizer_step, 2, BEFORE_LOOP.format(processes=REPLICAS * ranks))
     with running(script, ranks) as job:
         job.finish()
         (hang,), commits = job.events("hang"), job.events("commit")
         resumed_at = min(each["at"] for each in commits if each["at"] > hang["at"] and each["members"] == 1)
-        return resumed_at - hang["at"], job.error(_replay(source, commits))
+        return resumed_at - hang["at"], job.error(_replay(_source(), commits))
 
 
 def _replay(source: str, commits: list[Event]) -> list[float]:

@@ -52,7 +52,7 @@ def result(case: Json) -> str:
     unit = case["unit"]
     if unit == "ms" and values[0] >= 1000:
         values, unit = [value / 1000 for value in values], "s"
-    text = f"{' to '.join(dict.fromkeys(map(number, values)))} {unit}".replace(" %", "%")
+    text = f"{' to '.join(dict.fromkeys(map(number, values)))} {unit}".replace(" %", "%").strip()
     if cut_off := case.get("cut_off"):
         text += f" ({cut_off} of {cut_off + case['n']} not within {case['limit_s']:g} s)"
     return text

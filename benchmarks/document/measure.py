@@ -19,9 +19,9 @@ from benchmarks.document.suite import SUITE, Benchmark
 
 REPORTS = Path(__file__).parent / "reports"
 ROOT = Path(__file__).parents[2]
-LOOK_S = 2.0
+CPU_SAMPLE_S = 2.0
 BUSY_PERCENT = 15.0
-"""More of the machine's CPU than this is taken by others: the figures say more of them."""
+"""If other processes use more of the CPU than this before a run, the report notes that it was busy."""
 
 Run = dict[str, Any]
 """A ``Report``, plus ``command``, ``date``, ``commit``, ``minutes`` and ``busy``."""
@@ -56,9 +56,9 @@ def run(name: str, flags: str) -> Run:
     """Run one command.
 
     Raises:
-        RuntimeError: it has ended without a report; why stands on standard error.
+        RuntimeError: it exited without a report. Its standard error has the reason.
     """
-    busy = max(BUSY_PERCENT, psutil.cpu_percent(LOOK_S))
+    busy = max(BUSY_PERCENT, psutil.cpu_percent(CPU_SAMPLE_S))
     began = time.monotonic()
     arguments = ["-m", f"benchmarks.{name}", *flags.split()]
     command = " ".join(["python", *arguments])
@@ -68,7 +68,7 @@ def run(name: str, flags: str) -> Run:
         text=True,
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
-        check=False,  # some end with 1 where a target is missed
+        check=False,  # some exit with 1 if a target is missed
     )
     if not ran.stdout.startswith("{"):
         raise RuntimeError(f"{command} ended with exit code {ran.returncode} and no report")
@@ -83,7 +83,7 @@ def run(name: str, flags: str) -> Run:
 
 
 def save(benchmark: Benchmark, runs: Sequence[Run]) -> None:
-    """Write the report of a benchmark: all its runs as one."""
+    """Merge the runs of a benchmark into one report, and write it."""
     measured = {
         "benchmark": benchmark.name,
         "machine": runs[0]["machine"],
@@ -99,6 +99,6 @@ def save(benchmark: Benchmark, runs: Sequence[Run]) -> None:
 
 
 def saved() -> list[dict[str, Any]]:
-    """What is there of each benchmark, in the order of the page."""
+    """Return the saved reports, in the order of the suite."""
     paths = [REPORTS / f"{benchmark.name}.json" for benchmark in SUITE]
     return [json.loads(path.read_text(encoding="utf-8")) for path in paths if path.exists()]

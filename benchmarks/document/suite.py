@@ -9,7 +9,7 @@ class Benchmark(NamedTuple):
     """A module of ``benchmarks``, run once with each of the ``flags``.
 
     Attributes:
-        minutes: about what all that takes on two idle cores; the page says what it took.
+        minutes: the approximate total duration on two idle cores.
     """
 
     name: str
@@ -18,8 +18,9 @@ class Benchmark(NamedTuple):
 
 
 SUITE = (
+    Benchmark("failure_cost", 5),
     Benchmark("end_to_end", 8),
-    Benchmark("vs_torchft", 7),
+    Benchmark("vs_torchft", 7, ("--settings default --settings tuned",)),
     Benchmark("gray", 4),
     Benchmark("loss_curve", 4),
     Benchmark("streaming", 1),
