@@ -26,6 +26,7 @@ from typing import Any
 
 from procguard.client.checkpoint.server import NOT_YET, PATH_PREFIX, STEP_HEADER, WAIT_HEADER, omitted_in
 from procguard.client.checkpoint.stream import decode
+from procguard.env import HEAL_IFNAME
 from procguard.errors import CheckpointError
 
 WAIT_SHARE = 0.9  # of the timeout, so that the source can report its reason before the fetch times out
@@ -76,7 +77,7 @@ class CheckpointFetch:
                 except _NotYet:
                     self._on_progress()
                 finally:
-                    self._let_go(sock)
+                    self._close(sock)
         except (OSError, http.client.HTTPException, UnicodeError, CheckpointError) as error:
             raise self._failure(error) from error
 
@@ -107,7 +108,7 @@ class CheckpointFetch:
                 return sock
             except OSError as error:
                 failure = error
-                self._let_go(sock)
+                self._close(sock)
         raise failure
 
     def _begin_connecting(self, sock: socket.socket, address: Any) -> None:
@@ -119,7 +120,7 @@ class CheckpointFetch:
             sock.setblocking(False)
             _raise_if(sock.connect_ex(address), but=errno.EINPROGRESS)
 
-    def _let_go(self, sock: socket.socket) -> None:
+    def _close(self, sock: socket.socket) -> None:
         with self._lock:
             self._socket = None
             with suppress(OSError):  # never connected, or already closed by the source
@@ -166,6 +167,8 @@ class CheckpointFetch:
             reason = f"no progress for {self._timeout_s:g} s"
         else:
             reason = str(error) or type(error).__name__
+        if isinstance(error, OSError) and not (self.local_address or isinstance(error, ConnectionError)):
+            reason += f"; if that address is unreachable from here, set {HEAL_IFNAME.name} on all replicas"
         return CheckpointError(f"cannot fetch {self._what}: {reason} ({progress})")
 
 
