@@ -219,7 +219,7 @@ class Accelerator(accelerate.Accelerator):
         # An unsharded model is saved by rank 0 alone, so save_state also works under is_main_process.
         all_ranks = self.num_processes > 1 and any(map(is_sharded, self._modules))
         self._writer = CheckpointWriter(
-            manager, partial(is_complete, manager), self._take_rank, all_ranks=all_ranks
+            manager, partial(is_complete, manager), self._set_writer_rank, all_ranks=all_ranks
         )
 
     # --- the step -----------------------------------------------------------------------------------
@@ -366,7 +366,7 @@ class Accelerator(accelerate.Accelerator):
 
     # --- the main process ---------------------------------------------------------------------------
 
-    def _take_rank(self, replicas_ahead: int) -> None:
+    def _set_writer_rank(self, replicas_ahead: int) -> None:
         self._writes = replicas_ahead == 0
 
     @property

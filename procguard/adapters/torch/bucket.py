@@ -76,14 +76,14 @@ class Bucket:
             # Sequence parallelism leaves partial sums on the ranks.
             parameter.grad = gradient = gradient.redistribute(placements=parameter.placements)
         part, gradient = self._parts[index], local(gradient)
-        is_there = gradient is not None and gradient.data_ptr() == part.data_ptr()
+        is_in_place = gradient is not None and gradient.data_ptr() == part.data_ptr()
         with torch.no_grad():
             if gradient is None or scale == 0:  # multiplying would keep NaNs
                 part.zero_()
                 self._unused.append(index)
-            elif not is_there or scale != 1:
+            elif not is_in_place or scale != 1:
                 torch.mul(gradient, scale, out=part)
-        if not is_there and (gradient is not None or parameter.requires_grad or gives_frozen):
+        if not is_in_place and (gradient is not None or parameter.requires_grad or gives_frozen):
             parameter.grad = given = distributed_like(parameter, part.detach())
             self._given[index] = weakref.ref(given)
 
@@ -192,8 +192,8 @@ def buckets_of(
     free_bytes = 0.0
     for parameter in reversed(parameters):
         size_bytes = local(parameter).numel() * parameter.element_size()
-        is_alike = bool(buckets) and _kind(buckets[-1][0]) == _kind(parameter)
-        if not is_alike or size_bytes > free_bytes:
+        is_same_kind = bool(buckets) and _kind(buckets[-1][0]) == _kind(parameter)
+        if not is_same_kind or size_bytes > free_bytes:
             free_bytes = cap_bytes if buckets else min(first_bytes, cap_bytes)
             buckets.append([])
         buckets[-1].append(parameter)

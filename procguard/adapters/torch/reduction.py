@@ -267,7 +267,7 @@ class Reduction:
                 wanted["uses", number] = bucket.use_counts()
         is_urgent = bool(wanted) or not self._can_be_late or (check is not None and check.expects_exclusion)
         if self._measures_order:
-            wanted["positions"] = torch.stack([each.notes()[POSITION].float() for each in self._buckets])
+            wanted["positions"] = torch.stack([each.notes()[POSITION].real.float() for each in self._buckets])
         if check is not None and check.excludes:
             wanted["flags"] = self._buckets[self._sequence[-1]].notes()[FLAGS:]
         if check is not None and self._judges_late:

@@ -69,7 +69,7 @@ class Publication:
 
 
 @dataclass(frozen=True)
-class Refusal:
+class Rejection:
     status: int
     reason: str
 
@@ -145,7 +145,7 @@ class CheckpointSource:
                     _log.warning(
                         "canceled %d checkpoint transfers after %g s without progress", count, timeout_s
                     )
-                    self._cut()
+                    self._disconnect_all()
                     return
                 sent_at = self.sent_at
 
@@ -154,7 +154,7 @@ class CheckpointSource:
         with self._changed:
             self._published = None
             self._aborted = tuple(self._tokens)
-            self._cut()
+            self._disconnect_all()
             self._changed.notify_all()
 
     def close(self) -> None:
@@ -180,20 +180,20 @@ class CheckpointSource:
 
     def admit(
         self, token: str, step: int, wait_s: float, connection: socket.socket, *, is_transfer: bool = True
-    ) -> Publication | Refusal:
+    ) -> Publication | Rejection:
         """Wait until a request can be admitted or rejected.
 
         An admitted connection counts as running until ``release``. A request for the manifest is not a
         transfer, and does not wait for a free slot.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._verdict(token, step, is_transfer), wait_s)
-            verdict = self._verdict(token, step, is_transfer)
-            if isinstance(verdict, Publication):
+            self._changed.wait_for(lambda: self._decide(token, step, is_transfer), wait_s)
+            decision = self._decide(token, step, is_transfer)
+            if isinstance(decision, Publication):
                 self._sending.add(connection)
-            if verdict is None and self._published is not None and self._published.encoded is None:
-                return Refusal(NOT_YET, "the source is still fetching its part")
-            return verdict or Refusal(503, f"the source had no state to serve within {wait_s:g} s")
+            if decision is None and self._published is not None and self._published.encoded is None:
+                return Rejection(NOT_YET, "the source is still fetching its part")
+            return decision or Rejection(503, f"the source had no state to serve within {wait_s:g} s")
 
     def release(self, connection: socket.socket, *, is_transfer: bool = True) -> None:
         with self._changed:
@@ -201,19 +201,19 @@ class CheckpointSource:
             self._ended += is_transfer
             self._changed.notify_all()
 
-    def _verdict(self, token: str, step: int, is_transfer: bool) -> Publication | Refusal | None:
+    def _decide(self, token: str, step: int, is_transfer: bool) -> Publication | Rejection | None:
         published = self._published
         if not any(hmac.compare_digest(token.encode(), known.encode()) for known in self._tokens):
-            return Refusal(403, "the token is invalid or has expired")
+            return Rejection(403, "the token is invalid or has expired")
         if token in self._aborted or self._closed:
-            return Refusal(503, "the source aborted")
+            return Rejection(503, "the source aborted")
         if published is not None and published.step != step:
-            return Refusal(409, f"the source serves step {published.step}, not step {step}")
+            return Rejection(409, f"the source serves step {published.step}, not step {step}")
         if published is None or not is_transfer:
             return published
         return published if published.encoded and len(self._sending) < TRANSFER_COUNT_MAX else None
 
-    def _cut(self) -> None:
+    def _disconnect_all(self) -> None:
         for sock in self._sending:
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)  # unlike close(), this unblocks a send
@@ -227,7 +227,7 @@ class _Server(ThreadingTCPServer):
     def __init__(self, source: CheckpointSource, listener: socket.socket) -> None:
         self.source = source
         self.connections: set[socket.socket] = set()
-        super().__init__(listener.getsockname(), _Exchange, bind_and_activate=False)
+        super().__init__(listener.getsockname(), _RequestHandler, bind_and_activate=False)
         self.socket.close()
         self.socket = listener
 
@@ -250,7 +250,7 @@ class _Server(ThreadingTCPServer):
         _log.log(level, "checkpoint connection from %s ended: %r", client_address[0], error)
 
 
-class _Exchange(PromptRequests):
+class _RequestHandler(PromptRequests):
     """Handles the single request of a connection."""
 
     server: _Server
@@ -274,13 +274,13 @@ class _Exchange(PromptRequests):
             omitted = omitted_in(query)
         except ValueError:
             return self._answer(400, f"the query must be {MANIFEST_QUERY} or {OMIT_QUERY}<hexadecimal mask>")
-        verdict = self.server.source.admit(token, step, wait_s, self.connection, is_transfer=is_transfer)
-        if isinstance(verdict, Refusal):
-            return self._answer(verdict.status, verdict.reason)
+        decision = self.server.source.admit(token, step, wait_s, self.connection, is_transfer=is_transfer)
+        if isinstance(decision, Rejection):
+            return self._answer(decision.status, decision.reason)
         try:
-            encoded = verdict.encoded if is_transfer else encode(verdict.manifest())
+            encoded = decision.encoded if is_transfer else encode(decision.manifest())
             assert encoded is not None
-            self._stream(encoded.without(omitted) if omitted else encoded, verdict.stall_timeout_s)
+            self._stream(encoded.without(omitted) if omitted else encoded, decision.stall_timeout_s)
         finally:
             self.server.source.release(self.connection, is_transfer=is_transfer)
 

@@ -58,7 +58,7 @@ from procguard.errors import CheckpointError, UnsupportedState
 # runs. The receiver reads small chunks, which stay in the CPU cache for checksumming while the next ones
 # arrive. Over loopback that gives 2.9 GB/s, compared with 2.0 GB/s for 16 MiB reads.
 SENT_BYTES = 16 << 20
-TAKEN_BYTES = 1 << 20
+READ_BYTES = 1 << 20
 AHEAD_BYTES = 8 << 20
 PAGE_BYTES = 4 << 10
 HEADER_BYTES_MAX = 64 << 20  # limits the memory that decoding the structure can allocate
@@ -91,7 +91,7 @@ Checksum = Callable[[memoryview, int], int]
 """Updates a running checksum with a chunk. All but a buffer's last chunk must be whole pages."""
 
 
-def _nothing(view: memoryview) -> None:
+def _no_prepare(view: memoryview) -> None:
     """The ``Prepare`` function that does nothing."""
 
 
@@ -178,7 +178,7 @@ def decode(
     read_into: ReadInto,
     length_bytes: int,
     total_bytes_max: int,
-    prepare: Prepare = _nothing,
+    prepare: Prepare = _no_prepare,
     omitted: Collection[int] = (),
 ) -> Any:
     """Read a stream of ``length_bytes`` and return its state, with tensors in host memory.
@@ -216,7 +216,7 @@ class _Encoder:
     def __init__(self, path: Sequence[str | int] = ()) -> None:
         self.buffers: list[_Buffer] = []
         self._path: list[Any] = [*path]
-        self._met: dict[Hashable, int] = {}
+        self._indices: dict[Hashable, int] = {}
         """Buffer indices by address and layout.
 
         ``buffers`` keeps the arrays alive, so no address is reused.
@@ -288,7 +288,7 @@ class _Encoder:
 
     def _same(self, *place: Hashable) -> list[Any] | None:
         """Return a "same" node for a known array. Otherwise assign it the next buffer and return None."""
-        buffer = self._met.setdefault(place, len(self.buffers))
+        buffer = self._indices.setdefault(place, len(self.buffers))
         return ["same", buffer] if buffer < len(self.buffers) else None
 
     def _unsupported(self, problem: str) -> UnsupportedState:
@@ -359,7 +359,7 @@ class _Decoder:
     def _omit(self) -> Omitted:
         if self._next_length():
             raise _malformed("it holds a buffer that was to be omitted")
-        self._fill(memoryview(b""), zlib.crc32, _nothing)
+        self._fill(memoryview(b""), zlib.crc32, _no_prepare)
         placeholder = self._arrays[self._used - 1] = Omitted(self._used - 1)
         return placeholder
 
@@ -370,7 +370,7 @@ class _Decoder:
         except MemoryError as error:
             raise CheckpointError(f"no memory for {length} bytes of the state") from error
         with target.getbuffer() as view:
-            self._fill(view, zlib.crc32, _nothing)  # prefaulting would keep a reference to the view
+            self._fill(view, zlib.crc32, _no_prepare)  # prefaulting would keep a reference to the view
         return target.getvalue()
 
     def _ndarray(self, dtype_name: str, shape: list[Any], fortran: bool) -> Any:
@@ -413,13 +413,13 @@ class _Decoder:
         return self._lengths[self._used - 1]
 
     def _fill(self, view: memoryview, checksum_of: Checksum, prepare: Prepare) -> None:
-        if len(view) > TAKEN_BYTES:
+        if len(view) > READ_BYTES:
             prepare(view[:AHEAD_BYTES])
         checksum = 0
-        for start in range(0, len(view), TAKEN_BYTES):
-            if ahead := view[start + AHEAD_BYTES :][:TAKEN_BYTES]:
+        for start in range(0, len(view), READ_BYTES):
+            if ahead := view[start + AHEAD_BYTES :][:READ_BYTES]:
                 prepare(ahead)
-            piece = view[start : start + TAKEN_BYTES]
+            piece = view[start : start + READ_BYTES]
             self._read_into(piece)
             checksum = checksum_of(piece, checksum)
         if _read(self._read_into, _CHECKSUM.size) != _CHECKSUM.pack(checksum):

@@ -91,7 +91,7 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
     ready = [rank for rank in behind if sources and _can_heal(participants[rank])]
     source_of = {
         rank: sources[(nth + group_rank + participants[rank].commit_failures) % len(sources)]
-        for nth, rank in enumerate(_whose_turn(quorum, ready, len(sources)))
+        for nth, rank in enumerate(_admitted_healers(quorum, ready, len(sources)))
     }
     me = ranks[replica_id]
     return RecoveryPlan(
@@ -113,7 +113,7 @@ def _can_heal(participant: Participant) -> bool:
     return all(rank.checkpoint_metadata != DEFERRED for rank in participant.ranks)
 
 
-def _whose_turn(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
+def _admitted_healers(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
     """Return the ranks that heal in this quorum: all of ``behind``, unless that overloads the sources."""
     participants = quorum.participants
     failures = max([participants[rank].commit_failures % BROKEN_QUORUM for rank in behind], default=0)

@@ -99,7 +99,7 @@ def test_failed_steps_do_not_change_the_result_of_plain_accelerate(setup, option
     assert_same(run, plain)
 
 
-def test_a_loop_that_heals_into_a_later_epoch_ends_with_the_job(setup, tmp_path, monkeypatch):
+def test_a_loop_that_heals_into_a_later_epoch_finishes_at_the_jobs_last_epoch(setup, tmp_path, monkeypatch):
     def after_epoch(run, epoch):
         run.scheduler.step()
         run.accelerator.save_state(tmp_path / str(id(run)) / str(epoch))

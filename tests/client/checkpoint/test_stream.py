@@ -22,7 +22,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from procguard.client.checkpoint import stream as state_stream
-from procguard.client.checkpoint.stream import AHEAD_BYTES, DEPTH_MAX, PAGE_BYTES, TAKEN_BYTES, decode, encode
+from procguard.client.checkpoint.stream import AHEAD_BYTES, DEPTH_MAX, PAGE_BYTES, READ_BYTES, decode, encode
 from procguard.errors import CheckpointError, UnsupportedState
 
 LIMIT_BYTES = 1 << 30
@@ -47,10 +47,10 @@ def state_of(stream: bytes, length_bytes: int | None = None, limit_bytes: int = 
 
 def forged(structure: Any, lengths: Any = (), buffers: bytes = b"") -> bytes:
     """Return a stream with arbitrary contents and a valid header checksum."""
-    return sealed(msgpack.packb([structure, lengths])) + buffers
+    return with_preamble(msgpack.packb([structure, lengths])) + buffers
 
 
-def sealed(header: bytes) -> bytes:
+def with_preamble(header: bytes) -> bytes:
     head = struct.pack(">8sQ", b"PGSTATE2", len(header)) + header
     return head + struct.pack(">I", zlib.crc32(head))
 
@@ -94,7 +94,7 @@ def identical(left: Any, right: Any) -> bool:
     ],
     ids=lambda state: type(state).__name__,
 )
-def test_plain_objects_survive_exactly(state: Any) -> None:
+def test_plain_objects_round_trip_exactly(state: Any) -> None:
     assert identical(state_of(stream_of(state)), state)
 
 
@@ -113,11 +113,11 @@ STATES = st.recursive(
 
 
 @given(STATES)
-def test_any_combination_survives_exactly(state: Any) -> None:
+def test_any_combination_round_trips_exactly(state: Any) -> None:
     assert identical(state_of(stream_of(state)), state)
 
 
-def test_nesting_survives_up_to_the_limit() -> None:
+def test_nesting_round_trips_up_to_the_limit() -> None:
     state: Any = [7]
     for _ in range(DEPTH_MAX - 1):
         state = [state]
@@ -144,13 +144,13 @@ ARRAYS = {
     "durations": np.array([3], "m8[25s]"),
     "text": np.array(["a", "żó"]),
     "byte strings": np.array([b"ab", b"c"]),
-    "of no size": np.zeros(3, "S0"),
+    "zero item size": np.zeros(3, "S0"),
     "read-only": np.frombuffer(b"abc", np.uint8),
 }
 
 
 @pytest.mark.parametrize("array", ARRAYS.values(), ids=ARRAYS)
-def test_numpy_arrays_survive_exactly(array: np.ndarray) -> None:
+def test_numpy_arrays_round_trip_exactly(array: np.ndarray) -> None:
     state = state_of(stream_of({"w": array, "after": b"x"}))
     assert identical(state["w"], array)
     assert state["w"].flags.writeable
@@ -180,15 +180,17 @@ def test_numpy_scalars_stay_scalars(scalar: Any) -> None:
 def test_a_shared_array_is_sent_once_and_stays_shared() -> None:
     """Otherwise an in-place update would apply twice on the source but once on the healed replica."""
     large = np.arange(10_000.0)
-    state = [large, {"again": large, "seen anew": large[:]}, large[1:], large.reshape(100, 100), large * 1]
+    state = [large, {"again": large, "a view": large[:]}, large[1:], large.reshape(100, 100), large * 1]
     arrived = state_of(stream := stream_of(state))
     assert identical(arrived, state)
-    assert arrived[0] is arrived[1]["again"] is arrived[1]["seen anew"]
-    assert not any(np.shares_memory(arrived[0], other) for other in arrived[2:]), "of another form"
+    assert arrived[0] is arrived[1]["again"] is arrived[1]["a view"]
+    assert not any(np.shares_memory(arrived[0], other) for other in arrived[2:]), (
+        "other shapes are separate arrays"
+    )
     assert len(stream) < 4.1 * large.nbytes
 
 
-def test_tied_weights_are_sent_once_and_arrive_as_one() -> None:
+def test_tied_weights_are_sent_once_and_stay_tied() -> None:
     torch = pytest.importorskip("torch")
     model = torch.nn.ModuleDict(
         {"in": torch.nn.Embedding(100, 8), "out": torch.nn.Linear(8, 100, bias=False)}
@@ -198,11 +200,14 @@ def test_tied_weights_are_sent_once_and_arrive_as_one() -> None:
     assert arrived["in.weight"] is arrived["out.weight"]
     assert torch.equal(arrived["in.weight"], model["in"].weight)
     assert len(stream) < 1.1 * model["in"].weight.nbytes
-    turned = torch.tensor([1 + 2j])
-    assert [state_of(stream_of([turned, turned.conj()]))[at].item() for at in (0, 1)] == [1 + 2j, 1 - 2j]
+    complex_value = torch.tensor([1 + 2j])
+    assert [state_of(stream_of([complex_value, complex_value.conj()]))[at].item() for at in (0, 1)] == [
+        1 + 2j,
+        1 - 2j,
+    ]
 
 
-def test_torch_tensors_survive_exactly() -> None:
+def test_torch_tensors_round_trip_exactly() -> None:
     torch = pytest.importorskip("torch")
     base = torch.arange(24, dtype=torch.float32).reshape(2, 3, 4)
     floats = [torch.bfloat16, torch.float16, torch.float64, torch.float8_e4m3fn, torch.complex64]
@@ -216,7 +221,7 @@ def test_torch_tensors_survive_exactly() -> None:
         "expanded": torch.ones(1).expand(5),
         "special": torch.tensor([math.nan, math.inf, -0.0], dtype=torch.bfloat16),
         "parameter": torch.nn.Parameter(torch.ones(2)),
-        "shown": torch.full((3,), 2.0, requires_grad=True) * 2,
+        "has a grad_fn": torch.full((3,), 2.0, requires_grad=True) * 2,
     }
     arrived = state_of(stream_of(state))
     for sent, received in zip(flat(state), flat(arrived), strict=True):
@@ -229,7 +234,7 @@ def test_torch_tensors_survive_exactly() -> None:
         assert bits[0] == bits[1]
 
 
-def test_a_torch_module_and_its_optimizer_survive() -> None:
+def test_a_torch_module_and_its_optimizer_round_trip() -> None:
     torch = pytest.importorskip("torch")
     model = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
     optimizer = torch.optim.Adam(model.parameters())
@@ -267,7 +272,7 @@ def test_an_encoded_state_can_be_sent_repeatedly() -> None:
 
 def test_large_buffers_come_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_stream, "SENT_BYTES", 100)
-    monkeypatch.setattr(state_stream, "TAKEN_BYTES", 70)
+    monkeypatch.setattr(state_stream, "READ_BYTES", 70)
     state = {"w": np.arange(64), "raw": bytes(range(201))}
     assert max(map(len, list(encode(state).parts())[1:])) == 100
     assert identical(state_of(stream_of(state)), state)
@@ -333,7 +338,7 @@ class OwnDict(dict[str, int]): ...
 
 
 @pytest.mark.parametrize(
-    ("state", "said"),
+    ("state", "message"),
     [
         (object(), "state: object of type builtins.object; allowed are None, bool, int"),
         ({"optim": [0, 1, 2, {"lr": {1, 2}}]}, "state['optim'][3]['lr']: object of type builtins.set"),
@@ -354,10 +359,10 @@ class OwnDict(dict[str, int]): ...
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_unsupported_value_error_names_its_path_and_type(state: Any, said: str) -> None:
+def test_unsupported_value_error_names_its_path_and_type(state: Any, message: str) -> None:
     with pytest.raises(UnsupportedState) as caught:
         encode(state)
-    assert said in str(caught.value).replace(f"{__name__}.", "")
+    assert message in str(caught.value).replace(f"{__name__}.", "")
 
 
 def test_non_dense_tensors_and_torch_size_are_rejected() -> None:
@@ -377,7 +382,7 @@ def test_a_reference_cycle_is_rejected_with_its_path() -> None:
         encode(state)
 
 
-def test_a_structure_that_is_too_large_is_refused_before_it_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_structure_that_is_too_large_is_rejected_before_it_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_stream, "HEADER_BYTES_MAX", 1000)
     encode({"w": np.zeros(10_000)})
     with pytest.raises(CheckpointError, match="hold long lists of numbers in a numpy array"):
@@ -389,7 +394,7 @@ def test_a_structure_that_is_too_large_is_refused_before_it_is_sent(monkeypatch:
 STATE = {"step": 3, "w": np.arange(6, dtype=np.int16), "raw": b"abc", "empty": np.zeros(0), "at": (1.5, None)}
 
 
-def test_every_flipped_byte_is_found() -> None:
+def test_every_flipped_byte_is_detected() -> None:
     stream = stream_of(STATE)
     for position in range(len(stream)):
         for flip in (0x01, 0x80, 0xFF):
@@ -410,7 +415,7 @@ def test_a_truncated_or_overlong_stream_is_rejected() -> None:
         state_of(stream + b"x")
 
 
-def test_swapped_buffers_are_found() -> None:
+def test_swapped_buffers_are_detected() -> None:
     first, second = buffer(b"aaaa"), buffer(b"bbbb")
     head = forged(["list", ["bytes"], ["bytes"]], [4, 4])
     assert state_of(head + first + second) == [b"aaaa", b"bbbb"]
@@ -441,18 +446,18 @@ def page_twice(contents: bytearray, at: int) -> None:
 
 
 @pytest.mark.parametrize("damage", [changed_byte, page_swapped_with_the_first, page_twice])
-def test_damage_to_an_array_of_several_pieces_is_found(damage: Callable[[bytearray, int], None]) -> None:
-    drawn = random.Random(7)
-    array = np.frombuffer(drawn.randbytes(2 * TAKEN_BYTES + PAGE_BYTES + 5), "u1")
+def test_damage_to_an_array_of_several_pieces_is_detected(damage: Callable[[bytearray, int], None]) -> None:
+    rng = random.Random(7)
+    array = np.frombuffer(rng.randbytes(2 * READ_BYTES + PAGE_BYTES + 5), "u1")
     stream = stream_of(array)
     assert identical(state_of(stream), array)
     head = len(stream) - len(array) - 4
-    last_page = 2 * TAKEN_BYTES + PAGE_BYTES - 1
+    last_page = 2 * READ_BYTES + PAGE_BYTES - 1
     for at in (
         PAGE_BYTES,
-        TAKEN_BYTES,
+        READ_BYTES,
         last_page,
-        *(drawn.randrange(PAGE_BYTES, last_page) for _ in range(9)),
+        *(rng.randrange(PAGE_BYTES, last_page) for _ in range(9)),
     ):
         contents = bytearray(array)
         damage(contents, at)
@@ -461,8 +466,8 @@ def test_damage_to_an_array_of_several_pieces_is_found(damage: Callable[[bytearr
 
 
 def test_large_arrays_are_fully_prefaulted_before_they_are_filled() -> None:
-    array = np.ones(AHEAD_BYTES + 3 * TAKEN_BYTES + 1, "u1")
-    stream = io.BytesIO(stream_of([array, b"x" * (2 * TAKEN_BYTES), array[:TAKEN_BYTES]]))
+    array = np.ones(AHEAD_BYTES + 3 * READ_BYTES + 1, "u1")
+    stream = io.BytesIO(stream_of([array, b"x" * (2 * READ_BYTES), array[:READ_BYTES]]))
     prepared: list[tuple[int, int]] = []
     filled: list[tuple[tuple[int, int], list[tuple[int, int]]]] = []
 
@@ -478,9 +483,9 @@ def test_large_arrays_are_fully_prefaulted_before_they_are_filled() -> None:
     state = decode(read_into, length, length, lambda view: prepared.append(place(view)))
     assert identical(state[0], array)
     whole = place(memoryview(state[0]))
-    assert merged(prepared) == [whole], "of large arrays alone"
+    assert merged(prepared) == [whole], "only large arrays are prefaulted"
     pieces = [(end, so_far) for (start, end), so_far in filled if whole[0] <= start < whole[1]]
-    assert len(pieces) == AHEAD_BYTES // TAKEN_BYTES + 4
+    assert len(pieces) == AHEAD_BYTES // READ_BYTES + 4
     assert all(so_far[0][0] == whole[0] and so_far[0][1] >= end for end, so_far in pieces)
 
 
@@ -493,7 +498,7 @@ def merged(places: list[tuple[int, int]]) -> list[tuple[int, int]]:
     return whole
 
 
-def test_a_state_beyond_the_limit_is_refused_unread() -> None:
+def test_a_state_beyond_the_limit_is_rejected_before_it_is_read() -> None:
     stream = stream_of(STATE)
     assert identical(state_of(stream, limit_bytes=len(stream)), STATE)
     with pytest.raises(CheckpointError, match="more than the"):
@@ -507,23 +512,23 @@ MALFORMED = {
     "a time": msgpack.Timestamp(1, 2),
     "no tag": [],
     "an unknown tag": ["set", 1],
-    "a tag that is no str": [["list"]],
+    "a tag that is not a str": [["list"]],
     "a key without a value": ["dict", "a"],
     "a key twice": ["dict", "a", 1, "a", 2],
     "a key twice in two spellings": ["dict", 1, 1, ["int", b"\1"], 2],
     "a list as key": ["dict", ["list"], 1],
     "a tuple as key": ["dict", ["tuple"], 1],
     "a bool as key": ["dict", True, 1],
-    "an int that is no bytes": ["int", 5],
+    "an int that is not bytes": ["int", 5],
     "a buffer that is not there": ["bytes"],
     "an array without its buffer": ["ndarray", "<f4", [0], False],
-    "the same as nothing": ["same", 0],
-    "the same as itself": ["list", ["same", 0], ["ndarray", "<f4", [0], False]],
+    "a reference to a missing buffer": ["same", 0],
+    "a reference to a later buffer": ["list", ["same", 0], ["ndarray", "<f4", [0], False]],
 }
 
 
 @pytest.mark.parametrize("structure", MALFORMED.values(), ids=MALFORMED)
-def test_malformed_structures_are_refused(structure: Any) -> None:
+def test_malformed_structures_are_rejected(structure: Any) -> None:
     with pytest.raises(CheckpointError):
         state_of(forged(structure))
 
@@ -577,7 +582,7 @@ def test_an_unreferenced_buffer_is_rejected() -> None:
 )
 def test_malformed_headers_are_rejected(header: bytes) -> None:
     with pytest.raises(CheckpointError, match="malformed"):
-        state_of(sealed(header))
+        state_of(with_preamble(header))
 
 
 @pytest.mark.parametrize("lengths", [[-1], [1.0], [True], ["1"], [None]], ids=repr)
@@ -586,7 +591,7 @@ def test_invalid_buffer_lengths_are_rejected(lengths: Any) -> None:
         state_of(forged(["bytes"], lengths, buffer(b"x")))
 
 
-def test_a_structure_nested_too_deeply_is_refused() -> None:
+def test_a_structure_nested_too_deeply_is_rejected() -> None:
     structure: list[Any] = ["list"]
     for _ in range(DEPTH_MAX + 1):
         structure = ["list", structure]
@@ -625,10 +630,10 @@ def test_arbitrary_structures_raise_only_checkpoint_error(structure: Any, length
     except OverflowError:
         return  # an int that msgpack cannot hold
     with contextlib.suppress(CheckpointError):
-        state_of(sealed(header) + buffers)
+        state_of(with_preamble(header) + buffers)
 
 
 @given(st.binary(max_size=100))
 def test_arbitrary_headers_raise_only_checkpoint_error(header: bytes) -> None:
     with pytest.raises(CheckpointError):
-        state_of(sealed(header))
+        state_of(with_preamble(header))

@@ -63,7 +63,7 @@ def healing(transport: Callable[..., HTTPTransport]) -> HTTPTransport:
 
 
 @pytest.fixture
-def beside() -> Iterator[Callable[..., Future[Any]]]:
+def in_thread() -> Iterator[Callable[..., Future[Any]]]:
     """Yield a function that runs a callable in another thread."""
     with ThreadPoolExecutor(max_workers=16) as pool:
         yield pool.submit
@@ -72,7 +72,7 @@ def beside() -> Iterator[Callable[..., Future[Any]]]:
 def until(condition: Callable[[], Any]) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while not condition():
-        assert time.monotonic() < deadline, "did not come true in time"
+        assert time.monotonic() < deadline, "the condition was not met in time"
         threading.Event().wait(0.001)
 
 
@@ -125,7 +125,7 @@ class FakeSource:
     def __enter__(self) -> FakeSource:
         self._listening = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listening.getsockname()[1]}/checkpoint/secret"
-        self.asked = threading.Event()
+        self.requested = threading.Event()
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._serve)
         self._thread.start()
@@ -136,7 +136,7 @@ class FakeSource:
         with connection:
             self.request = connection.recv(4096)
             connection.sendall(self.answer)
-            self.asked.set()
+            self.requested.set()
             if not self.closes:
                 self._done.wait(DEADLINE_S)
 
@@ -169,23 +169,23 @@ def test_a_state_is_fetched(source: CheckpointTransport, healing: CheckpointTran
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
-def test_a_large_state_is_fetched_by_several_at_once(
-    source: HTTPTransport, transport: Callable[..., HTTPTransport], beside: Callable[..., Future[Any]]
+def test_a_large_state_is_fetched_by_several_receivers_concurrently(
+    source: HTTPTransport, transport: Callable[..., HTTPTransport], in_thread: Callable[..., Future[Any]]
 ) -> None:
     state = {"w": np.random.default_rng(1).integers(0, 255, 20 << 20, np.uint8), "small": [np.ones(3)] * 50}
     url = source.metadata()
     source.send_checkpoint([1, 2], 7, state, LONG)
     count = checkpoint_source.TRANSFER_COUNT_MAX + 2  # some have to wait for their turn
-    fetches = [beside(transport().recv_checkpoint, 0, url, 7, LONG) for _ in range(count)]
+    fetches = [in_thread(transport().recv_checkpoint, 0, url, 7, LONG) for _ in range(count)]
     for fetch in fetches:
         assert np.array_equal(fetch.result(DEADLINE_S)["w"], state["w"])
 
 
 def test_an_early_request_waits_until_the_source_is_ready(
-    source: HTTPTransport, beside: Callable[..., Future[Any]], healing: HTTPTransport
+    source: HTTPTransport, in_thread: Callable[..., Future[Any]], healing: HTTPTransport
 ) -> None:
     url = source.metadata()
-    early = beside(healing.recv_checkpoint, 0, url, 7, LONG)
+    early = in_thread(healing.recv_checkpoint, 0, url, 7, LONG)
     until(lambda: source._source._server.connections or early.done())
     assert not early.done()
     source.send_checkpoint([1], 7, STATE, LONG)
@@ -221,9 +221,9 @@ def test_metadata_prefers_the_explicit_host_then_the_advertised_one(
     assert urllib.parse.urlsplit(unknown.metadata()).hostname == "10.1.2.3"
     unknown.advertise("fe80::1")
     assert "//[fe80::1]:" in unknown.metadata()
-    told = transport(host="trainer-0.example")
-    told.advertise("10.1.2.3")
-    assert urllib.parse.urlsplit(told.metadata()).hostname == "trainer-0.example"
+    explicit = transport(host="trainer-0.example")
+    explicit.advertise("10.1.2.3")
+    assert urllib.parse.urlsplit(explicit.metadata()).hostname == "trainer-0.example"
 
 
 def has_ipv6() -> bool:
@@ -256,7 +256,9 @@ def test_a_request_with_a_wrong_token_is_rejected(source: HTTPTransport, healing
             healing.recv_checkpoint(0, place + token, 7, LONG)
 
 
-def test_a_wrong_step_is_refused_naming_both(source: HTTPTransport, healing: HTTPTransport) -> None:
+def test_a_request_for_the_wrong_step_is_rejected_and_names_both_steps(
+    source: HTTPTransport, healing: HTTPTransport
+) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     with pytest.raises(CheckpointError, match=r"409.*serves step 7, not step 6"):
@@ -264,8 +266,8 @@ def test_a_wrong_step_is_refused_naming_both(source: HTTPTransport, healing: HTT
 
 
 def test_a_source_without_a_state_returns_503_after_the_wait(source: HTTPTransport) -> None:
-    said = "the source had no state to serve within 0.05 s"
-    assert refusal(source.metadata(), 7, wait_s=0.05) == (503, said)
+    message = "the source had no state to serve within 0.05 s"
+    assert refusal(source.metadata(), 7, wait_s=0.05) == (503, message)
 
 
 def test_the_requested_wait_is_shorter_than_the_receivers_timeout(healing: HTTPTransport) -> None:
@@ -288,7 +290,7 @@ def test_a_fetch_error_names_the_step_rank_and_address_but_not_the_token(
     assert token_of(url) not in str(caught.value)
 
 
-def test_a_state_that_cannot_be_sent_is_the_senders_error(source: HTTPTransport) -> None:
+def test_send_checkpoint_raises_for_an_unsupported_state(source: HTTPTransport) -> None:
     with pytest.raises(UnsupportedState, match=r"state\['w'\]"):
         source.send_checkpoint([1], 7, {"w": object()}, LONG)
 
@@ -350,7 +352,7 @@ def test_an_unusable_port_or_timeout_raises_usage_error(transport: Callable[...,
     ],
     ids=lambda request_bytes: repr(request_bytes[:30]),
 )
-def test_garbage_gets_a_plain_4xx(
+def test_a_malformed_request_gets_a_4xx_response_and_logs_no_warning(
     source: HTTPTransport,
     healing: HTTPTransport,
     request_bytes: bytes,
@@ -399,30 +401,30 @@ def test_connections_are_bounded(
 def test_a_client_that_sends_its_request_too_slowly_is_disconnected(
     source: HTTPTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checkpoint_source._Exchange, "timeout", 0.1)
+    monkeypatch.setattr(checkpoint_source._RequestHandler, "timeout", 0.1)
     with connected(source.metadata()) as slow:
 
-        def is_cut() -> bool:
+        def is_disconnected() -> bool:
             try:
                 slow.sendall(b"G")
                 return bool(select.select([slow], [], [], 0)[0]) and slow.recv(1) == b""
             except ConnectionError:
                 return True
 
-        until(is_cut)
+        until(is_disconnected)
 
 
 # --- consistency while the arrays change ---
 
 
-def test_disallow_waits_for_the_transfer_that_runs(
-    source: HTTPTransport, beside: Callable[..., Future[Any]]
+def test_disallow_checkpoint_waits_for_a_running_transfer(
+    source: HTTPTransport, in_thread: Callable[..., Future[Any]]
 ) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, LONG)
     with SlowReceiver(url, 7) as receiver:
         response = receiver.begin()
-        disallowed = beside(source.disallow_checkpoint)
+        disallowed = in_thread(source.disallow_checkpoint)
         assert wait([disallowed], 0.1).not_done
         body = response.read()
         disallowed.result(DEADLINE_S)
@@ -467,7 +469,7 @@ def test_a_slow_receiver_is_disconnected_with_an_incomplete_read(
             response.read()
 
 
-def test_a_receiver_that_stalls_is_cut(source: HTTPTransport) -> None:
+def test_a_stalled_receiver_is_disconnected(source: HTTPTransport) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, SHORT)
     with SlowReceiver(url, 7) as receiver:
@@ -478,7 +480,7 @@ def test_a_receiver_that_stalls_is_cut(source: HTTPTransport) -> None:
 
 
 def test_a_receiver_gets_one_step_or_an_error_never_a_mixture(
-    source: HTTPTransport, transport: Callable[..., HTTPTransport], beside: Callable[..., Future[Any]]
+    source: HTTPTransport, transport: Callable[..., HTTPTransport], in_thread: Callable[..., Future[Any]]
 ) -> None:
     weights = [np.zeros(1 << 20, np.int64), np.zeros(7, np.int64)]
     newest = {"round": (source.metadata(), 0)}
@@ -494,7 +496,7 @@ def test_a_receiver_gets_one_step_or_an_error_never_a_mixture(
                 healed_count += 1
         return healed_count
 
-    healing = [beside(heal_until_the_end) for _ in range(2)]
+    healing = [in_thread(heal_until_the_end) for _ in range(2)]
     for step in range(10):
         source.send_checkpoint([1, 2], step, weights, LONG)
         until(lambda: source._source._sending or any(receiver.done() for receiver in healing))
@@ -507,7 +509,7 @@ def test_a_receiver_gets_one_step_or_an_error_never_a_mixture(
     assert sum(receiver.result(DEADLINE_S) for receiver in healing) >= 10
 
 
-def test_a_corrupted_state_is_not_handed_over(healing: HTTPTransport) -> None:
+def test_a_corrupted_state_is_rejected(healing: HTTPTransport) -> None:
     stream = bytearray(BODY)
     stream[-100] ^= 1
     corrupted = pytest.raises(CheckpointError, match="checksum of buffer 0")
@@ -525,7 +527,7 @@ def test_fetching_from_a_dead_source_fails_immediately(healing: HTTPTransport) -
 
 
 @pytest.mark.parametrize(
-    ("reply", "closes", "said"),
+    ("reply", "closes", "message"),
     [
         (b"", False, "no progress for 0.3 s"),
         (b"HTTP/1.1 2", False, "no progress for 0.3 s"),
@@ -543,9 +545,11 @@ def test_fetching_from_a_dead_source_fails_immediately(healing: HTTPTransport) -
         (b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 200 + b"\r\n", True, "headers"),
     ],
 )
-def test_a_failing_source_is_an_error(healing: HTTPTransport, reply: bytes, closes: bool, said: str) -> None:
+def test_a_bad_response_raises_checkpoint_error_without_the_token(
+    healing: HTTPTransport, reply: bytes, closes: bool, message: str
+) -> None:
     timeout = LONG if closes else SHORT
-    with FakeSource(reply, closes) as fake, pytest.raises(CheckpointError, match=said) as caught:
+    with FakeSource(reply, closes) as fake, pytest.raises(CheckpointError, match=message) as caught:
         healing.recv_checkpoint(0, fake.url, 7, timeout)
     assert "secret" not in str(caught.value)
 
@@ -554,25 +558,39 @@ def test_a_failing_source_is_an_error(healing: HTTPTransport, reply: bytes, clos
 
 
 @pytest.mark.parametrize("reply", [b"", answer(BODY[:2000], len(BODY))], ids=["unanswered", "midway"])
-def test_abort_ends_a_fetch(healing: HTTPTransport, beside: Callable[..., Future[Any]], reply: bytes) -> None:
+def test_abort_cancels_a_fetch(
+    healing: HTTPTransport, in_thread: Callable[..., Future[Any]], reply: bytes
+) -> None:
     with FakeSource(reply) as fake:
-        fetch = beside(healing.recv_checkpoint, 2, fake.url, 7, LONG)
-        fake.asked.wait(DEADLINE_S)
+        fetch = in_thread(healing.recv_checkpoint, 2, fake.url, 7, LONG)
+        fake.requested.wait(DEADLINE_S)
         healing.abort()
         with pytest.raises(CheckpointError, match="aborted: fetching step 7 from replica rank 2"):
             fetch.result(DEADLINE_S)
 
 
-def test_abort_ends_a_connection_attempt(healing: HTTPTransport, beside: Callable[..., Future[Any]]) -> None:
+@contextlib.contextmanager
+def unreachable_url() -> Iterator[str]:
+    """Yield the URL of a server whose backlog is full, so that connection attempts hang."""
     with contextlib.ExitStack() as stack:
-        deaf = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
-        for _ in range(4):  # fill the backlog, so that further attempts hang
+        server = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+        for _ in range(4):
             filler = stack.enter_context(socket.socket())
             filler.setblocking(False)
-            filler.connect_ex(deaf.getsockname())
-        fetch = beside(
-            healing.recv_checkpoint, 2, f"http://127.0.0.1:{deaf.getsockname()[1]}/checkpoint/t", 7, LONG
-        )
+            filler.connect_ex(server.getsockname())
+        yield f"http://127.0.0.1:{server.getsockname()[1]}/checkpoint/t"
+
+
+def test_an_unreachable_source_suggests_choosing_another_interface(healing: HTTPTransport) -> None:
+    with unreachable_url() as url, pytest.raises(CheckpointError, match="PROCGUARD_HEAL_IFNAME"):
+        healing.recv_checkpoint(0, url, 7, SHORT)
+
+
+def test_abort_cancels_a_connection_attempt(
+    healing: HTTPTransport, in_thread: Callable[..., Future[Any]]
+) -> None:
+    with unreachable_url() as url:
+        fetch = in_thread(healing.recv_checkpoint, 2, url, 7, LONG)
         until(lambda: any(running._tried for running in list(healing._fetches)) or fetch.done())
         assert not fetch.done()
         healing.abort()
@@ -582,7 +600,7 @@ def test_abort_ends_a_connection_attempt(healing: HTTPTransport, beside: Callabl
             fetch.result(DEADLINE_S)
 
 
-def test_abort_holds_until_the_next_round(source: HTTPTransport, healing: HTTPTransport) -> None:
+def test_abort_stays_in_effect_until_the_next_round(source: HTTPTransport, healing: HTTPTransport) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     healing.abort()
@@ -619,15 +637,15 @@ def test_a_request_after_an_abort_is_rejected_immediately(source: HTTPTransport)
     source.abort()
     assert refusal(url, 7, wait_s=DEADLINE_S) == (503, "the source aborted")
     source.metadata()
-    assert refusal(url, 7, wait_s=DEADLINE_S) == (503, "the source aborted"), "that round is over"
+    assert refusal(url, 7, wait_s=DEADLINE_S) == (503, "the source aborted"), "the round was aborted"
 
 
 def test_the_next_round_heals_after_an_abort(
-    source: HTTPTransport, healing: HTTPTransport, beside: Callable[..., Future[Any]]
+    source: HTTPTransport, healing: HTTPTransport, in_thread: Callable[..., Future[Any]]
 ) -> None:
     url = source.metadata()
     healing.metadata()
-    fetch = beside(healing.recv_checkpoint, 0, url, 7, LONG)
+    fetch = in_thread(healing.recv_checkpoint, 0, url, 7, LONG)
     until(lambda: source._source._server.connections)
     for transport in (source, healing):
         transport.abort()
@@ -642,7 +660,7 @@ def test_the_next_round_heals_after_an_abort(
 # --- shutdown ---
 
 
-def test_shutdown_frees_the_port_and_ends_everything(transport: Callable[..., HTTPTransport]) -> None:
+def test_shutdown_frees_the_port_and_rejects_further_calls(transport: Callable[..., HTTPTransport]) -> None:
     source = transport()
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
@@ -660,26 +678,28 @@ def test_shutdown_frees_the_port_and_ends_everything(transport: Callable[..., HT
     transport(port=urllib.parse.urlsplit(url).port)
 
 
-def test_shutdown_lets_a_transfer_finish(source: HTTPTransport, beside: Callable[..., Future[Any]]) -> None:
+def test_shutdown_lets_a_transfer_finish(
+    source: HTTPTransport, in_thread: Callable[..., Future[Any]]
+) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, LONG)
     with SlowReceiver(url, 7) as receiver:
         response = receiver.begin()
-        ended = beside(source.shutdown)
+        ended = in_thread(source.shutdown)
         assert wait([ended], 0.1).not_done
         assert len(response.read()) == encode(LARGE).length_bytes
         ended.result(DEADLINE_S)
 
 
-def test_shutdown_without_waiting_cuts_both_directions(
-    source: HTTPTransport, beside: Callable[..., Future[Any]]
+def test_shutdown_without_waiting_cancels_transfers_in_both_directions(
+    source: HTTPTransport, in_thread: Callable[..., Future[Any]]
 ) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, LONG)
     with SlowReceiver(url, 7) as receiver, FakeSource(b"") as fake:
         response = receiver.begin()
-        fetch = beside(source.recv_checkpoint, 0, fake.url, 7, LONG)
-        fake.asked.wait(DEADLINE_S)
+        fetch = in_thread(source.recv_checkpoint, 0, fake.url, 7, LONG)
+        fake.requested.wait(DEADLINE_S)
         source.shutdown(wait=False)
         with pytest.raises((http.client.IncompleteRead, ConnectionError)):
             response.read()

@@ -42,7 +42,7 @@ def plans(formed: Quorum, init_sync: bool = True, group_rank: int = 0) -> list[R
         pytest.param(of((0, 0), (1, 3)), False, (1,), [1, None], id="a newcomer heals all the same"),
     ],
 )
-def test_table(
+def test_recovery_plan_matches_the_expected_sources_and_healers(
     formed: Quorum, init_sync: bool, contributors: tuple[int, ...], sources: list[int | None]
 ) -> None:
     found = plans(formed, init_sync)
