@@ -141,7 +141,7 @@ def test_no_state_is_kept_for_rejected_peers(lighthouse, keys, tmp_path):
             assert "rejected this key" in explanation(lighthouse, unauthorized)
     assert len({at.text for at in found if isinstance(at, KeyRefused)}) == 5
     assert lighthouse._plain_members == set()
-    assert vars(lighthouse._authenticator).keys() == {"_allowed", "socket", "news"}
+    assert vars(lighthouse._authenticator).keys() == {"_allowed", "socket", "reload_result"}
 
 
 def test_a_peer_without_a_key_is_rejected(lighthouse, keys):
