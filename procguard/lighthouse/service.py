@@ -52,12 +52,12 @@ from procguard.lighthouse.events import (
 )
 from procguard.lighthouse.peer_levels import PeerLevels
 from procguard.transport.base import (
-    FilesRunOut,
+    AllowListReloaded,
+    DescriptorsLow,
     Frame,
     HandshakeFailed,
     Inbound,
     KeyRefused,
-    KeysRead,
     LighthouseTransport,
     OneWayFrame,
     OperatorFrame,
@@ -83,7 +83,7 @@ LOG_INTERVAL_S = 1.0
 YIELD_S = 0.003
 """How long the loop idles so that members can process what it has sent."""
 REFUSALS_KEPT_MAX = 100
-FILES_RUN_OUT = (
+DESCRIPTORS_LOW = (
     "The lighthouse is using %d of %d file descriptors (three per trainer process). Trainers that cannot "
     "connect are marked as failed. Raise the hard limit (ulimit -Hn; LimitNOFILE= in systemd; --ulimit "
     "nofile= in Docker) and restart the lighthouse; training continues during the restart"
@@ -243,12 +243,12 @@ class Service:
         elif type(inbound) is HandshakeFailed:
             self._counters["failed handshakes"] += 1
             self._failed_handshakes.write(now, f"Handshake failed: {inbound.text}")
-        elif type(inbound) is FilesRunOut:
-            logger.error(FILES_RUN_OUT, *inbound)
+        elif type(inbound) is DescriptorsLow:
+            logger.error(DESCRIPTORS_LOW, *inbound)
         elif type(inbound) is KeyRefused:
             self._counters[inbound.counter] += 1
             self._log_refusal(inbound.text, now)
-        elif type(inbound) is KeysRead:
+        elif type(inbound) is AllowListReloaded:
             self._refused.clear()
             logger.warning("%s", inbound.text)
         return False

@@ -56,7 +56,7 @@ class HandshakeFailed(NamedTuple):
     text: str
 
 
-class FilesRunOut(NamedTuple):
+class DescriptorsLow(NamedTuple):
     """The process is close to its file descriptor limit, so new connections will soon fail."""
 
     files: int
@@ -72,7 +72,7 @@ class KeyRefused(NamedTuple):
     """A log message that identifies the peer."""
 
 
-class KeysRead(NamedTuple):
+class AllowListReloaded(NamedTuple):
     """The allow-list file has changed. ``text`` describes the change or the error."""
 
     text: str
@@ -85,9 +85,9 @@ Inbound = (
     | Subscribed
     | Unsubscribed
     | HandshakeFailed
-    | FilesRunOut
+    | DescriptorsLow
     | KeyRefused
-    | KeysRead
+    | AllowListReloaded
 )
 
 

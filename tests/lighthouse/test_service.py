@@ -22,12 +22,12 @@ from procguard.lighthouse.service import (
     Service,
 )
 from procguard.transport.base import (
-    FilesRunOut,
+    AllowListReloaded,
+    DescriptorsLow,
     Frame,
     HandshakeFailed,
     Inbound,
     KeyRefused,
-    KeysRead,
     OneWayFrame,
     OperatorFrame,
     Subscribed,
@@ -445,7 +445,7 @@ def test_failed_handshakes_are_logged_once_a_second(
 def test_running_out_of_file_descriptors_logs_an_error_with_a_hint(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
-    lighthouse.wire.inbox.append(FilesRunOut(1000, 1024))
+    lighthouse.wire.inbox.append(DescriptorsLow(1000, 1024))
     lighthouse.turn()
     [error] = [record.message for record in caplog.records if record.levelname == "ERROR"]
     assert "1000 of 1024" in error
@@ -479,7 +479,11 @@ def test_a_changed_list_of_keys_is_logged_and_refused_keys_are_logged_again(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     refused = KeyRefused("refused keys", "key 0123")
-    for inbound in (refused, KeysRead("The allow-list was read again: 1 added (c), 4 keys"), refused):
+    for inbound in (
+        refused,
+        AllowListReloaded("The allow-list was read again: 1 added (c), 4 keys"),
+        refused,
+    ):
         lighthouse.wire.inbox.append(inbound)
         lighthouse.turn()
         lighthouse.clock.sleep(10.0)

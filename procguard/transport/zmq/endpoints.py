@@ -37,12 +37,12 @@ from procguard.errors import UsageError
 from procguard.system.open_files import count_open, raise_limit
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import (
-    FilesRunOut,
+    AllowListReloaded,
+    DescriptorsLow,
     Frame,
     HandshakeFailed,
     Inbound,
     KeyRefused,
-    KeysRead,
     OneWayFrame,
     OperatorFrame,
     Subscribed,
@@ -107,7 +107,7 @@ class ZmqLighthouseTransport:
     def __init__(self, bind: str, port: int, keys: ServerKeys | None = None) -> None:
         self._files_max = raise_limit(OPEN_FILES_MAX)
         self._files_seen_at = 0.0
-        self._files_run_out = False
+        self._descriptors_low = False
         self._process = os.getpid()
         self._closed = False
         self._context = server_context()
@@ -229,12 +229,12 @@ class ZmqLighthouseTransport:
             self._list_seen_at = now
             authenticator.refresh()
         if authenticator.reload_result:
-            arrived.append(KeysRead(authenticator.reload_result))
+            arrived.append(AllowListReloaded(authenticator.reload_result))
             authenticator.reload_result = ""
             self._plain_members.clear()
 
     def _check_descriptors(self, arrived: list[Inbound]) -> None:
-        """Emit ``FilesRunOut`` once each time that descriptor usage crosses the threshold."""
+        """Emit ``DescriptorsLow`` once each time that descriptor usage crosses the threshold."""
         now = time.monotonic()
         if now < self._files_seen_at + FILES_INTERVAL_S:
             return
@@ -243,9 +243,12 @@ class ZmqLighthouseTransport:
             count = count_open(self._wakeup_fd)
         except OSError:
             count = self._files_max
-        was_reported, self._files_run_out = self._files_run_out, count >= FILES_SHARE_MAX * self._files_max
-        if self._files_run_out and not was_reported:
-            arrived.append(FilesRunOut(count, self._files_max))
+        was_reported, self._descriptors_low = (
+            self._descriptors_low,
+            count >= FILES_SHARE_MAX * self._files_max,
+        )
+        if self._descriptors_low and not was_reported:
+            arrived.append(DescriptorsLow(count, self._files_max))
 
     def _take_refused_keys(self, arrived: list[Inbound], count_max: int) -> None:
         assert self._authenticator is not None

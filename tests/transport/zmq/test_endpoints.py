@@ -654,13 +654,13 @@ def test_descriptor_exhaustion_is_reported_once_per_episode():
     output = run(
         """
         import os, resource
-        from procguard.transport.base import FilesRunOut
+        from procguard.transport.base import DescriptorsLow
         from procguard.transport.zmq import endpoints
         resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
         endpoints.FILES_INTERVAL_S = 0.0
         lighthouse = endpoints.ZmqLighthouseTransport("127.0.0.1", 0)
         def told():
-            return [tuple(at) for at in lighthouse.drain(9) if isinstance(at, FilesRunOut)]
+            return [tuple(at) for at in lighthouse.drain(9) if isinstance(at, DescriptorsLow)]
         print(told())
         while (last := os.dup(1)) < 93:
             pass

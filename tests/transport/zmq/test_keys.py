@@ -13,11 +13,11 @@ import pytest
 import zmq
 
 from procguard.transport.base import (
+    AllowListReloaded,
     Frame,
     HandshakeFailed,
     Inbound,
     KeyRefused,
-    KeysRead,
     OneWayFrame,
     OperatorFrame,
     Subscribed,
@@ -198,7 +198,7 @@ def test_a_newly_added_key_is_accepted_immediately(lighthouse, keys):
         newcomer.send(b"hello")
         found = until(lighthouse, frames)
         assert frames(found) == [b"hello"]
-        [read] = [at for at in found if isinstance(at, KeysRead)]
+        [read] = [at for at in found if isinstance(at, AllowListReloaded)]
         assert "1 added (c)" in read.text
 
 
@@ -209,7 +209,7 @@ def test_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
         until(lighthouse, lambda found: len(frames(found)) == 2)
         revoke_key(keys.directory, "b")
         lighthouse._list_seen_at = float("-inf")  # a second has passed
-        assert "1 revoked (b)" in first(lighthouse, KeysRead).text
+        assert "1 revoked (b)" in first(lighthouse, AllowListReloaded).text
         b.send(b"revoked")
         refused = first(lighthouse, KeyRefused)
         assert refused.counter == "frames of revoked keys"
@@ -225,7 +225,7 @@ def test_one_way_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
         until(lighthouse, lambda found: {OneWayFrame(b"a before"), OneWayFrame(b"b before")} <= set(found))
         revoke_key(keys.directory, "b")
         lighthouse._list_seen_at = float("-inf")  # a second has passed
-        assert "1 revoked (b)" in first(lighthouse, KeysRead).text
+        assert "1 revoked (b)" in first(lighthouse, AllowListReloaded).text
         b.send_one_way(b"revoked")
         assert first(lighthouse, KeyRefused).counter == "frames of revoked keys"
         a.send_one_way(b"after")
@@ -241,7 +241,7 @@ def test_the_allow_list_is_checked_once_per_second(lighthouse, keys, monkeypatch
     assert lighthouse.drain(10) == []
     now += 0.2
     [read] = lighthouse.drain(10)
-    assert isinstance(read, KeysRead)
+    assert isinstance(read, AllowListReloaded)
     now += 1.1
     assert lighthouse.drain(10) == []
 
