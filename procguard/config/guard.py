@@ -133,7 +133,7 @@ class RecoveryConfig(_Section):
     stop_all_on_failure: bool = True
     task_reassignment: bool = False
     recovery_timeout: PositiveSeconds = 300.0
-    """The time limit per attempt."""
+    """The time limit per recovery attempt, in seconds."""
     max_recovery_attempts: Annotated[int, Field(ge=1, le=1000)] = 3
 
 

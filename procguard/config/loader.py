@@ -158,7 +158,7 @@ class ConfigLoader:
         return isinstance(state, dict) and "${" in str(state.get("state_file"))
 
     def _reject_truncated(self, content: Mapping[str, object]) -> None:
-        """A failed template run or a full disk must not make a reload stop every worker."""
+        """Reject a reloaded file without workers, which a failed template or a full disk can cause."""
         if self._replaces is None or content.get("workers") is not None:
             return
         if self._replaces.workers or not content:

@@ -26,7 +26,7 @@ KEYS_SHOWN_MAX = 40
 
 M = TypeVar("M", bound=BaseModel)
 
-_short = reprlib.Repr()  # for values in messages, which may come from a hostile file
+_short = reprlib.Repr()  # truncates values in messages, because the file is untrusted
 _short.maxlevel, _short.maxstring, _short.maxother = 2, 80, 80
 
 _PHRASES = {

@@ -22,7 +22,7 @@ FILE_BYTES_MAX = 1 << 20
 PYTHON_PARSER_CHARACTERS_MAX = 32 << 10
 """Longer files are parsed with libyaml, which is much faster but has less specific error messages."""
 ITEMS_COUNT_MAX = 20_000
-"""Per list or mapping; twice as many as any setting accepts."""
+"""The limit on entries per list or mapping, twice as many as any setting accepts."""
 MERGED_COUNT_MAX = 100_000
 """The limit on keys added through merge keys (``<<``), which prevents memory exhaustion."""
 _MERGE = "tag:yaml.org,2002:merge"

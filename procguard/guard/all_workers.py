@@ -30,14 +30,14 @@ class WatchesWorkers(Protocol):
         """Return the reasons why the worker is not healthy."""
 
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
-        """CPU and memory."""
+        """Return the worker's CPU and memory usage."""
 
 
 class AllWorkers:
     """Routes each call to the local or the remote implementation. Thread-safe.
 
     Args:
-        configs: the settings of the workers of this machine.
+        configs: the settings of the local workers.
     """
 
     def __init__(

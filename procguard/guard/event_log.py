@@ -31,7 +31,7 @@ class EventLog:
     """A thread-safe log of recent events.
 
     Args:
-        wall_clock: Unix seconds.
+        wall_clock: returns Unix time in seconds.
     """
 
     def __init__(self, wall_clock: Callable[[], float] = time.time) -> None:
@@ -40,7 +40,7 @@ class EventLog:
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT_MAX)
         self._seq = 0
         self._ended: set[str] = set()
-        """Workers whose last process has ended."""
+        """Workers whose last process has exited."""
         self.ended_at: dict[str, float] = {}
         """When each worker's last process exited, in Unix seconds, if this guard observed it."""
 

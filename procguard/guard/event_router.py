@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class EventRouter:
-    """Call ``connect`` to subscribe to all components, and ``open_adapter`` after adopting workers."""
+    """Routes events. Call ``connect`` first, and ``open_adapter`` after adopting running workers."""
 
     def __init__(
         self,
@@ -129,5 +129,5 @@ class EventRouter:
         self._event_log.add("recovery", f"recovery of {', '.join(pids)} is asked for")
         try:
             self._recovery.report_failure(pids, pids=pids, hung=hung)
-        except UsageError as error:  # none of them is known any more
+        except UsageError as error:  # all of these workers have been removed
             _log.warning("Skipping recovery: %s", error)

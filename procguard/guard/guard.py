@@ -64,9 +64,9 @@ NAMES_TOLD_MAX = 5
 LOOK_INTERVAL_S = 5.0
 REMOTE_FOLDER = "remote"
 JOBS_CLOSE_S = 10.0
-"""Longer than an adapter's default timeout."""
+"""How long shutdown waits for a background job. It exceeds an adapter's default timeout."""
 OPEN_FILES_WANTED = 1 << 16
-"""Each worker takes four, so the usual limit of 1,024 would allow only 250 workers."""
+"""Each worker uses four descriptors, so the usual limit of 1,024 would allow only 250 workers."""
 
 
 class ProcGuard:

@@ -19,7 +19,7 @@ class ServiceManager:
     """Removes the systemd variables from ``environ``. Sends nothing if they are absent.
 
     Attributes:
-        watchdog_interval_s: how often ``alive`` is to be called; None: not at all.
+        watchdog_interval_s: how often to call ``alive``, or None if the watchdog is disabled.
     """
 
     def __init__(self, environ: MutableMapping[str, str]) -> None:

@@ -119,7 +119,7 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """A line for the log."""
+    """Log this message."""
 
     text: str
 

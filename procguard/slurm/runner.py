@@ -21,7 +21,8 @@ class Runner:
 
     Args:
         command: the batch script and its arguments.
-        variables: for all replicas; each also gets ``REPLICA_GROUP_ID`` and ``NUM_REPLICA_GROUPS``.
+        variables: the environment for all replicas. Each also gets ``REPLICA_GROUP_ID`` and
+            ``NUM_REPLICA_GROUPS``.
         interval_s: the polling interval.
         cancels: cancel the jobs when the runner receives a stop signal.
     """

@@ -122,7 +122,7 @@ def test_every_key_has_an_environment_variable() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "# nothing set\n", "---\n"])
-def test_an_empty_file_is_the_defaults(write_yaml: WriteYaml, text: str) -> None:
+def test_an_empty_file_yields_the_defaults(write_yaml: WriteYaml, text: str) -> None:
     assert load_lighthouse_config(write_yaml(text), environ={}) == LighthouseConfig()
 
 

@@ -55,7 +55,7 @@ def test_a_worker_needs_an_id_and_a_command(write_yaml: WriteYaml) -> None:
     assert (worker.max_restarts, worker.restart_delay, worker.stop_signal) == (5, 1.0, "SIGTERM")
 
 
-def test_a_command_is_a_line_or_a_list(write_yaml: WriteYaml) -> None:
+def test_a_command_may_be_a_string_or_a_list(write_yaml: WriteYaml) -> None:
     text = """workers:
 - {worker_id: line, command: "sh -c 'echo ${RANK} ~'"}
 - {worker_id: list, command: [sh, -c, "echo ${RANK} ~"]}
@@ -106,7 +106,7 @@ def test_configuration_is_frozen(write_yaml: WriteYaml) -> None:
 # --- paths and variables ---
 
 
-def test_a_relative_path_is_relative_to_the_files_folder(
+def test_a_relative_path_is_relative_to_the_files_directory(
     write_yaml: WriteYaml, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = write_yaml(WORKER + "  pid_file: a.pid\n  log_file: ../a.log\n  working_dir: .\n")
@@ -268,7 +268,7 @@ def test_invalid_worker_setting_is_reported(write_yaml: WriteYaml, line: str, sa
         ),
     ],
 )
-def test_a_command_that_cannot_run(write_yaml: WriteYaml, command: str, said: str) -> None:
+def test_a_command_that_cannot_run_is_reported(write_yaml: WriteYaml, command: str, said: str) -> None:
     path = write_yaml(f"workers:\n- worker_id: a\n  command: {command}\n")
     [problem] = problems_of(path)
     assert problem.startswith(f"line 3: workers[0].command = {said}")
@@ -309,7 +309,7 @@ def test_invalid_guard_setting_is_reported(write_yaml: WriteYaml, text: str, sai
     assert problem.startswith(f"line 1: {said}")
 
 
-def test_a_timeout_of_less_than_three_intervals_names_both(write_yaml: WriteYaml) -> None:
+def test_a_heartbeat_timeout_below_three_intervals_is_reported_with_both_keys(write_yaml: WriteYaml) -> None:
     [problem] = problems_of(write_yaml("monitoring: {interval: 4}\n"))
     assert re.match(r"line 1: monitoring.heartbeat_timeout = 10.0 .*monitoring.interval = 4 .* 12$", problem)
 
@@ -384,7 +384,7 @@ def test_dependency_on_an_invalid_worker_is_not_reported_as_unknown(write_yaml: 
     ]
 
 
-def test_a_wrong_value_does_not_hide_what_else_is_wrong_with_its_worker(write_yaml: WriteYaml) -> None:
+def test_an_invalid_value_does_not_hide_other_errors_in_its_worker(write_yaml: WriteYaml) -> None:
     text = """workers:
 - {worker_id: a, command: sleep 1}
 - worker_id: a

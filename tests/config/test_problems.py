@@ -86,7 +86,7 @@ def test_all_problems_are_reported_without_pydantic_wording() -> None:
     assert not any("pydantic" in line or "Input" in line or "type=" in line for line in found)
 
 
-def test_a_value_of_any_length_is_one_short_line() -> None:
+def test_a_long_value_is_shown_as_one_short_line() -> None:
     value = {"a\n" * 100: ["x" * 1000] * 1000}
     assert len(shown(value)) < 1000
     assert "\n" not in shown(value)

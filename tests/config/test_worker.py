@@ -109,7 +109,7 @@ def test_invalid_working_dir_is_reported(tmp_path: Path) -> None:
     assert (key, phrase.startswith("does not exist")) == ("working_dir", True)
 
 
-def test_files_that_could_not_be_written(tmp_path: Path) -> None:
+def test_unwritable_pid_and_log_files_are_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     found = missing(tmp_path, pid_file="file/a.pid", log_file=".")
     assert [key for key, _ in found] == ["pid_file", "log_file"]

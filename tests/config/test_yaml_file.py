@@ -50,7 +50,7 @@ def file(tmp_path: Path) -> YamlFile:
         (("last",), 11),
     ],
 )
-def test_a_key_and_an_item_have_their_line(file: YamlFile, path: KeyPath, line: int) -> None:
+def test_place_returns_the_line_of_a_key_or_list_item(file: YamlFile, path: KeyPath, line: int) -> None:
     assert file.place(path) == f"{file.path}, line {line}"
 
 
@@ -96,7 +96,7 @@ def test_key_path_through_a_recursive_alias_terminates(tmp_path: Path) -> None:
     assert read_yaml(path, remedy="").place(("a", *(0,) * 1000)) == f"{path}, line 1"
 
 
-def test_merge_keys_bring_in_what_is_not_set_here_and_the_first_one_wins(tmp_path: Path) -> None:
+def test_merge_keys_fill_in_unset_keys_and_the_first_source_wins(tmp_path: Path) -> None:
     text = (
         "a: &a {x: 1, y: 1}\nb: &b {y: 2, z: 2}\nc: {<<: [*a, *b], z: 3}\nd: &d {<<: *a, w: 4}\ne: {<<: *d}\n"
     )

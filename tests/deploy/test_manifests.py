@@ -58,13 +58,13 @@ def test_manifests_match_the_published_schemas(manifest: Manifest, version: str)
         kubernetes_validate.validate(whole, version, strict=True)
 
 
-def test_the_lighthouse_understands_its_options() -> None:
+def test_the_lighthouse_options_are_valid_and_match_the_mounts() -> None:
     settings = settings_of_lighthouse()
     mounts = {mount["mountPath"] for mount in CONTAINERS["lighthouse.yaml"].spec["volumeMounts"]}
     assert {str(settings.keys), str(settings.state_dir)} == mounts
 
 
-def test_ports_agree() -> None:
+def test_lighthouse_ports_match_in_the_options_container_and_service() -> None:
     settings, container = settings_of_lighthouse(), CONTAINERS["lighthouse.yaml"].spec
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert ports == {"members": settings.port, "notices": settings.port + 1, "http": settings.http_port}
@@ -88,7 +88,7 @@ def test_the_lighthouse_hostname_is_a_service_name() -> None:
 
 
 @pytest.mark.parametrize("container", TRAINERS, ids=lambda each: each.file)
-def test_trainers_understand_their_command_and_variables(container: Container) -> None:
+def test_trainer_commands_and_environment_variables_are_valid(container: Container) -> None:
     environment = container.environment(LABELS, SECRETS)
     known = {field.metadata["variable"].name for field in fields(TrainerSettings)}
     assert set(environment) <= known

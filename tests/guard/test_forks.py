@@ -108,7 +108,7 @@ def test_a_start_does_not_wait_for_a_child_that_was_forked_meanwhile(
 
 
 def test_every_subprocess_start_holds_the_fork_lock() -> None:
-    """The previous test shows why every new subprocess call needs the lock."""
+    """Without the lock, a concurrently forked child inherits Popen's error pipe and blocks the start."""
     rooms = Path(stacks.__file__).parent.parent.rglob("*.py")
     lines = [line for room in rooms for line in room.read_text().splitlines()]
     starts = [at for at, line in enumerate(lines) if "subprocess.Popen(" in line or "subprocess.run(" in line]
@@ -140,7 +140,9 @@ def test_closed_notify_socket_rejects_workers_despite_a_forked_child(folder: Pat
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-def test_a_workers_barrier_does_not_wait_for_a_child(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sd_notify_barrier_does_not_wait_for_a_forked_child(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stranger, close_all = Stranger(), notify_socket._close_all
 
     def fork_and_close(payload: bytes) -> None:

@@ -63,7 +63,7 @@ def test_without_stop_all_only_the_failed_worker_restarts(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("stop_all", [True, False])
-def test_reassignment_leaves_the_failed_one_out_until_an_operator_starts_it(
+def test_after_reassignment_the_failed_worker_stays_down_until_an_operator_starts_it(
     tmp_path: Path, stop_all: bool
 ) -> None:
     workers = [worker("a", tasks=["s0"]), worker("b", tasks=["s1"]), worker("c", tasks=["s2", "s3"])]
@@ -223,7 +223,7 @@ def test_tasks_of_a_removed_worker_go_to_the_next_worker_that_starts(tmp_path: P
         assert json.loads(environ_of(guard.until_running("a")["a"])["PROCGUARD_TASKS"]) == ["s0", "s1"]
 
 
-def test_a_worker_that_died_while_no_guard_was_there_is_recovered(tmp_path: Path) -> None:
+def test_a_worker_that_crashed_while_no_guard_was_running_is_recovered(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a"), worker("b")], recovery=APART) as guard:
         guard.start()
         before = guard.until_running("a", "b")
@@ -400,7 +400,7 @@ def test_restart_always_reruns_only_that_worker_after_a_clean_exit(tmp_path: Pat
         assert guard.pids()["b"] == b
 
 
-def test_workers_start_after_those_they_depend_on_also_in_a_recovery(tmp_path: Path) -> None:
+def test_dependencies_start_first_at_startup_and_in_a_recovery(tmp_path: Path) -> None:
     workers = [worker("a", depends_on=["b"]), worker("b", depends_on=["c"]), worker("c")]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -480,7 +480,7 @@ def test_stdout_flood_does_not_block_recovery(tmp_path: Path) -> None:
         assert guard.until_running("a", "b")["a"] == pids["a"]
 
 
-def test_a_broken_state_file_is_set_aside_and_living_workers_are_still_adopted(tmp_path: Path) -> None:
+def test_a_corrupt_state_file_is_renamed_and_running_workers_are_still_adopted(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a", tasks=["s0"])]) as guard:
         guard.start()
         pids = guard.until_running("a")
@@ -493,7 +493,7 @@ def test_a_broken_state_file_is_set_aside_and_living_workers_are_still_adopted(t
         assert guard.state_file.with_name("state.json.broken-1").read_text() == "{"
 
 
-def test_a_state_file_of_a_newer_version_is_refused_and_kept(tmp_path: Path) -> None:
+def test_a_state_file_of_a_newer_version_is_rejected_and_kept(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.state_file.write_text('{"version": 999}')
         guard.start()

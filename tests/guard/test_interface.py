@@ -107,7 +107,7 @@ def written(folder: Path, text: str) -> Path:
 # --- ProcGuard
 
 
-def test_procguard_step_by_step(tmp_path: Path) -> None:
+def test_procguard_can_be_started_in_steps_before_run(tmp_path: Path) -> None:
     guard = ProcGuard(written(tmp_path, EVERY_KEY))
     guard.load_config()
     guard.setup_logging()
@@ -232,7 +232,7 @@ def test_config_loader_reads_every_key(tmp_path: Path) -> None:
 # --- the five classes of procguard.core
 
 
-def test_process_manager(manager: ProcessManager) -> None:
+def test_process_manager_starts_restarts_and_stops_workers(manager: ProcessManager) -> None:
     for name in ("w0", "w1", "w2"):
         manager.register_worker_config(name, {"command": "sleep 1000", "working_dir": "/", "max_restarts": 3})
     assert manager.start_worker("w0") and manager.start_worker("w1")
@@ -296,7 +296,7 @@ def test_process_monitor_with_worker_configs_and_a_manager(manager: ProcessManag
 @pytest.mark.parametrize(
     "recovery_config", [None, {}, {"stop_all_on_failure": False}, {"task_reassignment": True}]
 )
-def test_failure_handler_with_every_key_optional(
+def test_failure_handler_recovers_a_worker_with_partial_settings(
     manager: ProcessManager, recovery_config: dict[str, bool] | None
 ) -> None:
     state = StateManager()
@@ -319,7 +319,7 @@ def test_failure_handler_with_every_key_optional(
     handler.close()
 
 
-def test_state_manager(tmp_path: Path) -> None:
+def test_state_manager_persists_worker_states_and_tasks(tmp_path: Path) -> None:
     path = tmp_path / "procguard_state.json"
     state = StateManager(path)
     state.update_worker_state("w0", phase="training", step=3)
@@ -348,7 +348,7 @@ def test_state_manager(tmp_path: Path) -> None:
     assert not again.tasks_of("w0")
 
 
-def test_health_status_has_its_names() -> None:
+def test_health_status_has_the_documented_members() -> None:
     names = {"HEALTHY", "STARTING", "UNHEALTHY", "UNRESPONSIVE", "DEAD", "ZOMBIE", "STOPPED", "UNKNOWN"}
     assert names <= set(HealthStatus.__members__)
 
@@ -356,7 +356,7 @@ def test_health_status_has_its_names() -> None:
 # --- adapters
 
 
-def test_mock_adapter() -> None:
+def test_mock_adapter_accepts_commands_and_heartbeats() -> None:
     heard: list[str] = []
     adapter: CommunicationAdapter = MockCommunicationAdapter()
     with adapter:

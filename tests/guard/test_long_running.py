@@ -1,4 +1,4 @@
-"""What happens around a guard over weeks: restarts, bad deployments, log rotation, and full disks."""
+"""A long-running guard tolerates restarts, bad deployments, log rotation and full disks."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_reload_and_status_survive_removal_of_the_start_directory(tmp_path, monk
         assert client.states() == {"a": "running", "b": "running"}
 
 
-def test_failed_and_finished_survive_a_guard_restart(tmp_path):
+def test_failed_and_finished_states_survive_a_guard_restart(tmp_path):
     workers = [worker("a"), worker("bad", "false", restart="never"), worker("done", "true")]
     with Guard(tmp_path, workers, **INDEPENDENT) as guard:
         guard.start()

@@ -152,14 +152,14 @@ def test_failure_on_all_nodes_excludes_no_node() -> None:
     assert stage.excluded == ()
 
 
-def test_a_runner_that_is_started_again_finds_its_jobs() -> None:
+def test_a_restarted_runner_finds_its_jobs() -> None:
     stage = Stage(replicas=3)
     stage.jobs = {7: Job(7, 0, "RUNNING"), 5: Job(5, 1, "FAILED", 93), 6: Job(6, 0, "FAILED", 1)}
     assert stage.look() == [2]
     assert stage.core.running_jobs == {7: 0, 4: 2}
 
 
-def test_a_runner_with_jobs_does_not_end_when_slurm_refuses_one_more() -> None:
+def test_a_rejected_submission_is_not_fatal_while_other_jobs_run() -> None:
     stage = Stage()
     stage.core.step(Seen((Job(7, 0, "RUNNING"),)), 0)
     assert End(2) not in stage.core.step(Refused(1, "unable to contact slurm controller"), 0)

@@ -77,7 +77,7 @@ def test_each_task_of_a_node_may_be_a_replica(submit: Submit) -> None:
     assert {replica for replica, *_ in job.said(ENDS)} == {"0", "1"}
 
 
-def test_a_job_that_has_finished_has_succeeded(submit: Submit) -> None:
+def test_a_job_that_completes_training_exits_with_0(submit: Submit) -> None:
     job = submit("--nodes=1", "train.sbatch", "--steps=200")
     job.until(lambda: job.shown("JobState") == "COMPLETED", "it ends")
     assert job.shown("ExitCode") == "0:0"
@@ -127,7 +127,7 @@ def test_slurm_signal_before_the_time_limit_stops_and_requeues_the_job(submit: S
 
 
 @pytest.mark.chaos
-def test_a_killed_slurmstepd_costs_its_node_alone(submit: Submit) -> None:
+def test_a_killed_slurmstepd_affects_only_its_own_node(submit: Submit) -> None:
     job = submit(*WITHOUT_END)
     trains(job, 3)
     agent, worker = job.process(2, "procguard-run"), job.process(2, "-u train.py")

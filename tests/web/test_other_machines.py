@@ -28,7 +28,7 @@ print(json.dumps(statuses))
 
 
 @pytest.mark.skipif(bool(why_not()), reason=why_not() or "-")
-def test_all_but_the_probes_need_the_token() -> None:
+def test_all_routes_except_health_probes_need_the_token() -> None:
     with Network("here", "there") as network:
         here = network.address("here")
         with fake_site(host=here, token=TOKEN) as (url, _):

@@ -77,7 +77,9 @@ def row(page: Any, name: str) -> Any:
     return page.get_by_role("row").filter(has=page.get_by_role("button", name=name, exact=True))
 
 
-def test_a_worker_killed_outside_shows_failed_and_then_running(page: Any, site: tuple[Guard, str]) -> None:
+def test_an_externally_killed_worker_shows_its_failure_and_restart(
+    page: Any, site: tuple[Guard, str]
+) -> None:
     guard, _ = site
     pid = guard.until_running("a", "b", "c")["a"]
     row(page, "a").filter(has_text=str(pid)).wait_for()
@@ -245,7 +247,7 @@ def test_the_dashboard_reports_a_lost_connection_and_reconnects(browser: Any, tm
             assert refused == [], "while nobody listens the browser says so itself"
 
 
-def test_a_lighthouse_alone_shows_its_replicas_and_kills_one(browser: Any, tmp_path: Path) -> None:
+def test_a_standalone_lighthouse_shows_its_replicas_and_evicts_one(browser: Any, tmp_path: Path) -> None:
     keys, port = Keys(tmp_path / "keys"), free_ports()
     patient = ("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")
     flags = ("--port=0", f"--http-port={port}", f"--keys={keys.directory}", *patient)

@@ -131,7 +131,7 @@ def test_a_failure_keeps_its_incident_when_the_replica_is_forgotten(call: Call) 
     assert (len(entries), found) == (2, {"a": "0", "b": "1"})
 
 
-def test_failures_that_repeat_are_one_entry(call: Call) -> None:
+def test_repeated_identical_failures_are_merged_into_one_entry(call: Call) -> None:
     failures = [failure(3, 20), failure(2, 10), failure(1, 0, "exit code 1")]
     folded = "it.folded(it.timelineOf([], all, [], new Map()))"
     entries = call("timeline.js", folded, *failures)

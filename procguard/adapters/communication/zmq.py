@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 
 
 class _Waiting:
-    """A command that is not answered yet."""
+    """A command that is waiting for its response."""
 
     def __init__(self) -> None:
         self.done = threading.Event()
@@ -107,7 +107,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         self._legacy_workers: set[str] = set()
         self._warned_at = -WARNING_INTERVAL_S
 
-    # --- the guard's calls --------------------------------------------------------------------------
+    # --- called by the guard ------------------------------------------------------------------------
 
     def initialize(self) -> None:
         with self._lock:
@@ -235,7 +235,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             return f"too many pending commands (limit: {COMMANDS_COUNT_MAX}); retry later"
         return ""
 
-    # --- the thread ---------------------------------------------------------------------------------
+    # --- the transport thread -----------------------------------------------------------------------
 
     def _run(
         self, transport: LighthouseTransport, connections: WorkerConnections, ended: threading.Event

@@ -48,5 +48,5 @@ def _state_in(path: str, written_at: int) -> Any:
     """Return the Manager state in a checkpoint without reading its weights. ``written_at`` keys the cache."""
     try:
         return torch.load(path, "cpu", mmap=True, weights_only=False).get(OURS)
-    except Exception:  # noqa: BLE001  # a foreign or just replaced file counts as not written
+    except Exception:  # noqa: BLE001  # an unreadable or just replaced file counts as not written
         return None

@@ -219,7 +219,7 @@ class TrainingLoops:
         if self.epochs_done != epoch:
             call._call_callback_hooks(self._trainer, "on_train_epoch_start")
             call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
-            self.load(state)  # it already includes what the hooks change
+            self.load(state)  # reload, because the peer's state already includes the hooks' changes
 
     def start_batch_again(self, batch: Any, ahead: int) -> None:
         """Call the ``on_train_batch_start`` hooks for the batch at index ``batch_idx - ahead``."""
@@ -264,7 +264,7 @@ class TrainingLoops:
         """Make the time limit, and the choice and names of checkpoints, the same on all replicas."""
 
         def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
-            # True on all replicas or on none.
+            # This condition has the same value on all replicas, as the collective requires.
             if callback._train_time_interval is None and not self.validates_by_time:
                 average(callback, metrics, self.validation_metrics())
             type(callback)._save_topk_checkpoint(callback, trainer, metrics)

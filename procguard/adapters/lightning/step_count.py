@@ -1,4 +1,4 @@
-"""Counts the optimizer steps of a ``fit``, for ``Trainer.estimated_stepping_batches``. Pure."""
+"""Counts the optimizer steps of a ``fit``, for ``Trainer.estimated_stepping_batches``, without I/O."""
 
 from __future__ import annotations
 

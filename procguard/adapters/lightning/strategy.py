@@ -138,7 +138,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             raise UsageError("the Manager is available only while Trainer.fit runs")
         return self._manager
 
-    # --- before and after ---------------------------------------------------------------------------
+    # --- setup and teardown -------------------------------------------------------------------------
 
     def setup_environment(self) -> None:
         super().setup_environment()

@@ -1,10 +1,11 @@
 """Makes a torchft process group abortable when a member of its quorum fails.
 
-Gloo's own abort frees no waiter. So collectives and connection attempts of torchft's ``ProcessGroupGloo``
-become tasks of a ``TorchQuorum``, like those of ProcGuard's own groups: an abort fails them immediately, and
-the caller's tensors are written only on success. ``send`` and ``recv`` have no future and end by timeout.
+Gloo's own abort does not unblock waiting threads. Collectives and connection attempts of torchft's
+``ProcessGroupGloo`` therefore become tasks of a ``TorchQuorum``, like those of ProcGuard's own groups: an
+abort fails them immediately, and the caller's tensors are written only on success. ``send`` and ``recv`` have
+no future and end by timeout.
 
-Other groups free their waiters when they are aborted (NCCL) or their subprocess is killed ("Baby" groups).
+Other groups unblock when they are aborted (NCCL) or their subprocess is killed ("Baby" groups).
 """
 
 from __future__ import annotations
@@ -174,7 +175,7 @@ class NativeGroup:
     """Wraps a native PyTorch group, whose methods cannot be patched. A failure aborts the whole group.
 
     Attributes:
-        begun: always 0. Nothing shows that the peers used the last quorum, so each step requests a new one.
+        begun: always 0, because collectives cannot be counted. Each step therefore requests a new quorum.
     """
 
     begun = 0

@@ -26,11 +26,11 @@ UNLIMITED = timedelta(days=1)
 
 @dataclass(frozen=True)
 class Endpoint:
-    """One job of one lighthouse, and how to reach it."""
+    """The address and keys with which to join one job on a lighthouse."""
 
     address: Address
     where: str
-    """The address as error messages name it."""
+    """The address as shown in error messages."""
     job_id: str
     keys: MemberKeys | None
 

@@ -1,7 +1,7 @@
 """``ManagerClient``: a rank's connection to its own manager, or to that of the group it heals from.
 
 As in torchft, it is created with only an address, and each call names its rank. The first such call makes
-that rank a member. ``take_seat`` joins earlier, from the main thread, whose exit the kernel reports soonest.
+that rank a member. ``take_seat`` joins earlier, from the main thread, so that a crash is detected sooner.
 
 For a manager that was in a recent quorum, the checkpoint address comes from that quorum. This saves a
 connection when healing, and works even if keys prevent connecting to another group's server.

@@ -50,7 +50,7 @@ def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool)
 
 
 def state_of(member: Participant) -> tuple[int, int]:
-    """Return a key that identifies a member's weights and orders them by age."""
+    """Return a key that identifies a member's weights. Newer weights have a greater key."""
     return member.step, member.committed_in
 
 

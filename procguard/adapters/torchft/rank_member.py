@@ -73,7 +73,7 @@ class _Entered(NamedTuple):
 
 
 class RankMember:
-    """One rank's membership, from ``__init__``, which joins, until ``leave``.
+    """One rank's membership. The constructor joins the lighthouse, and ``leave`` ends the membership.
 
     Args:
         clock: returns monotonic seconds, for measuring step times.
@@ -122,7 +122,7 @@ class RankMember:
 
         Raises:
             QuorumTimeout, LighthouseRejected: no quorum formed.
-            ReplicaGroupLost: another rank of the group has ended.
+            ReplicaGroupLost: another rank of the group has exited.
         """
         with self._lock:
             membership, machine, last = self._member(), self._machine, self._entered
@@ -150,7 +150,7 @@ class RankMember:
             return result
 
     def _form(self, this: Round, asks: QuorumAsk) -> Quorum:
-        """Request quorums until the state machine keeps one."""
+        """Request a quorum. If a member fails before it is used, the state machine may request another."""
         give_up_at = self._clock() + this.timeout.total_seconds()
         self._abort.begin_round()
         self._member().update_status(step=asks.step, phase=Phase.QUORUM)
@@ -190,7 +190,7 @@ class RankMember:
         """Cast this rank's vote, and return whether the group commits the step.
 
         Raises:
-            ReplicaGroupLost: another rank of the group has ended.
+            ReplicaGroupLost: another rank of the group has exited.
             TimeoutError: not all ranks voted in time. The call can be retried.
         """
         with self._lock:

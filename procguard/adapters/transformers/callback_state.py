@@ -1,4 +1,4 @@
-"""``CallbackState``: heals the callbacks that can export their state, and names those that cannot."""
+"""``CallbackState``: saves and restores callback state, and warns about callbacks that cannot be restored."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _log = logging.getLogger(__name__)
 
 
 class CallbackState:
-    """The callbacks of one call to ``train``. ``ExportableState`` is covered by the trainer's progress.
+    """The callback state of one ``train`` call. ``ExportableState`` is saved with ``TrainerState``.
 
     Create it before ``on_train_begin``.
     """

@@ -12,7 +12,7 @@ from transformers import TrainerCallback
 
 
 class ToldBefore(Exception):
-    """Skips Trainer's final ``on_epoch_end``, which callbacks already got or will get in the resumed run."""
+    """Skips Trainer's final ``on_epoch_end``, which already ran or will run when training resumes."""
 
 
 class Epochs(TrainerCallback):
@@ -42,7 +42,7 @@ class Epochs(TrainerCallback):
         return {"has_ended": self._has_ended}
 
     def healed(self, peer: dict[str, Any], step_before: int) -> bool:
-        """Call ``on_epoch_begin`` if the peer is in an epoch not yet begun here. Return whether it was."""
+        """After a heal, call ``on_epoch_begin`` if the peer is in a new epoch. Returns True if called."""
         self.needs_step_hooks = True
         if not self.has_begun:  # Trainer is about to begin the epoch
             return False

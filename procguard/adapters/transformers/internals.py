@@ -72,7 +72,7 @@ class BaseTrainer(Trainer):
         return self._total_loss_scalar + self._tr_loss.item(), steps
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
-        """``JobTotals`` counts them instead."""
+        """Do nothing, because ``JobTotals`` counts the input tokens."""
 
     def store_flos(self) -> None:
         if self._manager is not None:
@@ -98,7 +98,7 @@ class BaseTrainer(Trainer):
             pass
         except Stopped:
             self.control.should_training_stop = True
-            if not self._writer.requested:  # else it is written, or another replica may be writing it
+            if not self._writer.requested:  # otherwise, it is already saved or being saved
                 self._save_checkpoint(kwargs["model"], kwargs["trial"])
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:

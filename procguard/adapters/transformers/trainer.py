@@ -261,7 +261,7 @@ class ProcGuardTrainer(BaseTrainer):
                 raise Stopped
             model.zero_grad()
             _, count = self.get_batch_samples(None, 0, self.args.device)
-            if self._epochs.needs_step_hooks:  # they ran for an earlier step
+            if self._epochs.needs_step_hooks:  # the hooks ran for the step before the heal
                 self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             loss = self._finish_batches(model, count, [])
         self._reducer.step_counted()
@@ -340,7 +340,7 @@ class ProcGuardTrainer(BaseTrainer):
         step = self.state.global_step
         self._load(state)
         if self._epochs.healed(state[EPOCHS], step):
-            self._load(state)  # it already includes what the callbacks change when an epoch begins
+            self._load(state)  # reload, because the peer's state already includes the callbacks' changes
         self._writer.healed()
 
     def _load(self, state: dict[str, Any]) -> None:

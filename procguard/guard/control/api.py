@@ -115,7 +115,7 @@ def perform(guard: GuardApi, request: Request) -> Any:
     """Execute a request and return its JSON-serializable result.
 
     Raises:
-        UsageError: there is no such verb, argument or worker.
+        UsageError: the command, an argument or a worker is unknown.
         ProcGuardError: the command failed.
     """
     verb, given = request

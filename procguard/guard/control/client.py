@@ -99,7 +99,7 @@ class ControlClient:
                 try:
                     connection.connect(str(self.path))
                     break
-                except BlockingIOError:  # its backlog is full
+                except BlockingIOError:  # the guard's listen backlog is full
                     if time.monotonic() > until:
                         raise TimeoutError from None
                     time.sleep(CROWD_PAUSE_S)

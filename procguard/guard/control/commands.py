@@ -47,7 +47,7 @@ class GuardCommands:
 
     Args:
         about: returns the status of the guard process.
-        ended_at: Unix seconds at which a worker's last process ended, as far as this guard has seen it.
+        ended_at: when each worker's last process exited, in Unix seconds, if this guard observed it.
         reload: reloads the configuration and returns the fields of ``reload.ReloadResult``.
     """
 
@@ -126,7 +126,7 @@ class GuardCommands:
         )
 
     def _last_exit(self, status: WorkerStatus, record: WorkerRecord) -> LastExit | None:
-        """Return the worker's last exit, using the failure report if an earlier guard left the worker out."""
+        """Return the worker's last exit, from its failure report if it failed under an earlier guard."""
         if (last := status.last_exit) is not None:
             return LastExit(last.kind, last.text, self._ended_at.get(status.worker_id))
         if status.pid is not None or record.left_out in ("", LEFT_OUT_FINISHED):

@@ -100,7 +100,7 @@ def _line(content: Mapping[str, object]) -> bytes:
 def _object_in(line: bytes) -> dict[str, Any]:
     try:
         content = json.loads(line)
-    except (ValueError, RecursionError):  # bad UTF-8, bad JSON, a number of thousands of digits; too deep
+    except (ValueError, RecursionError):  # invalid UTF-8 or JSON, a huge number, or deep nesting
         raise ProtocolError(f"not a JSON object: {line[:80]!r}") from None
     if not isinstance(content, dict):
         raise ProtocolError(f"not a JSON object: {line[:80]!r}")

@@ -36,7 +36,7 @@ def register(entry: Entry, folders: Sequence[Path]) -> Path | None:
     for folder in folders:
         path = folder / (short_name(Path(entry.state_file)) + SUFFIX)
         if make_private(folder):
-            with contextlib.suppress(OSError):  # full, or read-only
+            with contextlib.suppress(OSError):  # the file system is full or read-only
                 replace_file(path, json.dumps(entry._asdict()).encode())
                 return path
     return None

@@ -1,7 +1,7 @@
-"""The snapshot of a guard: the guard itself, each worker, and the recovery that is under way.
+"""A guard's status snapshot: the guard process, each worker, and the recovery in progress.
 
-``procguard status --json`` prints it with these names, and scripts read that: a field may be added, and none
-renamed or removed. All times are Unix seconds.
+``procguard status --json`` prints it with these field names. Scripts parse that output, so fields may be
+added but never renamed or removed. All times are Unix seconds.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class LastExit:
 
 @dataclass(frozen=True, slots=True)
 class WorkerSnapshot:
-    """One worker. ``restarts`` are those that count for ``max_restarts`` within ``restart_window_s``."""
+    """One worker's status. ``restarts`` counts toward ``max_restarts`` within ``restart_window_s``."""
 
     worker_id: str
     state: WorkerState

@@ -41,7 +41,7 @@ _ELSEWHERE = {
 
 
 class Peer(NamedTuple):
-    """The process at the other end of a connection, as the kernel knows it."""
+    """The kernel's credentials for the process at the other end of a connection."""
 
     pid: int
     uid: int
@@ -108,7 +108,7 @@ def open_listener(state_file: Path, folders: Sequence[Path]) -> tuple[socket.soc
     """Return a nonblocking listening socket at the first usable location, and its path (mode 0600).
 
     Raises:
-        StateError: a guard listens there already, or no place can hold a socket.
+        StateError: another guard is already listening, or no location supports a socket.
     """
     refusals = []
     for place in socket_places(state_file, folders):
@@ -135,7 +135,7 @@ def claim(path: Path) -> socket.socket:
 
     Raises:
         StateError: the socket is in use, or the path exists and is not a socket.
-        OSError: no socket can be made there.
+        OSError: the socket cannot be created at this path.
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):  # continue unlocked if directory locks are unsupported

@@ -1,7 +1,7 @@
 """Failure recovery: stops workers, moves their tasks and restarts them, journaling each step.
 
 Start with ``handler``, which serializes failures and operator commands. ``plan`` makes the decisions without
-I/O, and ``chain`` executes them (a *chain* is one recovery's sequence of steps). ``state`` persists the
+I/O, and ``chain`` executes them. ``state`` persists the
 journal, the desired state and the tasks in one file. ``reload`` applies a changed configuration file.
 """
 

@@ -1,15 +1,15 @@
-"""Executes a recovery chain: runs the journal's next step and marks it complete, until none remain.
+"""Executes a recovery: runs the journal's next step and marks it complete, until none remain.
 
-The journal holds the chain's progress, so another guard can continue it. An error fails the current
+The journal holds the recovery's progress, so another guard can continue it. An error fails the current
 **attempt**, and the next attempt resumes at the appropriate step. There are up to ``max_recovery_attempts``,
 each limited by ``recovery_timeout``. If the last one fails with ``stop_all_on_failure``, all workers stay
-stopped, because the job cannot run partially. Otherwise, the unrecoverable worker is left out and the others
-continue.
+stopped, because the job cannot run partially. Otherwise, the unrecoverable worker is *left out* (it stays
+stopped) and the others continue.
 
-Unless all workers restart together, a chain that is only waiting for ``depends_on`` yields to other work. Its
-waiting workers are **deferred**: a follow-up chain runs the remaining steps once they have started.
+Unless all workers restart together, a recovery that is only waiting for ``depends_on`` yields to other work.
+Its waiting workers are **deferred**: a follow-up recovery runs the remaining steps once they have started.
 
-If the disk is full, the chain continues in memory, but the failed worker keeps its tasks. An unsaved move
+If the disk is full, the recovery continues in memory, but the failed worker keeps its tasks. An unsaved move
 would put a task on two workers if the guard were killed.
 """
 
@@ -42,7 +42,7 @@ ATTEMPT_DELAY_MAX_S = 30.0
 
 
 class Chain:
-    """Runs recoveries. ``begin`` creates a journal, and ``run`` executes the stored journal."""
+    """Runs a recovery's steps. ``begin`` creates a journal, and ``run`` executes the stored journal."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class Chain:
         }
 
     def begin(self) -> bool:
-        """Create a journal for the queued failures, or else for clean exits. False if there is no work."""
+        """Create a journal for the queued failures, or else for clean exits. Returns False if idle."""
         failed = self._failures.take()
         if finished := not failed:
             failed = self._failures.take(finished=True)
@@ -302,7 +302,7 @@ class Chain:
             return replace(with_workers(document, changed), recovery=journal)
 
         last = self._journal().steps[-1] is Step.RESTART
-        self._state.update_anyway(change, later=last)  # saved with the end of the chain, which follows
+        self._state.update_anyway(change, later=last)  # saved with the end of the recovery, which follows
 
     def _take_more_failures(self) -> tuple[str, ...]:
         """Add new failures to the journal. Returns all workers to stop, or nothing if there are none."""
@@ -361,7 +361,7 @@ class Chain:
     # --- completion
 
     def _give_up(self, journal: Journal, reason: str) -> RecoveryOutcome:
-        """Stop all workers. The failure is saved first, so a guard crash leaves no partial chain."""
+        """Stop all workers. The failure is saved first, so a guard crash leaves no partial recovery."""
         outcome = self._outcome(OutcomeKind.GAVE_UP, journal, reason, EXIT_GAVE_UP)
         _log.error("Recovery failed: %s", reason)
         self._desired.start_queue.cancel(self._workers.states())
@@ -423,7 +423,7 @@ class Chain:
 
 
 def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, plan.WorkerView]) -> Document:
-    """Return the document with a new chain, marking workers that run or should run as wanted."""
+    """Return the document with a new recovery, marking workers that run or should run as wanted."""
     changed = {}
     for worker_id, view in views.items():
         if view.to_run or (worker_id in journal.failed and view.wanted is None):

@@ -1,4 +1,4 @@
-"""Compares two configurations: which workers are new, changed or removed, and which keys differ. Pure."""
+"""Compares two configurations without I/O, to find added, changed and removed workers and keys."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ class Change(NamedTuple):
     """The effect of a reload on the workers. Each worker is in exactly one field."""
 
     started: tuple[str, ...] = ()
-    """New, or changed and not running."""
+    """Workers that are new, or that have changed and are not running."""
     restarted: tuple[str, ...] = ()
-    """Running with outdated settings."""
+    """Workers that are running with outdated settings."""
     stopped: tuple[str, ...] = ()
-    """Removed from the configuration."""
+    """Workers that were removed from the configuration."""
     unchanged: tuple[str, ...] = ()
-    """Left as they are, running or not."""
+    """Workers that the reload does not affect, whether or not they are running."""
 
     @property
     def to_start(self) -> tuple[str, ...]:
@@ -49,7 +49,7 @@ def change_between(
 def keys_that_differ(
     before: Mapping[str, object], after: Mapping[str, object], above: str = ""
 ) -> Iterator[str]:
-    """The paths of the keys whose values differ, such as ``monitoring.interval``."""
+    """Yield the paths of the keys whose values differ, such as ``monitoring.interval``."""
     for key in dict.fromkeys([*before, *after]):
         old, new = before.get(key), after.get(key)
         if isinstance(old, Mapping) and isinstance(new, Mapping):

@@ -1,12 +1,12 @@
 """The desired state: records which workers should run, and starts and stops them to match.
 
 An operator's request is saved before it is executed, so the next guard completes it after a crash. It takes
-effect immediately: a running chain checks it before each start, and no start runs while it is being saved. A
-stop therefore does not have to wait for the chain.
+effect immediately: a running recovery checks it before each start, and no start runs while it is being saved.
+A stop therefore does not have to wait for the recovery.
 
 A worker's initial tasks come from its configuration. Existing tasks are never recreated, even if they have
-moved. Tasks that a chain queued for lack of a worker go to the next worker that starts. So do the tasks of a
-removed worker, with priority for a worker whose configuration now lists them.
+moved. Tasks that a recovery queued for lack of a worker go to the next worker that starts. So do the tasks of
+a removed worker, with priority for a worker whose configuration now lists them.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ class DesiredState:
         Each worker starts once its dependencies are running.
 
         Args:
-            due: when each of them starts, at the earliest; monotonic seconds.
+            due: the earliest start time of each worker, in monotonic seconds.
             deadline: after this time, workers start without waiting for their dependencies.
             interrupted: polled while waiting; True cancels the remaining starts.
             should_yield: polled while waiting; True returns early and leaves the rest in ``start_queue``.
@@ -258,7 +258,7 @@ class DesiredState:
         """Complete pending operator stops, and treat running workers as active even if that was not saved.
 
         Args:
-            among: only these; None: all.
+            among: the workers to check, or None for all workers.
         """
         views = {w: view for w, view in self._workers.views().items() if among is None or w in among}
         self._workers.stop(
@@ -369,7 +369,7 @@ def completion_of(
     """Return the final result, or None while a worker runs or will run. Call between recoveries.
 
     Args:
-        recovers: failed workers are restarted, and so are those that always run.
+        recovers: whether failed workers and workers with ``restart: always`` are restarted.
     """
     failed = []
     for worker_id, state in states.items():

@@ -1,9 +1,9 @@
 """The queue of reported failures, and the outcome of a recovery.
 
-A chain takes all queued reports, including those that arrive while it runs, and its outcome applies to all of
-them. A report is ignored once the worker's process has been replaced.
+A recovery takes all queued reports, including those that arrive while it runs, and its outcome applies to all
+of them. A report is ignored once the worker's process has been replaced.
 
-Workers that restart after a clean exit get separate chains, which stop no other workers and accept no
+Workers that restart after a clean exit get separate recoveries, which stop no other workers and accept no
 failures.
 """
 
@@ -29,12 +29,12 @@ class OutcomeKind(str, Enum):
     RECOVERED = "recovered"
     """All workers that should run are running."""
     DEGRADED = "degraded"
-    """The recovery completed, but at least one worker was left out."""
+    """The recovery completed, but at least one worker was not restarted."""
     GAVE_UP = "gave_up"
     """The recovery failed, and all workers are stopped."""
     NOTHING_TO_DO = "nothing_to_do"
     JOINED = "joined"
-    """A hook of the running chain reported the failure, so that chain handles it."""
+    """A hook of the running recovery reported the failure, so that recovery handles it."""
     INTERRUPTED = "interrupted"
     """The guard is shutting down. The next guard finishes the recovery."""
     DISABLED = "disabled"
@@ -90,7 +90,7 @@ class FailureReport:
     finished: bool = False
     """The workers exited cleanly and will restart, so no other worker is stopped."""
     outcome: RecoveryOutcome | None = None
-    """None until the recovery is over."""
+    """None until the recovery has completed."""
 
 
 class FailureQueue:
@@ -107,7 +107,7 @@ class FailureQueue:
         recovery lock."""
 
     def put(self, report: FailureReport) -> None:
-        """Queue a report for the next chain, or for the running one if it can still accept it."""
+        """Queue a report for the next recovery, or for the running one if it can still accept it."""
         with self._lock:
             self._waiting.append(report)
 

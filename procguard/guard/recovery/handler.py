@@ -1,19 +1,20 @@
 """Recovers failed workers and executes operator commands, one at a time.
 
-Callers wait for the recovery lock and receive the outcome. Simultaneous failures share one chain. A new
-failure joins the running chain while workers are still being stopped, or later too with
-``stop_all_on_failure``. Otherwise, the next chain handles it, unless the worker has been replaced. A worker
-that restarts after a clean exit joins no chain: it starts with all the others, or after the chain.
+Callers wait for the recovery lock and receive the outcome. Simultaneous failures share one recovery. A new
+failure joins the running recovery while workers are still being stopped, or later too with
+``stop_all_on_failure``. Otherwise, the next recovery handles it, unless the worker has been replaced. A clean
+exit with ``restart: always`` is not added to a running recovery: that worker restarts together with the
+others, or after the recovery.
 
-An operator's stop is recorded and executed immediately, so the running chain does not restart that worker. A
-restart or reload releases the recovery lock while its workers exit, so other workers can recover in the
+An operator's stop is recorded and executed immediately, so the running recovery does not restart that worker.
+A restart or reload releases the recovery lock while its workers exit, so other workers can recover in the
 meantime.
 
-After a guard is killed, the next one calls ``resume``. It completes the interrupted chain, starts the workers
-that should be running, and treats unobserved exits as failures.
+After a guard is killed, the next one calls ``resume``. It completes the interrupted recovery, starts the
+workers that should be running, and treats unobserved exits as failures.
 
 Start all workers through this module, because starting a worker assigns its tasks. Do not call blocking
-methods from a ``ProcessManager`` callback. A chain's own hooks may report failures.
+methods from a ``ProcessManager`` callback. A recovery's own hooks may report failures.
 """
 
 from __future__ import annotations
@@ -499,7 +500,7 @@ class FailureHandler:
     # --- internals
 
     def _recover(self, dead: Iterable[str] = ()) -> RecoveryOutcome:
-        """Run chains until no failures remain, and return the last outcome. Requires the recovery lock.
+        """Run recoveries until no failures remain, and return the last outcome. Requires the recovery lock.
 
         Args:
             dead: additional failed workers whose processes have exited.

@@ -21,7 +21,7 @@ READY_POLL_S = 0.05
 
 
 class Checkpoints(Protocol):
-    """A ``CheckpointAdapter``."""
+    """The ``CheckpointAdapter`` methods that a recovery calls."""
 
     def before_stop(self, worker_ids: Sequence[str], /) -> object:
         """Called before these workers are stopped."""
@@ -37,8 +37,8 @@ class Hooks:
         environment: returns additional environment variables for a worker's start.
 
     Attributes:
-        saves: there is a checkpoint adapter.
-        knows_ready: the communication adapter can tell when workers are ready.
+        saves: whether there is a checkpoint adapter.
+        knows_ready: whether the communication adapter can report that workers are ready.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ _thread = threading.local()
 
 
 def in_hook() -> bool:
-    """Return whether the current thread runs a hook that a chain is waiting for."""
+    """Return whether the current thread runs a hook that a recovery is waiting for."""
     return getattr(_thread, "runs_hook", False)
 
 
@@ -112,7 +112,7 @@ def call_with_timeout(hook: Callable[[], Any], timeout_s: float) -> Any:
     """Run a hook and return its result. If it hangs, its thread is abandoned.
 
     Raises:
-        HookTimeout: it has not returned in time. What the hook itself raises is raised here.
+        HookTimeout: the hook did not return in time. The hook's own exceptions propagate.
     """
     results: list[Any] = []
     errors: list[BaseException] = []

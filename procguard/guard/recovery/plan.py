@@ -1,13 +1,13 @@
 """Plans a recovery without I/O: which workers stop, where their tasks go, and when they restart.
 
-Each chain has a **journal** of its failures and its next step. A step's completion and its decisions are
+Each recovery has a **journal** of its failures and its next step. A step's completion and its decisions are
 saved in one write, so after a guard crash the step is either pending or fully recorded. A step may begin
 twice but completes only once. That is safe because stops and starts are idempotent, and tasks move in the
 write that completes the step.
 
 Ordering keeps a task from running on two workers: every worker that loses or gains a task has exited before
-the move, and none starts until the move is saved. A failure before that point joins the chain. A later
-failure begins the next chain.
+the move, and none starts until the move is saved. A failure before that point joins the recovery. A later
+failure begins the next recovery.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ LIVING = frozenset(
 
 
 class Step(str, Enum):
-    """The steps of a chain, in execution order."""
+    """The steps of a recovery, in execution order."""
 
     CHECKPOINT = "checkpoint"
     """Let the workers that will be stopped save their state."""
@@ -67,7 +67,7 @@ class WorkerView(NamedTuple):
     wanted: bool | None = None
     """True if it should run, False if an operator stopped it, or None to let ``state`` decide."""
     out: bool = False
-    """An earlier chain has left it out until an operator starts it."""
+    """An earlier recovery left the worker stopped until an operator starts it."""
     takes_tasks: bool = True
     """It may receive other workers' tasks."""
     may_restart: bool = True
@@ -102,11 +102,11 @@ class WorkerView(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Journal:
-    """A chain's plan and progress."""
+    """A recovery's plan and progress."""
 
     number: int
     failed: tuple[str, ...]
-    """The workers whose failures this chain handles."""
+    """The workers whose failures this recovery handles."""
     stop: tuple[str, ...]
     """The workers that must exit before any starts, including the failed ones."""
     steps: tuple[Step, ...]
@@ -129,7 +129,7 @@ class Journal:
     hopeless: str = ""
     """If not empty, the reason why the recovery must be abandoned."""
     context: Mapping[str, Any] | None = None
-    """A description of the workers when the chain began, for diagnostics."""
+    """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
     """The workers in ``failed`` exited cleanly and only need a restart. Real failures cannot join."""
 
@@ -168,10 +168,11 @@ def new_journal(
     context: Mapping[str, Any] | None = None,
     finished: bool = False,
 ) -> Journal:
-    """The journal of a new chain.
+    """Return the journal of a new recovery.
 
     Args:
-        saves, ready: there is a checkpoint adapter, or an adapter that sees when the workers are ready.
+        saves: whether to include the steps that call a checkpoint adapter.
+        ready: whether to wait until the communication adapter reports that the workers are ready.
         finished: the workers in ``failed`` exited cleanly.
     """
     steps = [Step.STOP, Step.RESTART]

@@ -41,10 +41,10 @@ _log = logging.getLogger(__name__)
 
 
 class ReloadResult(NamedTuple):
-    """What a reload has done."""
+    """The result of a reload."""
 
     workers: Mapping[str, str]
-    """``started``, ``restarted``, ``stopped`` or ``unchanged``, in the order of the file."""
+    """The action per worker, in file order: ``started``, ``restarted``, ``stopped`` or ``unchanged``."""
     troubles: Mapping[str, str]
     """The error for each worker that could not be updated."""
     needs_restart: tuple[str, ...]
@@ -71,7 +71,7 @@ class Reload:
     """Applies reloads. This is the only writer of ``configs``, the workers' current settings.
 
     Args:
-        is_known: whether there is such a worker, here or on another machine.
+        is_known: returns whether a local or remote worker has this ID.
     """
 
     def __init__(

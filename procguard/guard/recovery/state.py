@@ -385,7 +385,7 @@ class StateManager:
 
 
 def task_table(document: Document) -> TaskTable:
-    """The tasks of a document."""
+    """Return the document's task table."""
     return TaskTable(document.tasks, document.task_queue)
 
 

@@ -3,7 +3,7 @@
 Workers, tasks, the queue and the journal share one file, so that a single rename both moves tasks and
 completes the journal's step. The content is always synced before the rename. The rename is synced only on
 request, because that costs twenty times as much. Task assignments need it to survive a power failure, but a
-chain's progress does not, since its processes do not survive either.
+recovery's progress does not, since its processes do not survive either.
 
 An invalid file is renamed, never overwritten. A file from a newer version is left untouched. A separate lock
 file admits one guard at a time; the state file cannot be the lock because each write replaces it.
@@ -49,7 +49,7 @@ class WorkerRecord:
     left_out: str = ""
     """Why the worker is not restarted until an operator starts it. Empty for an active worker."""
     exhausted: bool = False
-    """It was left out because it failed too often."""
+    """The worker has reached its restart limit."""
     start_due: float | None = None
     """The time of a pending start, in monotonic seconds of the boot ``Document.boot_id``."""
     restarts: RestartHistory = field(default_factory=RestartHistory)
@@ -80,7 +80,7 @@ class Document:
     recovery: Journal | None = None
     gave_up: PermanentFailure | None = None
     chains_count: int = 0
-    """The total number of chains that have begun."""
+    """The total number of recoveries that have begun."""
     reloading: bool = False
     """A reload is in progress. After a crash, the next guard continues it."""
     ending: bool = False
@@ -142,7 +142,7 @@ class StateFile:
         return self._beside("lock").exists()
 
     def close(self) -> None:
-        """Let another guard use the file."""
+        """Release the lock."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -154,7 +154,7 @@ class StateFile:
             on_broken: receives the new path of an invalid file, and the error.
 
         Raises:
-            StateError: it cannot be read, or a newer version has written it.
+            StateError: the file cannot be read, or was written by a newer version.
         """
         with self._or_state_error("cannot be read"):
             content = self._content()
@@ -169,13 +169,13 @@ class StateFile:
             return None
 
     def write(self, content: bytes, durable: bool) -> None:
-        """Replace the document as a whole.
+        """Replace the file atomically.
 
         Args:
             durable: make the write survive a power failure.
 
         Raises:
-            StateError: it could not be written; the old one is still there.
+            StateError: the write failed. The previous file is intact.
         """
         with self._or_state_error("cannot be written"):
             replace_file(self.path, content, sync=True, sync_folder=durable)

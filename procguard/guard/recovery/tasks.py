@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from procguard.errors import UsageError
 
 COMPLETED_COUNT_MAX = 10_000
-"""Completed tasks that are remembered, so that a configuration which names one does not start it again."""
+"""How many completed tasks are kept, so that a configuration that still lists one does not rerun it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ def tasks_of(table: TaskTable, worker_id: str) -> list[str]:
 
 
 def task_counts(table: TaskTable) -> Counter[str]:
-    """How many tasks each worker has."""
+    """Return the number of tasks per worker."""
     return Counter([task.worker_id for task in table.tasks.values() if task.worker_id is not None])
 
 

@@ -44,11 +44,11 @@ _NOT_READY = (
     HealthStatus.DEAD,
     HealthStatus.ZOMBIE,
 )
-"""For a running process, all but the first mean that the monitor has not seen its start yet."""
+"""For a running process, the statuses other than ``STARTING`` mean that the monitor lags behind."""
 
 
 class ManagesProcesses(Protocol):
-    """What the recovery needs of a ``ProcessManager``. Thread-safe."""
+    """The ``ProcessManager`` methods that a recovery uses. They must be thread-safe."""
 
     def statuses(self) -> Mapping[str, WorkerStatus]:
         """Return the status of each worker."""
@@ -78,15 +78,15 @@ class Clock:
     jitter: Callable[[], float]
     """Returns a random number in [0, 1) that shortens the random part of a delay."""
     closing: threading.Event
-    """Set when the guard is about to end."""
+    """Set when the guard begins to shut down."""
 
 
 class Workers:
     """All workers of a guard.
 
     Args:
-        config_of: a worker's settings; None for one without any, which gets the defaults.
-        environment_of: variables for a start besides those of the settings and the tasks.
+        config_of: returns a worker's settings, or None to use the defaults.
+        environment_of: returns additional environment variables for a worker's start.
         health_of: a running worker counts as starting until this reports it ready. If None, every running
             worker is ready.
     """
@@ -115,7 +115,7 @@ class Workers:
         return {w: s.pid if s.state in LIVING else None for w, s in self._manager.statuses().items()}
 
     def states(self) -> dict[str, WorkerState]:
-        """The state of each worker."""
+        """Return the state of each worker."""
         return {w: self._state_of(status) for w, status in self._manager.statuses().items()}
 
     def unreachable(self) -> set[str]:
@@ -228,7 +228,7 @@ class Workers:
             environment = {**self._environment_of(worker_id), **self._tasks_environment(worker_id)}
             delay_s = max(0.0, due - self._clock.now())
             started = self._manager.start_worker(worker_id, delay_s=delay_s, environment=environment)
-        except Exception as error:  # noqa: BLE001 - such as a missing command; the chain reports it
+        except Exception as error:  # noqa: BLE001 - such as a missing command; the recovery reports it
             return f"could not be started: {error}"
         return "" if started else "could not be started"
 
@@ -237,7 +237,7 @@ class Workers:
         return {w: config.depends_on for w in self._manager.statuses() if (config := self.config_of(w))}
 
     def start_period(self, worker_id: str) -> float:
-        """How long the worker may take to become ready, in seconds."""
+        """Return how long the worker may take to become ready, in seconds."""
         config = self.config_of(worker_id)
         return config.start_period if config else 0.0
 

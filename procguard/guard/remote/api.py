@@ -1,4 +1,4 @@
-"""The interface that the HTTP server calls on behalf of launchers. ``Launchers`` implements it.
+"""The interface that the HTTP server calls for launchers (``procguard-worker``). See ``Launchers``.
 
 All methods are thread-safe, and none waits for a launcher, a worker or the network. Use ``on_command`` to be
 notified of new commands.
@@ -41,7 +41,7 @@ class RemoteApi(Protocol):
         """Process a launcher's report, and return the commands that it has not received yet.
 
         Raises:
-            NotRegistered: it has to register first, perhaps again.
+            NotRegistered: the launcher must register, or register again.
         """
         ...
 
@@ -68,11 +68,11 @@ class RemoteApi(Protocol):
         """Remove a worker whose machine will not return. Its tasks go to the next worker that starts.
 
         Raises:
-            UsageError: there is no such worker of another machine.
+            UsageError: there is no remote worker with this ID.
             Conflict: its launcher is still connected.
         """
         ...
 
     def remote_workers(self) -> list[RemoteWorkerView]:
-        """All launchers that are known, by worker id."""
+        """Return all known launchers, sorted by worker ID."""
         ...

@@ -1,4 +1,4 @@
-"""Persists the known launchers, so that a restarted guard expects them to reconnect.
+"""Persists the known launchers (``procguard-worker``), so that a restarted guard expects them back.
 
 The file is replaced atomically but not synced, because launchers simply register again after a power failure.
 An invalid file is treated as empty.

@@ -1,4 +1,4 @@
-"""``Launchers``: tracks all launchers and implements the API that the HTTP server calls for them.
+"""``Launchers``: the guard's registry of launchers (``procguard-worker``), each running a remote worker.
 
 ``session`` interprets each launcher's reports, and this module adds locking, timers and files. Effects are
 delivered in order on a dedicated thread, so that HTTP requests never wait for subscribers.
@@ -43,14 +43,14 @@ LOGS = "logs"
 
 
 class Launchers:
-    """Thread-safe; a ``RemoteApi``.
+    """Implements ``RemoteApi`` for the HTTP server. Thread-safe.
 
     Args:
-        folder: for the list of launchers and the copies of their workers' logs.
-        heartbeat_timeout_s: a launcher that is silent for so long is lost.
-        recovers: this guard restarts workers that fail.
-        is_local: whether a worker of this machine has that name.
-        has_local: whether a worker of this machine lives.
+        folder: the directory for the launcher list and the copies of the workers' logs.
+        heartbeat_timeout_s: a launcher without a heartbeat for this long is marked as lost.
+        recovers: whether this guard restarts failed workers.
+        is_local: returns whether a local worker has this ID.
+        has_local: returns whether any local worker is running.
         tell: receives every effect except command results, on the launchers' thread.
     """
 
@@ -227,7 +227,7 @@ class Launchers:
         return future
 
     def log_paths(self, worker_id: str) -> dict[str, Path]:
-        """The copies of a worker's logs, by stream."""
+        """Return the paths of the guard's copies of a worker's logs, by stream."""
         log_file = self._folder / LOGS / f"{worker_id}.log"
         return {"stdout": log_file, "stderr": error_file_of(log_file)}
 

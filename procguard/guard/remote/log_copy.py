@@ -51,7 +51,7 @@ class LogCopy:
 
     @property
     def end(self) -> int:
-        """The offset of the first byte that is not here yet."""
+        """The offset of the next byte that the copy expects."""
         with self._lock:
             return self._end()
 
@@ -106,7 +106,7 @@ class LogCopy:
         self._position = position
 
     def _report(self, error: OSError) -> None:
-        """Say it at most once a minute."""
+        """Log the error, at most once per minute."""
         now = time.monotonic()
         if now >= self._silent_until:
             self._silent_until = now + REPORT_INTERVAL_S

@@ -135,7 +135,7 @@ class RemoteSession:
         self._is_excused = False
         """Whether the launcher was lost while the guard could reach no other worker."""
         self._blamed_at = inf
-        """When an excused launcher counts as failed if it has not reconnected."""
+        """When a launcher that was lost during the guard's isolation counts as failed."""
 
     @property
     def worker_id(self) -> str:
@@ -222,7 +222,7 @@ class RemoteSession:
         If the launcher is lost, the caller gets an immediate result. Starts and stops stay queued.
 
         Raises:
-            Conflict: too many commands wait.
+            Conflict: too many commands are queued.
         """
         if len(self._commands) >= COMMANDS_COUNT_MAX:
             raise Conflict(
@@ -269,11 +269,11 @@ class RemoteSession:
     # --- time
 
     def next_deadline(self) -> float:
-        """Return when continued silence makes the launcher lost, or makes it count as failed."""
+        """Return when, without a heartbeat, the launcher becomes lost or its worker counts as failed."""
         return self._blamed_at if self.lost else self.heard_at + self._timeout_s
 
     def hears_again(self, now: float) -> None:
-        """Give an excused launcher one more timeout, now that another launcher has reached the guard."""
+        """End the guard's isolation, and give a launcher lost during it one more timeout to reconnect."""
         if self._is_excused and self._blamed_at == inf:
             self._blamed_at = now + self._timeout_s
 

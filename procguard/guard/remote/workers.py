@@ -1,4 +1,4 @@
-"""``RemoteWorkers``: workers of other machines, with the methods of a process manager and of a monitor."""
+"""``RemoteWorkers``: a process manager and monitor interface for workers under ``procguard-worker``."""
 
 from __future__ import annotations
 
@@ -40,18 +40,14 @@ HealthCallback = Callable[[str, HealthStatus, "tuple[str, ...]"], object]
 
 
 class RemoteWorkers:
-    """All workers of other machines. Thread-safe.
+    """All remote workers, each controlled through its launcher (``procguard-worker``). Thread-safe.
 
     Args:
-        folder: for the list of launchers and the copies of their workers' logs.
-        heartbeat_timeout_s: a launcher that is silent for so long is lost.
-        recovers: this guard restarts workers that fail.
-        is_local: whether a worker of this machine has that name.
-        has_local: whether a worker of this machine lives.
-        reports: where the failure reports of the launchers go.
+        folder, heartbeat_timeout_s, recovers, is_local, has_local: passed to ``Launchers``.
+        reports: stores the failure reports that launchers send.
 
     Attributes:
-        launchers: for the HTTP server.
+        launchers: the ``RemoteApi`` that the HTTP server calls.
     """
 
     def __init__(
@@ -102,10 +98,10 @@ class RemoteWorkers:
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
-        """Start a worker through its launcher. If that is lost, queue the start and return True.
+        """Start a worker through its launcher. If the launcher is lost, queue the start and return True.
 
         Raises:
-            UsageError: it cannot be started; says why.
+            UsageError: the launcher could not start the worker.
         """
         variables = dict(environment or {})
         tasks = _tasks_in(variables.pop(TASKS_FILE_VARIABLE, None))

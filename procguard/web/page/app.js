@@ -1,4 +1,4 @@
-// The page: puts its parts together, and keeps what its reader has chosen.
+// The dashboard's root component. It composes the other components and holds the view state (filter, sort, selection).
 
 import { Component, html, render } from "./vendor/htm-preact.js";
 import { now } from "./clock.js";
@@ -18,7 +18,7 @@ import { Timeline } from "./timeline_view.js";
 const FIRST_LOOK_S = 1;
 const TONES = [["bad", "unhealthy"], ["busy", "pending or slow"], ["good", "running"], ["idle", "inactive"]];
 
-/** In the top bar, so that nothing moves when it says more. */
+/** The connection status. It is in the top bar, so that a longer message does not shift the layout. */
 function Connection({ connection: { state, since, reason } }) {
   if (state === "lost") {
     return html`<p class="connection lost" role="alert" title=${clean(reason)}>
@@ -73,7 +73,7 @@ class App extends Component {
     else document.querySelector('.open-row[tabindex="0"]')?.focus({ preventScroll: true });
   }
 
-  /** The timeline, made anew where something has happened. */
+  /** Rebuild the timeline if the events, failures or incidents have changed. */
   updateEntries() {
     const { events, failures, incidents, rows } = store;
     const made = this.entriesOf;
@@ -124,7 +124,7 @@ class App extends Component {
     const { rows, connection, guard, hasGuard, jobs, lighthouse } = store;
     this.updateEntries();
     const all = [...rows.values()];
-    const isWhole = lighthouse || now() - connection.since > FIRST_LOOK_S; // what comes in two parts is shown at once
+    const isWhole = lighthouse || now() - connection.since > FIRST_LOOK_S; // wait briefly for the lighthouse, so that both sources appear together
     const isKnown = connection.state !== "connecting" && isWhole;
     const sentence = isKnown ? this.headline.of(sentenceOf(store, all)) : { tone: "idle", parts: ["Connecting"] };
     const counts = Object.fromEntries(TONES.map(([tone]) => [tone, all.filter((row) => row.tone === tone).length]));
@@ -167,15 +167,15 @@ class App extends Component {
   }
 }
 
-/** Whether an entry of the timeline is about this row: by its name, or as a rank of the replica that it names. */
+/** Whether a timeline entry belongs to this row, by worker name or by replica ID. */
 function isOf({ name, incident }, { name: rowName, rank }) {
   return name === rowName || (incident && incident.replica_id === rank?.member.replica_id && incident.job === rank.job);
 }
 
-/** The key of what is open, which the address keeps. */
+/** The key of the open side panel, which is stored in the URL fragment. */
 const opened = () => decodeURIComponent(location.hash.slice(1)) || null;
 
-/** The tab's title and icon, for those who look at another page. */
+/** Show the status in the browser tab's title and icon. */
 function showOutside(tone, problem, connection) {
   const state = connection === "lost" ? "not live" : problem;
   const title = state ? `${state} · ProcGuard` : "ProcGuard";

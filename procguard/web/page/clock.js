@@ -1,6 +1,6 @@
-// What time it is at the server, and texts that grow older by themselves.
+// The server's current time, and a component that shows a continuously updated age.
 //
-// While the connection is lost the clock stands still, so that no age on the page claims to be of now.
+// The clock stops while the connection is lost, so that stale data does not look current.
 
 import { Component, h } from "./vendor/htm-preact.js";
 import { span } from "./format.js";
@@ -15,7 +15,7 @@ export function now() {
   return stoppedAt ?? Date.now() / 1000 + skew_s;
 }
 
-/** Learn the server's time from its answer's Date header. */
+/** Estimate the clock skew from a response's Date header. */
 export function setServerTime(date) {
   const theirs = Date.parse(date) / 1000 + 0.5;
   const difference = theirs - Date.now() / 1000;
@@ -39,7 +39,7 @@ function tick() {
 
 setInterval(tick, 1000);
 
-/** "12 s", kept up to date without a render; `since`, or `until`, in Unix seconds of the server. */
+/** The time `since` or `until` a server timestamp, such as "12 s". It updates without re-rendering. */
 export class Age extends Component {
   componentDidMount() {
     ages.add(this);

@@ -1,4 +1,4 @@
-// Start, stop, restart and kill, and what came of each.
+// Sends start, stop, restart and kill commands, and tracks their outcomes.
 
 import { reasonOf } from "./event_stream.js";
 import { clean, counted, listed } from "./format.js";
@@ -12,7 +12,7 @@ export const VERBS = {
   kill: { label: "Kill", doing: "killing", done: "killed", not: "has no process to kill" },
 };
 
-/** By row key, and by "many": `{state: "doing" | "done" | "refused", text}`. */
+/** The latest outcome per row key, or under "many" for a bulk command: `{state: "doing" | "done" | "refused", text}`. */
 export const outcomes = new Map();
 
 function note(key, state, text) {
@@ -26,7 +26,7 @@ export function forget(key) {
   if (outcomes.delete(key)) changed();
 }
 
-/** One worker: what comes of it stands in its row. */
+/** Send a command to one worker. The outcome is shown in its row. */
 export async function command(verb, row) {
   const words = VERBS[verb];
   note(row.key, "doing", `${words.doing}…`);
@@ -36,14 +36,14 @@ export async function command(verb, row) {
   else note(row.key, "done", answer.changed ? words.done : `already ${words.done}`);
 }
 
-/** A replica of the lighthouse, whose process is not touched. */
+/** Evict a replica at the lighthouse. Its process is not signaled. */
 export async function killReplica({ key, rank }) {
   note(key, "doing", "killing…");
   const [, refusal] = await post("api/lighthouse/kill", { replica_id: rank.member.replica_id, job_id: rank.job });
   note(key, refusal ? "refused" : "done", refusal ? `kill failed: ${refusal}` : "killed");
 }
 
-/** Several at once: what comes of it stands where it was asked, above the table. */
+/** Send a command to several workers. The outcome is shown above the table. */
 export async function commandMany(verb, rows) {
   const words = VERBS[verb];
   note("many", "doing", `${words.doing} ${counted(rows.length, "worker")}…`);

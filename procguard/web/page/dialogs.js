@@ -1,4 +1,4 @@
-// Questions that wait for an answer, and the list of keys.
+// Modal dialogs: confirmations and the list of keyboard shortcuts.
 
 import { html, render } from "./vendor/htm-preact.js";
 
@@ -25,7 +25,7 @@ function show(content, name) {
   });
 }
 
-/** Whether a person says yes. */
+/** Show a confirmation dialog, and resolve to true if the user confirms. */
 export async function ask(question, means, label, isDangerous) {
   const answer = await show(
     () => html`<form method="dialog">

@@ -1,14 +1,15 @@
-// Server-sent events over fetch, which unlike EventSource tells an HTTP status and keeps the last id over any
-// loss of the connection.
+// A client for server-sent events. It uses fetch because EventSource neither exposes the HTTP status nor keeps
+// the last event ID across every kind of disconnection.
 
 const RETRY_S_MIN = 0.25;
 const RETRY_S_MAX = 5;
-const SILENCE_S_MAX = 40; // the server sends a comment each 15 s
+const SILENCE_S_MAX = 40; // the server sends a comment every 15 s
 
 export class EventStream {
   /**
-   * `on.event(kind, data)` with the parsed JSON; `on.open(response)`; `on.lost(reason, status)` once for each
-   * attempt that fails, status 0 where there was no answer; `on.none()` where there never will be an event.
+   * The callbacks in `on`: `event(kind, data)` receives parsed JSON, and `open(response)` a new connection.
+   * `lost(reason, status)` is called for each failed attempt, with status 0 if there was no response.
+   * `none()` is called if the server has no event stream.
    */
   constructor(url, on) {
     this.url = url;
@@ -29,7 +30,7 @@ export class EventStream {
     }
   }
 
-  /** Try again now: the page is looked at, or the network is back. */
+  /** Reconnect immediately, for example when the tab becomes visible or the network returns. */
   hurry() {
     this.retry_s = RETRY_S_MIN;
     this.wake();
@@ -45,7 +46,7 @@ export class EventStream {
         this.on.lost(await reasonOf(response), response.status);
         return;
       }
-      if (response.status === 204) { // what EventSource, too, takes for an end
+      if (response.status === 204) { // as with EventSource, 204 means that the client must not reconnect
         this.isOver = true;
         this.on.none();
         return;
@@ -84,7 +85,7 @@ export class EventStream {
   }
 }
 
-/** What a refusal says, in a sentence. */
+/** Return the message of an error response. */
 export async function reasonOf(response) {
   try {
     const { error } = await response.json();

@@ -1,12 +1,12 @@
-// Numbers, times and strangers' texts as people read them. Pure.
+// Pure functions that format numbers, times and untrusted text for display.
 
 const MINUTE = 60;
 const HOUR = 3600;
 const DAY = 86400;
 
-const unit = (number, name) => `${number}\u00a0${name}`; // never on two lines
+const unit = (number, name) => `${number}\u00a0${name}`; // a non-breaking space keeps the unit on the same line
 
-/** Seconds as "0.9 ms", "12 s", "3 min", "2.1 h"; `whole`: no parts of a second. */
+/** Seconds as "0.9 ms", "12 s", "3 min", "2.1 h"; `whole` omits fractions of a second. */
 export function span(seconds, whole = false) {
   if (seconds === null || seconds === undefined) return "";
   if (whole && seconds < MINUTE) return unit(Math.floor(seconds), "s");
@@ -53,22 +53,22 @@ export function listed(names, most = 3) {
 const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const dated = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 
-/** Unix seconds as "21:40:03", with the day in front where that is not today. */
+/** Unix seconds as "21:40:03", preceded by the date unless it is today. */
 export function timeOfDay(at, today = new Date()) {
   const date = new Date(at * 1000);
   const text = clock.format(date);
   return date.toDateString() === today.toDateString() ? text : `${dated.format(date)}, ${text}`;
 }
 
-/** A replica's name; one that is a number only says what it is the number of. */
+/** A replica's display name. A numeric ID gets a prefix, as in replica 3. */
 export function replicaName(id) {
   return /^\d+$/.test(id) ? `replica ${id}` : clean(id);
 }
 
-// C0 and C1 controls, and the characters that turn the direction of what follows.
+// C0 and C1 control characters, and bidirectional text overrides.
 const UNSEEN = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 
-/** A stranger's text without what a reader cannot see; the page shows it as text, never as HTML. */
+/** Remove invisible characters from untrusted text. The dashboard renders it as text, never as HTML. */
 export function clean(text) {
   return text === null || text === undefined ? "" : String(text).replace(UNSEEN, "");
 }

@@ -1,4 +1,4 @@
-// A lighthouse's jobs: how far one is, and what it waits for. Pure.
+// Pure helpers that describe a job's progress and why it is waiting for a quorum.
 
 import { clean } from "./format.js";
 
@@ -27,20 +27,20 @@ export function conditionOf(member, health = null) {
 
 export const stepOf = (job) => Math.max(0, ...job.members.map((member) => member.step));
 
-/** Why a job has no quorum, in words; empty where it waits for none. */
+/** Describe why a job has no quorum, or return an empty string if it is not waiting for one. */
 export function waitInWords(waiting) {
   if (!waiting || waiting.reason === "nobody_asked") return "";
   const missing = waiting.missing.length ? `; missing: ${waiting.missing.map(clean).join(", ")}` : "";
   return `${waiting.have} of ${waiting.need}: ${WAITS[waiting.reason] ?? waiting.reason}${missing}`;
 }
 
-/** Each step begins with a wait for the last replica. That is told only of a job that does not get on. */
+/** Hides short quorum waits, because every step begins by waiting for the slowest replica. */
 export class LongWaits {
   constructor() {
-    this.since = new Map(); // job id -> [step, when it began to wait in it]
+    this.since = new Map(); // job ID -> [step, when the wait in that step began]
   }
 
-  /** `jobs`, where those that wait for a moment only do not wait. */
+  /** Return `jobs` with `waiting` cleared for each job that has waited only briefly. */
   of(jobs, now) {
     return jobs.map((job) => {
       const [step, at] = this.since.get(job.job_id) ?? [];

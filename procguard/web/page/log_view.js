@@ -1,4 +1,4 @@
-// The output of a worker as it comes: text with its colours, at most so many lines.
+// Streams a worker's output as colored text, keeping a limited number of lines.
 
 import { Component, html } from "./vendor/htm-preact.js";
 import { reasonOf } from "./event_stream.js";
@@ -8,12 +8,12 @@ import { linesOf, TerminalText } from "./terminal_text.js";
 const LINES_MAX = 5000;
 const FIRST_BYTES = 128 << 10;
 const PART_BYTES_MAX = 256 << 10;
-const BEHIND_BYTES_MAX = 1 << 20; // whoever writes faster than we show is not followed byte by byte
+const BEHIND_BYTES_MAX = 1 << 20; // skip ahead if the view falls this far behind the output
 const FOLLOW_S = 20;
 const RETRY_MS = 1000;
 const END_PIXELS = 24;
 
-/** Put pieces of terminal text into `line`, as text. */
+/** Render styled pieces of terminal text into `line`, without interpreting HTML. */
 function fill(line, pieces) {
   line.replaceChildren(...pieces.map(([text, style]) => {
     if (!style) return text;
@@ -37,7 +37,7 @@ function newLine(pieces) {
   return line;
 }
 
-/** Text that is complete, such as the end of stderr in a report. */
+/** A static block of terminal text, such as the end of stderr in a failure report. */
 export class TerminalBlock extends Component {
   componentDidMount() {
     this.base.replaceChildren(...linesOf(this.props.text).slice(-LINES_MAX).map(newLine));
@@ -53,7 +53,10 @@ export class TerminalBlock extends Component {
   }
 }
 
-/** Follows `stream` of the worker `id`, until somebody scrolls up. Give it both as its key. `whenEmpty()`: there is nothing. */
+/**
+ * Follows `stream` of worker `id`, and scrolls to the end unless the user has scrolled up. The component's key must
+ * include both props. `whenEmpty()` is called if the log is empty.
+ */
 export class LogView extends Component {
   state = { isFollowing: true, news: 0, trouble: "", isEmpty: false };
 
@@ -119,7 +122,7 @@ export class LogView extends Component {
     return new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 
-  /** The next part, once there is one; null where it cannot be had now. */
+  /** Wait for the next part of the log. Returns null if the request fails. */
   async read(offset) {
     const { id, stream } = this.props;
     const which = offset === null ? `tail=${FIRST_BYTES}` : `offset=${offset}&limit=${PART_BYTES_MAX}&follow=${FOLLOW_S}`;
@@ -135,21 +138,21 @@ export class LogView extends Component {
     return null;
   }
 
-  /** A remark of ours, where some of the text is missing. */
+  /** Append a note that some output is missing. */
   say(text) {
     const isFollowing = this.state.isFollowing && this.isAtEnd;
     const line = newLine([[text, null]]);
     line.className = "remark";
     this.lines.append(line);
     this.last = null;
-    this.terminal = new TerminalText(); // the line that had begun does not go on below
+    this.terminal = new TerminalText(); // do not continue a partial line after the note
     if (isFollowing) this.scrollToEnd();
   }
 
   add(text) {
     if (!text) return;
     const [done, begun] = this.terminal.feed(text);
-    const isFollowing = this.state.isFollowing && this.isAtEnd; // somebody may scroll up this very moment
+    const isFollowing = this.state.isFollowing && this.isAtEnd; // the user may have scrolled up since the last scroll event
     const fresh = document.createDocumentFragment();
     for (const pieces of done.slice(-LINES_MAX)) {
       if (this.last) fill(this.last, pieces);
@@ -180,7 +183,7 @@ export class LogView extends Component {
   }
 }
 
-/** The element that `LogView` fills by itself. */
+/** The container that `LogView` fills directly, bypassing rendering. */
 class Lines extends Component {
   shouldComponentUpdate() {
     return false;

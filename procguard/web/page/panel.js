@@ -1,4 +1,4 @@
-// What is open at the side: a worker with its log, or a failure with its report.
+// The side panel, which shows a worker with its log, or a failure with its report.
 
 import { Component, html } from "./vendor/htm-preact.js";
 import { Age } from "./clock.js";
@@ -36,11 +36,11 @@ async function tellReplica(row) {
   if (await ask(`Kill ${row.name}?`, means, `Kill ${row.name}`, true)) await killReplica(row);
 }
 
-/** A worker, a replica, or both. */
+/** The details of a table row, which is a worker, a replica, or both. */
 export class RowPanel extends Component {
   state = { stream: this.props.row.tone === "bad" ? "stderr" : "stdout", isChosen: false };
 
-  /** What has failed may have said why on stderr; if it has not, stdout tells more. */
+  /** A failed worker's panel opens on stderr. Fall back to stdout if stderr is empty. */
   whenEmpty = () => {
     if (!this.state.isChosen) this.setState({ stream: "stdout" });
   };
@@ -75,7 +75,7 @@ export class RowPanel extends Component {
   }
 }
 
-/** What an incident did, moment by moment. */
+/** The stages of the job's recovery from an incident, with their times. */
 function Course({ incident }) {
   const moments = [
     [0, `${counted(incident.told_count, "peer")} notified${incident.silent_s ? `, at most ${span(incident.silent_s)} after the failure` : ""}`],
@@ -90,7 +90,7 @@ function Course({ incident }) {
     ].filter(Boolean).join(" · ")}</p>`;
 }
 
-/** Where a process was that did not get on: its stacks, or at least what each thread waits for in the kernel. */
+/** A hung process's stack traces, or else the kernel wait channel of each thread. */
 function Hang({ report: { stacks, stacks_by, threads } }) {
   if (!stacks && !threads?.length) return null;
   const waits = threads?.map(({ thread, name, sleeps_in }) => `${name} (${thread}): ${sleeps_in || "running"}`);
@@ -99,7 +99,7 @@ function Hang({ report: { stacks, stacks_by, threads } }) {
     ${!stacks && stacks_by && html`<p class="calm">No stacks: ${clean(stacks_by)}</p>`}`;
 }
 
-/** A failure: what it did to the job, how the process ended, its last words. */
+/** The details of a failure: its impact on the job, the exit status and the last lines of stderr. */
 export class FailurePanel extends Component {
   state = { report: null, trouble: "" };
 

@@ -1,5 +1,5 @@
-// One row for each process: a guard's worker, a replica of a lighthouse, or both where they are the same
-// process. Pure, but for what it remembers from one call to the next.
+// Builds the table's rows: one per guard worker or lighthouse rank, merged if both are the same process.
+// It has no side effects, apart from caching the previous rows.
 
 import { amount, clean, replicaName } from "./format.js";
 import { conditionOf } from "./jobs.js";
@@ -11,23 +11,23 @@ const TONES = {
   stopped: "idle", finished: "idle", left: "idle",
 };
 const WELL = new Set(["healthy", "starting", "stopped", "unknown", ""]);
-const FAILURES = new Set(["error", "signal", "oom", "watchdog", "unkillable", "unknown"]); // kinds of exits
+const FAILURES = new Set(["error", "signal", "oom", "watchdog", "unkillable", "unknown"]); // exit kinds that count as failures
 const UP = new Set(["running", "starting", "stopping", "unreachable", "unkillable"]);
-export const NOT_SHOWN = ["worker", "rank", "bytes"]; // for those who ask for more than the row shows
-const SINCE_S_JITTER = 1.5; // what is told as an age lies a little elsewhere each time
+export const NOT_SHOWN = ["worker", "rank", "bytes"]; // row fields that the table does not display
+const SINCE_S_JITTER = 1.5; // a timestamp derived from an age varies between polls by up to this much
 
 export const isUp = (worker) => UP.has(worker.state);
 
-/** Makes rows; one that has not changed is the same object as before, so that nothing is drawn for it. */
+/** Builds rows. An unchanged row keeps its object identity, so that it is not re-rendered. */
 export class Rows {
   constructor() {
     this.before = new Map();
-    this.ranks = new Map(); // worker id -> [key, pid] of the replica's rank that it last was
+    this.ranks = new Map(); // worker ID -> [key, pid] of the rank that the worker was last matched to
   }
 
   /**
-   * `workers` and `jobs` as the server has them; `at`: when `jobs` were told; `host`: the guard's own;
-   * `pids`: the last pid of each worker, also of one that does not live. Returns a Map by key, in order.
+   * Return the sorted rows as a Map by key. `workers` and `jobs` come from the server, and `at` is when `jobs`
+   * was received. `host` is the guard's host. `pids` has each worker's last PID, even if it has exited.
    */
   update(workers, jobs, at, host, pids) {
     const ranks = ranksOf(jobs, at);
@@ -45,7 +45,7 @@ export class Rows {
     return this.before;
   }
 
-  /** A worker is the rank that its process is. While it starts anew it is still the one that it was. */
+  /** Match workers to ranks by PID and host. A restarting worker keeps its previous rank. */
   link(workers, ranks, host, pids) {
     const byPid = new Map();
     for (const [key, rank] of ranks) {
@@ -66,7 +66,7 @@ export class Rows {
       const [key, pid] = this.ranks.get(worker.worker_id) ?? [];
       const rank = ranks.get(key);
       if (links.has(worker.worker_id) || !rank || taken.has(key)) continue;
-      if (rank.state === "alive" && rank.pid !== pid) continue; // somebody else has its place
+      if (rank.state === "alive" && rank.pid !== pid) continue; // another process now has this rank
       links.set(worker.worker_id, key);
       taken.add(key);
     }
@@ -84,7 +84,7 @@ export class Rows {
   }
 }
 
-/** Whether two rows are not alike, but for some of what they say. */
+/** Whether two rows differ in any field that is not in `ignored`. */
 export function differ(row, other, but) {
   for (const name in row) if (row[name] !== other[name] && !but.includes(name)) return true;
   return false;
@@ -94,7 +94,7 @@ const sameHost = (one, other) => Boolean(one) && one.split(".")[0] === (other ??
 
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
-/** All processes that the lighthouse knows, and the replicas that have none. */
+/** Return all ranks by key, with a placeholder for each replica that has no rank. */
 function ranksOf(jobs, at) {
   const ranks = new Map();
   for (const job of jobs) {
@@ -146,7 +146,7 @@ function ofWorker(worker, rank) {
   const unwell = worker.state === "running" && !WELL.has(worker.health) ? worker.health : "";
   const silent = worker.state === "running" && rank?.state === "suspect" ? "suspect" : "";
   const fell = FAILURES.has(worker.last_exit?.kind);
-  const down = worker.state === "waiting" && fell ? "failed" : ""; // and it starts again after a while
+  const down = worker.state === "waiting" && fell ? "failed" : ""; // failed, and waiting for its restart delay
   const state = unwell || silent || down || STATE_WORDS[worker.state] || worker.state;
   return {
     state,
@@ -184,7 +184,7 @@ function ofMember(rank) {
   };
 }
 
-/** What is wrong with it, and how its last process ended. */
+/** Describe the worker's health problems and its last exit. */
 function whyOf(worker) {
   if (worker.state === "finished") return "";
   const said = (worker.reasons ?? []).map(clean);
@@ -192,7 +192,7 @@ function whyOf(worker) {
   return [...new Set(said)].filter((text) => text !== worker.state).join("; ");
 }
 
-/** What needs somebody comes first, then what starts again by itself, then the rest. */
+/** The default sort key: rows that need an operator, then rows that will restart automatically, then the rest. */
 export function troubleOf(row) {
   return row.tone !== "bad" ? 2 : row.next ? 1 : 0;
 }
@@ -212,7 +212,7 @@ export const SORTS = {
   memory: { of: (row) => row.bytes, first: -1 },
 };
 
-/** A sorted copy; rows that are equal stay in order of their names. */
+/** Return a sorted copy. Equal rows stay in name order. */
 export function sorted(rows, column, direction) {
   const { of, compare = (a, b) => a - b } = SORTS[column];
   return [...rows].sort((a, b) => {
@@ -222,7 +222,7 @@ export function sorted(rows, column, direction) {
   });
 }
 
-/** Those that hold every word of `text` somewhere, and are of `tone` where one is given. */
+/** Return the rows that contain every word of `text` and, if `tone` is given, have that tone. */
 export function filtered(rows, text, tone) {
   const words = text.toLowerCase().split(/\s+/).filter(Boolean);
   return rows.filter((row) => {

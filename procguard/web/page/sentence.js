@@ -1,13 +1,13 @@
-// How things are, in one sentence, and why. Pure.
+// Builds the dashboard's headline, a one-sentence summary of the status. It has no side effects.
 //
-// A sentence is a tone, a list of parts (texts, `{row}` for a name that can be clicked, `{since}` for an age,
-// `{bad}` for what is wrong) and a reason, where something is wrong. What needs a person comes first.
+// A sentence has a tone, a list of parts and, if something is wrong, a reason. A part is a string, `{row}` for a
+// clickable name, `{since}` for an age, or `{bad}` for highlighted text. The most urgent problem is reported.
 
 import { clean, count, counted } from "./format.js";
 import { waitInWords } from "./jobs.js";
 import { troubleOf } from "./rows.js";
 
-/** `state`: `{guard, recovery, jobs, hasGuard}`; `rows`: all of them. */
+/** Return the headline for the store's state and all table rows. */
 export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
   const own = hasGuard && rows.some((row) => row.id !== null) ? rows.filter((row) => row.id !== null) : rows;
   const noun = own.some((row) => row.id !== null) ? "worker" : own.some((row) => row.rank.member.group_world_size > 1) ? "rank" : "replica";
@@ -57,7 +57,7 @@ function recovering(recovery, rows, share) {
   return { tone: "bad", parts, reason: [`${steps}${again}`, why].filter(Boolean).join("; ") };
 }
 
-/** The first of them, since when, and how many there are besides. */
+/** Return headline parts that name the first unhealthy row, when it failed, and how many others there are. */
 function troubled(rows, since = null) {
   if (!rows.length) return ["Recovering workers"];
   const [first] = rows;

@@ -1,5 +1,5 @@
-// Small pictures in a row: how old the last beats were, and when the process was up. They are drawn without a
-// render, and only where they can be seen.
+// The small charts in each table row: recent heartbeat ages and uptime history. They update without
+// re-rendering, and only while they are in the viewport.
 
 import { Component, h } from "./vendor/htm-preact.js";
 import { now } from "./clock.js";
@@ -13,7 +13,7 @@ const HISTORY_MINUTES = [2, 5, 15, 60];
 const HISTORY_EVERY_MS = 5000;
 const SHORTEST_PERCENT = 2.5; // so that a failure of milliseconds can be seen
 
-/** How far back the bands go: as far as there is something to see, and an hour at most. */
+/** The time span of the uptime history in minutes: enough to cover the guard's uptime, and at most an hour. */
 export function historyMinutes() {
   const age_s = now() - (store.guard?.started_at ?? now());
   return HISTORY_MINUTES.find((minutes) => age_s < minutes * 60) ?? HISTORY_MINUTES.at(-1);
@@ -29,7 +29,7 @@ const watcher = new IntersectionObserver((changes) => {
   }
 }, { rootMargin: "100px" });
 
-/** Knows whether it can be seen; `draw()` is called when it comes into sight. */
+/** A component that tracks its visibility. `draw()` is called when it enters the viewport. */
 export class Watched extends Component {
   componentDidMount() {
     this.base.picture = this;
@@ -53,7 +53,7 @@ class Picture extends Watched {
   }
 }
 
-/** The age of the last beat over the last minute; its full height is the age at which a replica is lost. */
+/** A chart of the heartbeat age over the last minute. Its full height is the heartbeat timeout. */
 export class Beats extends Picture {
   draw() {
     const beats = store.beats.get(this.props.id);
@@ -76,7 +76,7 @@ export class Beats extends Picture {
   }
 }
 
-/** When it was up in the last minutes, as a band. */
+/** A colored band that shows when the worker was running. */
 export class History extends Picture {
   draw() {
     const to = now();
@@ -126,5 +126,5 @@ const drawAll = (kind) => {
 beatListeners.add(() => drawAll(Beats));
 setInterval(() => drawAll(History), HISTORY_EVERY_MS);
 
-/** After something has ended or started, the bands need not wait. */
+/** Redraw the uptime bands immediately, for example after a worker has started or exited. */
 export const drawHistories = () => drawAll(History);

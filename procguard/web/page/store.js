@@ -1,5 +1,5 @@
-// What the page knows, and how it gets to know it: the guard's events and status as they come, the lighthouse's
-// snapshot each second. Whoever changes something here calls `changed()`, and the page is drawn once a frame.
+// The dashboard's data. The guard's events and status are streamed, and the lighthouse's snapshot is polled every
+// second. Call `changed()` after modifying the store. It schedules at most one render per frame.
 
 import { setServerTime, startClock, stopClock, now } from "./clock.js";
 import { EventStream, reasonOf } from "./event_stream.js";
@@ -11,7 +11,7 @@ const EVENTS_KEPT_MAX = 1000;
 export const BEATS_SHOWN_S = 60;
 const LIGHTHOUSE_EVERY_MS = 1000;
 const LIGHTHOUSE_EVERY_MS_HIDDEN = 10_000;
-const LOST_AFTER_MS = 400; // a server that restarts at once is no loss worth a word
+const LOST_AFTER_MS = 400; // shorter interruptions are not reported
 
 export const store = {
   connection: { state: "connecting", since: now(), reason: "" }, // connecting, live, lost, refused
@@ -21,12 +21,12 @@ export const store = {
   workers: new Map(),
   events: [], // oldest first
   failures: [], // newest first
-  lighthouse: null, // as /api/lighthouse has it
+  lighthouse: null, // the response of /api/lighthouse
   jobs: [],
   jobsAt: 0,
   incidents: [],
   rows: new Map(),
-  beats: new Map(), // row key -> [when looked at, seconds since the last beat], of the last minute
+  beats: new Map(), // row key -> [poll time, heartbeat age in seconds] pairs for the last minute
 };
 
 const rows = new Rows();
@@ -46,7 +46,7 @@ export function changed() {
     isDue = false;
     draw();
   };
-  if (document.hidden) setTimeout(drawNow, 250); // frames stand still; the title must not
+  if (document.hidden) setTimeout(drawNow, 250); // a hidden tab gets no animation frames, but its title must update
   else requestAnimationFrame(drawNow);
 }
 
@@ -70,14 +70,14 @@ const stream = new EventStream("api/events?status=1&count=1000", {
   },
   lost,
   none() {
-    store.hasGuard = false; // a lighthouse alone: looking at it each second is all
+    store.hasGuard = false; // a standalone lighthouse has no event stream, so only poll it
     refreshLighthouse();
   },
 });
 
 function happened(event) {
   const last = store.events.at(-1);
-  if (last && event.seq <= last.seq) store.events = []; // another guard counts anew
+  if (last && event.seq <= last.seq) store.events = []; // a restarted guard numbers its events from the beginning
   store.events = [...store.events.slice(1 - EVENTS_KEPT_MAX), event];
   if (event.kind === "started") lastPids.set(event.worker_id, Number(event.text.match(/pid (\d+)/)?.[1]));
   if (event.kind === "ended" || event.kind === "recovery") {
@@ -124,7 +124,7 @@ async function refreshLighthouse() {
   noteBeats();
 }
 
-/** How old each one's last beat is, for its sparkline. */
+/** Record each row's heartbeat age for its sparkline. */
 function noteBeats() {
   for (const [key, row] of store.rows) {
     if (!row.beats) continue;
@@ -168,7 +168,7 @@ function lost(reason, status) {
   }, connection.state === "live" ? LOST_AFTER_MS : 0);
 }
 
-/** JSON, or null where there is none now. `isAll`: nothing else tells whether the server is there. */
+/** Fetch JSON, or return null on failure. With `tracksConnection`, the result also sets the connection status. */
 async function get(url, isAll = false) {
   try {
     const response = await fetch(url, { headers: { Accept: "application/json" }, cache: "no-store" });

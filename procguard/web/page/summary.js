@@ -1,4 +1,4 @@
-// The top of the page: how things are, why, and how each job gets on. Its height stays the same.
+// The summary at the top of the dashboard: the headline, its reason, and each job's progress. Its height is stable.
 
 import { html } from "./vendor/htm-preact.js";
 import { Age } from "./clock.js";
@@ -8,16 +8,16 @@ import { store } from "./store.js";
 
 const CALM_MS = 500;
 
-/** What goes wrong and is over so soon is told by the table and the timeline: the headline does not flicker. */
+/** Debounces the headline so that it does not flicker. Brief problems appear only in the table and the timeline. */
 export class CalmHeadline {
-  /** `draw()`: `of` should be asked again. */
+  /** `draw()` is called when the delay has passed, so that the caller calls `of` again. */
   constructor(draw) {
     this.draw = draw;
     this.said = null;
     this.next = { about: "", since: 0 };
   }
 
-  /** This sentence, or the one before it while this one is new and no good news. */
+  /** Return the sentence to show. A new problem replaces the previous sentence only after a short delay. */
   of(sentence) {
     const about = aboutOf(sentence);
     if (!this.said || sentence.tone === "good" || about === aboutOf(this.said)) {
@@ -32,7 +32,7 @@ export class CalmHeadline {
   }
 }
 
-/** Who is in trouble, without the numbers that always change. */
+/** Identifies the problem that a sentence reports, ignoring counts and ages. */
 const aboutOf = ({ tone, parts }) => [tone, ...parts.map((part) => part.row?.key ?? part.bad ?? "")].join("/");
 
 /** The main problem in a word or two, or an empty string. */
@@ -63,7 +63,7 @@ function Parts({ parts, open }) {
   });
 }
 
-/** Below the headline, always one line: why something is wrong, or else what the last failure was. */
+/** The line below the headline: the reason for the current problem, or else the last failure. */
 function Reason({ sentence, last, open }) {
   if (sentence.reason) return html`<p class="reason" title=${sentence.reason}>${sentence.reason}</p>`;
   if (last) {
@@ -75,7 +75,7 @@ function Reason({ sentence, last, open }) {
   return html`<p class="reason calm">${since && html`No failure for <${Age} since=${since} />`}</p>`;
 }
 
-/** A job of the lighthouse: its quorum, and what failures have cost it. */
+/** One job's progress, quorum, checkpoints and cost of failures. */
 function Job({ job }) {
   const alive = job.members.filter((member) => member.state === "alive").length;
   const wait = waitInWords(job.waiting);

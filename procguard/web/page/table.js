@@ -1,4 +1,4 @@
-// The table of workers and replicas. A row is drawn again only when something that it shows has changed.
+// The table of workers and replicas. A row is re-rendered only when its displayed values change.
 
 import { Component, html } from "./vendor/htm-preact.js";
 import { Age, now } from "./clock.js";
@@ -8,18 +8,18 @@ import { count, counted, listed } from "./format.js";
 import { differ, filtered, NOT_SHOWN, sorted, SORTS } from "./rows.js";
 import { Beats, History, historyMinutes, Watched } from "./sparkline.js";
 
-const ORDER_KEPT_MS = 2000; // rows do not jump about under a column that changes all the time
+const ORDER_KEPT_MS = 2000; // limits reordering when the sort column changes constantly
 const ROW_PROPS = ["outcome", "isOpen", "isSelected", "isCurrent", "columns"];
 const FIGURES = ["step", "cpu", "memory", ...NOT_SHOWN];
 const TAIL_CHARACTERS = 6;
-const FALL_SHOWN_S = 600; // a worker that runs again still says for a while why it had to
+const FALL_SHOWN_S = 600; // how long a restarted worker shows its last failure
 
 const COLUMNS = [
   ["name", "Name"], ["state", "State"], ["host", "Host"], ["pid", "PID"], ["history", ""], ["beat", "Heartbeat"],
   ["step", "Step"], ["restarts", "Restarts"], ["cpu", "CPU"], ["memory", "Memory"],
 ];
 
-/** Ask first where it cannot be taken back; then do it. */
+/** Send a command, after confirmation for a kill or for a bulk stop or restart. */
 export async function tell(verb, rows) {
   const names = listed(rows.map((row) => row.name));
   const many = rows.length > 1;
@@ -36,7 +36,7 @@ export async function tell(verb, rows) {
   else await command(verb, rows[0]);
 }
 
-/** A name whose end can be seen where there is no room for all: often names differ only there. */
+/** A name that is truncated in the middle, because names often differ only at the end. */
 function Name({ text, title = text }) {
   if (text.length <= TAIL_CHARACTERS * 2) return text;
   return html`<span class="long" title=${title}><span>${text.slice(0, -TAIL_CHARACTERS)}</span><span>${text.slice(-TAIL_CHARACTERS)}</span></span>`;
@@ -45,7 +45,7 @@ function Name({ text, title = text }) {
 const withoutDomain = (host) => (/^[\d.]+$/.test(host) ? host : host.split(".")[0]);
 
 class Row extends Watched {
-  /** Out of sight, figures that change all the time need not be new. */
+  /** Outside the viewport, skip updates that change only metrics such as CPU usage. */
   shouldComponentUpdate(next) {
     const { props, drawn } = this;
     if (ROW_PROPS.some((name) => props[name] !== next[name])) return true;
@@ -82,7 +82,7 @@ class Row extends Watched {
   }
 }
 
-/** Its state, since when, and why; or what has come of a command. */
+/** A row's state with its age and reason, or the outcome of the last command. */
 export function State({ row, outcome }) {
   return html`<div class="state-line"><span class=${`dot ${row.tone}`}></span><span class="word">${row.state}</span>
       ${row.since && html`<${Age} since=${row.since} />`}
@@ -106,17 +106,17 @@ function Actions({ row }) {
 }
 
 /**
- * Its rows are laid out one by one, so that those out of sight cost nothing; the roles say that it is a table.
+ * Rows are laid out independently, so those outside the viewport cost nothing. ARIA roles restore table semantics.
  *
- * `rows`: a Map of all; `view`: `{filter, tone, sort, direction, selected, current}`; `change(part)` sets some of
- * it; `open(key)` shows one at the side.
+ * `rows` is a Map of all rows, and `view` is `{filter, tone, sort, direction, selected, current}`. `change(part)`
+ * updates `view`, and `open(key)` opens a row in the side panel.
  */
 export class Table extends Component {
   shown = [];
   order = null;
   isPointed = false;
 
-  /** Filtered and sorted; the order stays for a while, and as long as somebody points at a row. */
+  /** Filter and sort the rows. The order is kept briefly, and for as long as the pointer is over the table. */
   arrange({ rows, view }) {
     const all = [...rows.values()];
     const question = `${view.filter}|${view.tone}|${view.sort}|${view.direction}`;
@@ -195,7 +195,7 @@ export class Table extends Component {
     const selectable = shown.filter((row) => row.id);
     const isAll = selectable.length > 0 && selectable.every((row) => view.selected.has(row.key));
     const selectAll = () => change({ selected: new Set(isAll ? [] : selectable.map((row) => row.key)) });
-    const sortBy = (name) => { // one way, the other way, and back to what is in trouble
+    const sortBy = (name) => { // cycles through both directions and the default order
       const first = SORTS[name].first ?? 1;
       if (view.sort !== name) change({ sort: name, direction: first });
       else if (view.direction === first) change({ direction: -first });

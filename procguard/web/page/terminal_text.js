@@ -1,17 +1,17 @@
-// What a program wrote for a terminal, as lines of coloured pieces. Pure.
+// Parses terminal output into lines of styled text.
 //
-// Colours are kept (SGR); every other escape sequence and control character is dropped. A carriage return
-// begins the line anew, as progress bars want it.
+// Colors and text styles (SGR) are kept. All other escape sequences and control characters are dropped. A carriage
+// return restarts the line, as progress bars expect.
 
 export const LINE_CHARACTERS_MAX = 10_000;
-const TAIL_MAX = 256; // an escape sequence that has not ended after so many characters is none
+const TAIL_MAX = 256; // a longer unterminated escape sequence is treated as invalid
 
 const ESCAPE = /\x1b(?:\[([0-?]*)[ -/]*([@-~])|[\]PX^_][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]+[0-~]|[0-OQ-WYZ\\`-~])/y;
 const PLAIN = /[^\x1b\r\n]+/y;
 const CONTROL = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 const CUBE = [0, 95, 135, 175, 215, 255];
 
-/** Call `feed` with each part as it comes; a line is a list of `[text, style]`, style null or an object. */
+/** An incremental parser: call `feed` with each chunk. A line is a list of `[text, style]`, and style may be null. */
 export class TerminalText {
   constructor() {
     this.style = null;
@@ -21,7 +21,7 @@ export class TerminalText {
     this.returned = false;
   }
 
-  /** Returns `[lines that are complete, the line that has begun]`. */
+  /** Returns `[complete lines, current partial line]`. */
   feed(part) {
     const text = this.rest + part;
     const done = [];
@@ -72,7 +72,7 @@ export class TerminalText {
   }
 }
 
-/** A whole text, as lines. */
+/** Parse a complete text into lines. */
 export function linesOf(text) {
   const [done, last] = new TerminalText().feed(text);
   return last.length ? [...done, last] : done;
@@ -108,7 +108,7 @@ function restyled(style, parameters) {
   return Object.values(next).some((value) => value || value === 0) ? next : null;
 }
 
-/** `5;N` of 256 colours, or `2;R;G;B`: 0 to 15, or a CSS colour; and how many codes it took. */
+/** Parse `5;N` (256 colors) or `2;R;G;B`. Returns a palette index (0 to 15) or CSS color, and the codes consumed. */
 function longColor(codes, at) {
   if (codes[at] === 2) return [rgb(codes.slice(at + 1, at + 4)), 4];
   const number = codes[at + 1] & 255;

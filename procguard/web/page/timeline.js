@@ -1,17 +1,17 @@
-// What has happened: failures, each with its incident at the lighthouse, and between them the other events.
-// Pure.
+// Pure functions that build the timeline: worker failures matched with their lighthouse incidents, and other events.
 
 import { clean, listed, replicaName } from "./format.js";
 
-const MATCH_S_MAX = 15; // a guard and a lighthouse see the same death so far apart, at most
-const TOLD_S_MAX = 2; // between a failure and the events that it consists of
+const MATCH_S_MAX = 15; // the largest gap between the guard's and the lighthouse's time for one failure
+const TOLD_S_MAX = 2; // the largest gap between a failure report and its related events
 const GROUP_S_MAX = 3;
 const ENTRIES_COUNT_MAX = 300;
-const DULL_HEALTH = /^(healthy|starting|stopped|dead|zombie|unknown)\b/; // said by another event as well
+const DULL_HEALTH = /^(healthy|starting|stopped|dead|zombie|unknown)\b/; // redundant with other events
 
 /**
  * Entries, newest first: `{kind: "failure", key, at, name, text, failure, incident, back_s, after}` or
- * `{kind: "event", key, at, names, text}`. `back_s`: until its worker ran again; `after`: what came of it instead.
+ * `{kind: "event", key, at, names, text}`. `back_s` is the time until the worker restarted, and `after`
+ * says why it did not.
  */
 export function timelineOf(events, failures, incidents, rows) {
   const replicas = new Map([...rows.values()].filter((row) => row.id && row.rank).map((row) => [row.id, row.rank]));
@@ -22,7 +22,7 @@ export function timelineOf(events, failures, incidents, rows) {
     const incident = [...unmatched].find((one) => {
       const apart_s = Math.abs(one.at - failure.at);
       if (rank) return one.job === rank.job && one.replica_id === rank.member.replica_id && apart_s < MATCH_S_MAX;
-      return !names.has(`${one.job}/${one.replica_id}`) && apart_s < TOLD_S_MAX; // its replica is forgotten by now
+      return !names.has(`${one.job}/${one.replica_id}`) && apart_s < TOLD_S_MAX; // the worker is no longer matched to a replica
     });
     unmatched.delete(incident);
     return {
@@ -43,10 +43,10 @@ export function timelineOf(events, failures, incidents, rows) {
 
 const OUTCOME = /^recovery of (.*?): (.*)$/;
 
-/** The events that no failure tells; what the others say of its end, its recovery and its return is noted there. */
+/** Return the events that are unrelated to these failures. Related events update their failure's entry instead. */
 function withoutTold(events, failures) {
   const recoveries = []; // [from, to]
-  const since = events[0]?.at - TOLD_S_MAX; // reports outlive a guard, its events do not
+  const since = events[0]?.at - TOLD_S_MAX; // failure reports survive a guard restart, but events do not
   const failureOf = (id, at) =>
     failures.find(({ failure }) => failure.worker_id === id && since <= failure.at && failure.at <= at);
   const rest = events.filter(({ kind, text, at, worker_id }) => {
@@ -75,7 +75,7 @@ function withoutTold(events, failures) {
   return rest.filter((event) => !isPartOfOne(event));
 }
 
-/** Failures of one worker that are alike, and that nobody else felt, as one: the last, with those before it in `earlier`. */
+/** Merge a worker's identical failures that had no job impact into the latest, with the others in `earlier`. */
 export function folded(entries) {
   const last = new Map(); // name -> entry
   const shown = [];
@@ -95,7 +95,7 @@ export function folded(entries) {
   return shown;
 }
 
-/** What an event says beside the name of its worker. */
+/** Return an event's text without the worker's name. */
 function wordsOf({ kind, text, worker_id }) {
   if (kind === "started") return clean(text.replace(/, pid \d+$/, ""));
   const [, signal, verb] = (kind === "operator" && worker_id && text.match(/^an operator says: (?:send (\w+) to|(\w+)) /)) || [];
@@ -103,7 +103,7 @@ function wordsOf({ kind, text, worker_id }) {
   return verb ? `${verb} requested by an operator` : clean(text);
 }
 
-/** Events that say the same of several workers within a moment are one. */
+/** Merge identical events of several workers that are close in time. */
 function grouped(events) {
   const groups = [];
   const open = new Map();
@@ -127,8 +127,8 @@ function grouped(events) {
 }
 
 /**
- * The incidents of all jobs, with `at` in Unix seconds, which stays the same from one look to the next. Where
- * nothing else has changed, it is `before`.
+ * Return the incidents of all jobs, with a timestamp `at` in Unix seconds that is stable across polls. Returns
+ * `before` itself if nothing has changed.
  */
 export function incidentsOf(jobs, at, epoch, before) {
   const known = new Map(before.map((incident) => [incident.key, incident.at]));
@@ -142,8 +142,8 @@ export function incidentsOf(jobs, at, epoch, before) {
 }
 
 /**
- * When a worker was up: segments `[from, to, tone]` between `from` and `to`, Unix seconds, oldest first.
- * What nobody has seen is left out.
+ * Return a worker's uptime history as `[from, to, tone]` segments in Unix seconds, oldest first. Periods with an
+ * unknown state are omitted.
  */
 export function historyOf(row, events, from, to) {
   const segments = [];
@@ -168,6 +168,6 @@ export function historyOf(row, events, from, to) {
   }
   if (row.since) change(Math.max(row.since, from), row.up ? (tone ?? "good") : row.tone);
   if (tone) segments.push([Math.max(since, from), to, tone]);
-  if (row.up && row.tone !== tone) segments.push([to, to, row.tone]); // since when is not known
+  if (row.up && row.tone !== tone) segments.push([to, to, row.tone]); // the start of this state is unknown
   return segments;
 }

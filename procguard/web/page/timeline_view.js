@@ -1,10 +1,10 @@
-// What has happened, newest first: each failure with what it did to the job, other events in between.
+// Renders the timeline, newest first: failures with their impact on the job, and other events.
 
 import { Component, html } from "./vendor/htm-preact.js";
 import { counted, span, timeOfDay } from "./format.js";
 import { folded } from "./timeline.js";
 
-/** What came of a failure, in a line. */
+/** Return short phrases that describe the consequences of a failure. */
 export function effects({ incident, back_s, after }) {
   return [
     after,

@@ -28,7 +28,7 @@ def test_commands_succeed_after_the_callback_is_removed() -> None:
         assert adapter.request("a", "look").ok
 
 
-def test_the_size_limits_of_the_wire_do_not_apply():
+def test_the_mock_adapter_has_no_message_size_limits():
     with MockCommunicationAdapter() as adapter:
         adapter.register_worker("a")
         assert adapter.send_command("a", "c" * 300, data="x" * 100_000)

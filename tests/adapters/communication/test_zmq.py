@@ -47,7 +47,7 @@ def test_a_port_in_use_is_reported_with_the_key_and_a_hint(adapter: ZMQCommunica
         ZMQCommunicationAdapter(port_base=port).initialize()
 
 
-def test_the_address_is_one_that_workers_reach() -> None:
+def test_workers_get_a_loopback_address_for_a_wildcard_host() -> None:
     for host, seen in (
         ("0.0.0.0", "127.0.0.1"),
         ("::1", "[::1]"),

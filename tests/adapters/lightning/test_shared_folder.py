@@ -37,7 +37,7 @@ def shared(logger: Any) -> Any:
     return logger
 
 
-def test_one_replica_after_another_adds_to_the_metrics(tmp_path: Path) -> None:
+def test_successive_replicas_append_to_one_metrics_file(tmp_path: Path) -> None:
     def log(logger: Any, step: int, **metrics: float) -> None:
         logger.log_metrics(metrics, step)
         logger.save()

@@ -57,7 +57,7 @@ class Line(lightning.LightningModule):  # type: ignore[misc]
     def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
         parts = self.trainer.accumulate_grad_batches
         if (batch_idx + 1) % parts == 0:
-            self.learned.update(sum(self.recent[-parts:], []))  # noqa: RUF017  # it is two lists
+            self.learned.update(sum(self.recent[-parts:], []))  # noqa: RUF017  # at most two lists
 
     def configure_optimizers(self) -> Any:
         sgd = torch.optim.SGD(self.parameters(), lr=1.0)

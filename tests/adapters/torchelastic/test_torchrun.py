@@ -108,7 +108,9 @@ class Agent(Running):
         super().__exit__(*exception)
 
 
-def test_a_node_dies_and_another_takes_its_place(address: str, environ: dict[str, str]) -> None:
+def test_the_job_continues_after_a_node_fails_and_admits_a_replacement(
+    address: str, environ: dict[str, str]
+) -> None:
     def start() -> Agent:
         return Agent(address, environ, "death", "1:2", "train_without_torch.py")
 
@@ -150,7 +152,7 @@ def test_finished_node_fails_if_the_other_node_is_lost(address: str, environ: di
         assert other.exit_code() == 1
 
 
-def test_a_run_without_a_name_is_refused(address: str) -> None:
+def test_a_run_without_an_rdzv_id_is_rejected(address: str) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
     with pytest.raises(UsageError, match="--rdzv-id"):

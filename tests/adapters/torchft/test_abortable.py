@@ -138,7 +138,7 @@ def test_a_collective_works_on_a_copy_until_it_completes(group: Group, aborting:
     assert gradient.tolist() == [1, 1, 1]
 
 
-def test_outputs_in_lists_of_lists(group: Group, aborting: AbortableGroup) -> None:
+def test_a_collective_updates_nested_output_lists(group: Group, aborting: AbortableGroup) -> None:
     gathered = [[torch.zeros(2), torch.zeros(2)]]
     work: Any = group.allgather(gathered, [torch.ones(2)], None)
     group.inner[0].complete(3.0)
@@ -374,7 +374,7 @@ class Native:
         self.aborts.append("aborted")
 
 
-def test_a_native_group_is_left_as_it_is_and_aborted() -> None:
+def test_a_native_group_is_aborted_without_being_patched() -> None:
     aborting = make_abortable(Native(), Group)
     aborting.abort(1)
     assert (Native.aborts, aborting.begun) == (["aborted"], 0)
@@ -383,7 +383,7 @@ def test_a_native_group_is_left_as_it_is_and_aborted() -> None:
     assert not isinstance(make_abortable(group, Group), AbortableGroup)
 
 
-def test_another_kind_of_group_is_merely_aborted() -> None:
+def test_a_non_gloo_group_returns_its_own_work_and_uses_its_own_abort() -> None:
     other: Any = Group()
     aborting = AbortableGroup(other, int)
     other.reconfigure(opts(1))

@@ -166,7 +166,7 @@ def test_in_the_first_step_all_replicas_load_the_same_state(groups: Groups) -> N
     assert [both[name].max_world_size for name in "ab"] == [2, 2]
 
 
-def test_a_new_id_is_given_when_a_step_has_failed(groups: Groups) -> None:
+def test_a_commit_failure_causes_a_new_quorum_id(groups: Groups) -> None:
     groups.start("a")
     first = groups.ask("a").result(60)
     assert groups.ask("a").result(60).quorum_id == first.quorum_id
@@ -245,7 +245,7 @@ def test_a_notification_aborts_the_quorum_of_the_exited_peer(
     assert ended.quorums == [both["a"].quorum_id]
 
 
-def test_of_two_groups_at_one_step_the_later_commit_is_followed(groups: Groups) -> None:
+def test_at_equal_steps_a_group_heals_from_the_one_with_the_later_commit(groups: Groups) -> None:
     """One group was excluded while the other repeated the step with a third, so their weights differ."""
     for name in ("a", "b"):
         groups.start(name)

@@ -36,7 +36,7 @@ def part(of: Quorum, name: str, rank: int = 0, init_sync: bool = True) -> Quorum
     return result_of(of, name, rank, init_sync)
 
 
-def test_all_are_up_to_date() -> None:
+def test_no_replica_heals_if_all_are_up_to_date() -> None:
     result = part(quorum(member("a", 5), member("b", 5, failures=3)), "b", rank=1)
     assert result == QuorumResult(
         quorum_id=QuorumId(1, 7).packed,
@@ -61,7 +61,7 @@ def test_lagging_replicas_heal_and_are_spread_over_the_sources() -> None:
     assert (a.heal, a.max_replica_rank, c.max_replica_rank, b.max_replica_rank) == (False, 0, 1, None)
     assert {result.max_world_size for result in (a, b, c, d)} == {2}
     assert {result.max_step for result in (a, b, c, d)} == {5}
-    assert part(both, "b", rank=1).recover_src_replica_rank == 2  # another rank, another source
+    assert part(both, "b", rank=1).recover_src_replica_rank == 2  # each rank uses a different source
 
 
 def test_before_the_first_commit_all_sync_to_one_replica_and_participate() -> None:

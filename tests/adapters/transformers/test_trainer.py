@@ -349,7 +349,7 @@ def test_a_different_log_history_is_not_a_divergence(tmp_path: Path, monkeypatch
     assert compared() != before
 
 
-def test_a_callback_whose_state_would_not_heal_is_named_once(tmp_path, caplog):
+def test_a_callback_with_unrestorable_state_causes_one_warning(tmp_path, caplog):
     class Constant(TrainerCallback):
         def on_train_begin(self, *args, model, **kwargs):
             self.model, self.limit = model, float("nan")
@@ -444,7 +444,7 @@ def test_a_step_may_have_several_passes(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("passes", [0, 2])
 @pytest.mark.parametrize("parts", [1, 2])
-def test_a_step_that_would_end_with_local_gradients_is_refused(
+def test_a_training_step_override_that_skips_gradient_averaging_is_rejected(
     tmp_path: Path, parts: int, passes: int
 ) -> None:
     class Wrong(Trainer):
@@ -494,7 +494,7 @@ def test_hyperparameter_search_and_deepspeed_are_rejected(tmp_path: Path) -> Non
         trainer.train()
 
 
-def test_epochs_of_unknown_length_are_refused(tmp_path: Path) -> None:
+def test_epochs_of_unknown_length_are_rejected(tmp_path: Path) -> None:
     trainer = Trainer(tmp_path)
     trainer._replicas = None
     with pytest.raises(UsageError, match=r"replicas=N.*max_steps"):

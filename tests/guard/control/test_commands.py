@@ -73,7 +73,7 @@ def test_unknown_failure_id_is_rejected() -> None:
         guard.failure("x")
 
 
-def test_the_snapshot_as_json() -> None:
+def test_status_json_has_the_stable_field_names_and_values() -> None:
     about = GuardStatus(1, 2.5, "g.yaml", GuardState.RUNNING)
     line = result_line(perform(commands(lambda: about), Request("status", {})))
     assert line == result_line(SNAPSHOT)
@@ -88,7 +88,7 @@ def test_the_snapshot_as_json() -> None:
         (WorkerRecord(wanted=True, left_out="configured with restart: never"), 1, False),
     ],
 )
-def test_a_failed_worker_is_recovered_until_it_is_left_out(
+def test_a_failed_worker_is_shown_as_recovering_while_its_restart_is_possible(
     record: WorkerRecord, step: int, recovering: bool
 ) -> None:
     journal = Journal(1, ("b",), ("b",), (Step.STOP, Step.RESTART), step)

@@ -34,7 +34,7 @@ def test_listening_guards_are_listed_oldest_first(folder: Path) -> None:
     assert running([folder]) == []
 
 
-def test_a_restarted_guard_is_there_once(folder: Path) -> None:
+def test_a_restarted_guard_replaces_its_earlier_entry(folder: Path) -> None:
     with closing(claim(folder / "a.sock")):
         register(entry(folder, "a", 1.0), [folder])
         register(entry(folder, "a", 2.0), [folder])

@@ -111,7 +111,7 @@ def test_server_runs_and_warns_without_a_usable_registry(
     assert "--socket" in caplog.text
 
 
-def test_closing_twice_and_unstarted(folder: Path) -> None:
+def test_close_is_safe_before_start_and_when_repeated(folder: Path) -> None:
     server = ControlServer(FakeCommands(), folder / "s.json")
     server.close()
     server.start()

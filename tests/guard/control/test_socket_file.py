@@ -61,7 +61,7 @@ def test_running_guards_socket_is_not_replaced(short: Path) -> None:
         assert path.stat().st_ino == inode
 
 
-def test_a_guard_with_a_full_backlog_is_alive(short: Path) -> None:
+def test_a_socket_with_a_full_backlog_is_not_replaced(short: Path) -> None:
     path = short / "s.sock"
     with closing(claim(path)) as listener:
         listener.listen(0)
@@ -124,7 +124,7 @@ def test_socket_is_created_next_to_the_state_file(short: Path) -> None:
         assert path == Path(os.path.realpath(short)) / "state.json.sock"
 
 
-def test_a_path_that_is_too_long_gets_a_short_one(short: Path) -> None:
+def test_a_socket_path_that_is_too_long_falls_back_to_the_runtime_directory(short: Path) -> None:
     deep = short / ("d" * PATH_BYTES_MAX)
     deep.mkdir()
     listener, path = open_listener(deep / "s.json", [short / "run"])

@@ -1,4 +1,4 @@
-"""When a guard has nothing left to do."""
+"""The conditions under which a guard exits because no worker is running or will restart."""
 
 from __future__ import annotations
 

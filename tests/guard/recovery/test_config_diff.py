@@ -11,7 +11,7 @@ WORKERS = st.dictionaries(st.sampled_from("abcdef"), st.integers(0, 2))
 SOME = st.sets(st.sampled_from("abcdef"))
 
 
-def test_each_kind_of_change() -> None:
+def test_workers_are_classified_as_started_restarted_stopped_or_unchanged() -> None:
     before = {"same": 1, "down": 1, "changed": 1, "changed while down": 1, "gone": 1, "old": 1}
     after = {"new": 1, "same": 1, "down": 1, "changed": 2, "changed while down": 2, "old": 1}
     running = {"same", "changed", "gone", "old"}

@@ -87,7 +87,7 @@ def test_basic_failure_handler_usage(tmp_path: Path) -> None:
     state.close()
 
 
-def test_all_stop_before_any_starts(town: Town) -> None:
+def test_all_workers_stop_before_any_restarts(town: Town) -> None:
     guard = town.running()
     assert town.fail(guard, "b").kind is OutcomeKind.RECOVERED
     asked = [said.split()[0] for said in guard.manager.asked]
@@ -199,7 +199,7 @@ def test_a_report_of_a_process_that_was_replaced_since_is_dropped(town: Town) ->
     assert town.world.starts == {}
 
 
-def test_a_worker_that_waits_for_its_start_does_not_fail_again(town: Town) -> None:
+def test_failure_report_is_ignored_during_the_restart_delay(town: Town) -> None:
     guard = town.running(**ALONE)
     town.fail(guard, "b")
     town.fail(guard, "b")
@@ -207,7 +207,7 @@ def test_a_worker_that_waits_for_its_start_does_not_fail_again(town: Town) -> No
     assert guard.failures.handle_failure(["b"]).kind is OutcomeKind.NOTHING_TO_DO
 
 
-def test_without_auto_recovery_nothing_is_done(town: Town) -> None:
+def test_without_auto_recovery_no_worker_is_stopped_or_started(town: Town) -> None:
     guard = town.running(enable_auto_recovery=False)
     outcome = town.fail(guard, "b")
     assert not outcome
@@ -225,7 +225,7 @@ def test_without_auto_recovery_a_clean_exit_is_not_logged_as_a_failure(
     assert "failed" not in caplog.text
 
 
-def test_unknown_workers_are_named(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+def test_errors_name_the_unknown_workers(town: Town, caplog: pytest.LogCaptureFixture) -> None:
     guard = town.running(**ALONE)
     with pytest.raises(UsageError, match="failed_workers: 'x', 'y': not registered"):
         guard.failures.handle_failure(["x", "y"])
@@ -247,7 +247,7 @@ def test_dependencies_start_first(town: Town) -> None:
     assert guard.manager.asked[4:] == ["start c", "start d", "start b", "start a"]
 
 
-def test_a_dependent_waits_for_the_delayed_start_of_what_it_needs(town: Town) -> None:
+def test_a_dependent_waits_for_the_delayed_start_of_its_dependency(town: Town) -> None:
     configs = by_id(worker("a", depends_on=["b"]), worker("b", restart_delay=8.0), worker("c"))
     guard = town.running(configs)
     town.fail(guard, "b")
@@ -298,7 +298,7 @@ def test_state_files_in_one_directory_have_separate_task_files() -> None:
     assert tasks_path(Path("run/job"), "a") == Path("run/job.d/tasks/a.json")
 
 
-def test_tasks_move_to_the_least_loaded_and_the_failed_stays_out(town: Town) -> None:
+def test_tasks_move_to_the_least_loaded_worker_and_the_failed_one_stays_down(town: Town) -> None:
     guard = town.running(**MOVES)
     guard.state.add_task("more", worker_id="b")
     outcome = town.fail(guard, "a")
@@ -369,7 +369,7 @@ def test_tasks_do_not_move_while_the_disk_is_full(town: Town, caplog: pytest.Log
     assert "not reassigned" in caplog.text
 
 
-def test_too_many_tasks_for_a_variable_come_by_file(town: Town) -> None:
+def test_tasks_too_large_for_the_environment_are_passed_only_by_file(town: Town) -> None:
     guard = town.running()
     guard.state._auto_save = False  # Avoids 6000 writes.
     for number in range(6000):
@@ -431,7 +431,7 @@ def test_without_stop_all_only_the_worker_at_its_restart_limit_stays_down(town: 
     assert not guard.state.get_worker_state("a")["exhausted"]
 
 
-def test_restart_never(town: Town) -> None:
+def test_restart_never_leaves_the_failed_worker_stopped(town: Town) -> None:
     guard = town.running(by_id(worker("a", restart="never"), worker("b")))
     outcome = town.fail(guard, "a")
     assert outcome.left_out == (("a", "configured with restart: never"),)
@@ -556,13 +556,13 @@ def test_start_that_fails_once_succeeds_on_the_second_attempt(town: Town) -> Non
     assert town.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_nothing_starts_and_no_task_moves_before_the_failed_is_dead(town: Town) -> None:
+def test_tasks_do_not_move_if_the_failed_worker_cannot_be_killed(town: Town) -> None:
     guard = town.running(**MOVES, **ALONE)
     guard.manager.unkillable = {"a"}
     outcome = guard.failures.handle_failure(["a"])
     assert (outcome.moves, outcome.left_out) == ((), (("a", "it could not be killed"),))
     assert town.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
-    assert town.world.starts == {"b": 1}  # it had been chosen for the task, and came back with its own
+    assert town.world.starts == {"b": 1}  # b was stopped to receive the task, and restarted without it
 
 
 def test_stop_all_recovery_fails_if_a_worker_cannot_be_killed(town: Town) -> None:
@@ -723,7 +723,7 @@ def test_hanging_hook_times_out(town: Town, caplog: pytest.LogCaptureFixture) ->
     over.set()
 
 
-def test_a_hook_may_report_a_failure_but_not_wait_for_its_end(town: Town) -> None:
+def test_a_hook_may_report_a_failure_but_not_start_a_worker(town: Town) -> None:
     said: list[Any] = []
 
     class Hook(RaisingHooks):
@@ -819,7 +819,7 @@ def test_guard_that_is_shutting_down_rejects_starts(town: Town) -> None:
     assert guard.manager.asked == ["stop a"]
 
 
-def test_an_operators_start_ends_a_recovery_that_gave_up(town: Town) -> None:
+def test_operator_start_clears_a_permanent_recovery_failure(town: Town) -> None:
     guard = town.running(named("ab", max_restarts=0))
     town.fail(guard, "a")
     assert guard.failures.gave_up
@@ -1030,7 +1030,7 @@ def test_delayed_restart_is_not_logged_as_complete(town: Town, caplog: pytest.Lo
     assert "Recovery 2 is over: a restarted, b restarts in 8.0 s" in caplog.text
 
 
-def test_an_operator_need_not_wait_for_a_delay(town: Town) -> None:
+def test_operator_start_skips_the_restart_delay(town: Town) -> None:
     guard = town.running(**ALONE)
     town.fail(guard, "b")
     town.fail(guard, "b")
@@ -1124,7 +1124,7 @@ def test_resumed_quorum_wait_first_restarts_workers_stopped_by_the_shutdown(town
     assert set(town.world.living) == set(ABC)
 
 
-def test_what_finished_before_all_were_ready_is_not_started_by_the_next_guard(town: Town) -> None:
+def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wait(town: Town) -> None:
     quorum = Quorum(town, 1000.0)
     guard = town.running(adapter=quorum)
 

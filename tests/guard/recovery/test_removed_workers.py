@@ -40,7 +40,7 @@ def test_task_configured_for_another_worker_moves_to_it_immediately(
     assert (state.tasks_of("c"), state.task_queue()) == (["task of b"], [])
 
 
-def test_workers_that_no_guard_ever_ran_are_left_alone(state: StateManager, tmp_path: Path) -> None:
+def test_a_worker_that_no_guard_has_run_keeps_its_tasks(state: StateManager, tmp_path: Path) -> None:
     forget_removed_workers(state, ["a", "b"], tmp_path, {})
     assert state.tasks_of("remote") == ["task of remote"]
 

@@ -78,7 +78,7 @@ def test_exit_for_a_restart_is_not_a_failure_but_the_next_one_is(restart):
     assert restart.fail("a").restarted == ("a",)
 
 
-def test_stop_during_a_restart_wins(restart):
+def test_stop_during_a_restart_leaves_the_worker_stopped(restart):
     restart.recovery.stop(["a"])
     restart.exit.set()
     assert restart.future.result(TIMEOUT_S) == {"a": False}

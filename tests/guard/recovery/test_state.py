@@ -71,7 +71,7 @@ def test_public_api_round_trip(path: Path) -> None:
     assert {"version", "workers", "tasks", "task_queue", "recovery"} <= stored.keys()
 
 
-def test_without_a_file_all_is_in_memory() -> None:
+def test_without_a_file_the_state_is_kept_in_memory() -> None:
     state = StateManager()
     state.add_task("t1")
     state.save()
@@ -81,7 +81,7 @@ def test_without_a_file_all_is_in_memory() -> None:
     state.close()
 
 
-def test_without_auto_save_a_close_writes_too(path: Path) -> None:
+def test_without_auto_save_close_writes_pending_changes(path: Path) -> None:
     state = StateManager(path, auto_save=False)
     state.close()
     assert not path.exists(), "there was nothing to keep"
@@ -136,7 +136,7 @@ def test_timestamps_from_another_boot_are_reset(path: Path) -> None:
 # --- errors
 
 
-def test_a_broken_file_is_one_warning(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_corrupt_file_is_renamed_with_one_warning(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path.write_text("{ nonsense", encoding="utf-8")
     state = StateManager(path)
     state.add_task("t1")
@@ -257,7 +257,7 @@ def test_deeply_nested_payload_round_trips(path: Path) -> None:
     assert StateManager(path).tasks()["t"]["payload"] == deep(150)
 
 
-def test_a_payload_is_a_copy(path: Path) -> None:
+def test_payloads_are_copied_when_stored(path: Path) -> None:
     state = StateManager(path)
     payload = {"list": [1]}
     state.add_task("t", payload)
@@ -291,7 +291,7 @@ def run_all(*calls: Callable[[], object]) -> None:
     assert errors == []
 
 
-def test_many_threads_at_once_lose_nothing(path: Path) -> None:
+def test_concurrent_updates_are_all_saved(path: Path) -> None:
     state = FullDisk(path)
 
     def work(name: str) -> None:

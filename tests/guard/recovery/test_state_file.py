@@ -99,7 +99,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("content", BROKEN.values(), ids=BROKEN.keys())
-def test_a_broken_file_is_set_aside(path: Path, content: bytes) -> None:
+def test_a_corrupt_file_is_renamed_and_reported(path: Path, content: bytes) -> None:
     path.parent.mkdir(parents=True)
     path.write_bytes(content)
     read = Read(path)
@@ -119,7 +119,7 @@ def test_several_broken_files_are_all_kept(path: Path) -> None:
     assert kept == ["first", "second"]
 
 
-def test_a_file_too_long_is_not_read_to_its_end(path: Path) -> None:
+def test_an_oversized_file_is_treated_as_corrupt(path: Path) -> None:
     path.parent.mkdir(parents=True)
     with open(path, "wb") as file:
         file.truncate(FILE_BYTES_MAX + 1)  # A sparse file, which takes no disk space.
@@ -129,7 +129,7 @@ def test_a_file_too_long_is_not_read_to_its_end(path: Path) -> None:
         path.with_name("state.json.broken-1").unlink()
 
 
-def test_a_newer_version_is_left_alone(path: Path) -> None:
+def test_a_file_from_a_newer_version_is_rejected_and_kept(path: Path) -> None:
     path.parent.mkdir(parents=True)
     content = b'{"version": 2, "workers": {"a": {"new": 1}}}'
     path.write_bytes(content)
@@ -139,7 +139,7 @@ def test_a_newer_version_is_left_alone(path: Path) -> None:
     assert os.listdir(path.parent) == [path.name]
 
 
-def test_a_write_that_fails_leaves_the_old_one(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_write_keeps_the_previous_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = StateFile(path)
     file.write(encoded(FULL), durable=False)
 
@@ -161,7 +161,7 @@ def test_device_file_is_rejected_and_kept() -> None:
     assert os.path.exists("/dev/full")
 
 
-def test_a_directory_or_a_fifo_is_no_file(tmp_path: Path) -> None:
+def test_a_directory_or_a_fifo_is_rejected(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     for name in ("fifo", "."):
         with pytest.raises(StateError, match="is not a file"):
@@ -181,7 +181,7 @@ def test_write_follows_a_symlink(tmp_path: Path) -> None:
     assert Read(tmp_path / "target").document == FULL
 
 
-def test_one_guard_at_a_time(path: Path) -> None:
+def test_only_one_guard_can_hold_the_lock(path: Path) -> None:
     first, second = StateFile(path), StateFile(path)
     first.lock()
     first.lock()

@@ -20,7 +20,7 @@ def table(*queue: str, **owners: str) -> TaskTable:
     return TaskTable({**owned, **{name: Task() for name in queue}}, queue)
 
 
-def test_a_failed_workers_tasks_go_to_the_least_loaded() -> None:
+def test_a_failed_workers_tasks_go_to_the_least_loaded_workers() -> None:
     before = table(t1="a", t2="a", t3="a", t4="b", t5="c", t6="c")
     moves = tasks.plan_moves(before, {"a"}, ["b", "c"])
     assert moves == (Move("t1", "a", "b"), Move("t2", "a", "b"), Move("t3", "a", "c"))
@@ -71,7 +71,7 @@ def test_stale_move_is_skipped() -> None:
     assert tasks.apply_moves(tasks.complete(before, "t1"), moves).tasks["t1"].completed
 
 
-def test_the_queue_is_taken_from_its_front() -> None:
+def test_dequeue_assigns_the_oldest_queued_task() -> None:
     after, taken = tasks.dequeue(table("t1", "t2"), "a")
     assert (taken, after.queue, after.tasks["t1"].worker_id) == ("t1", ("t2",), "a")
     assert tasks.dequeue(table(t1="a"), "b")[1] is None

@@ -145,7 +145,7 @@ def pid_of(guard: ProcGuard, worker_id: str) -> int | None:
     return guard.process_manager.get_worker_status(worker_id).pid
 
 
-def test_a_remote_workers_death_restarts_all(new_guard: MakesGuards, tmp_path: Path) -> None:
+def test_a_remote_workers_crash_restarts_all_workers(new_guard: MakesGuards, tmp_path: Path) -> None:
     guard = new_guard()
     far = FakeLauncher(guard.remote_workers.launchers)
     far.register()
@@ -161,7 +161,7 @@ def test_a_remote_workers_death_restarts_all(new_guard: MakesGuards, tmp_path: P
     until(lambda: (guard.process_monitor.reports.newest("far") or {}).get("stderr") == "out of memory")
 
 
-def test_a_local_workers_death_restarts_the_remote_one(new_guard: MakesGuards) -> None:
+def test_a_local_workers_crash_restarts_the_remote_worker(new_guard: MakesGuards) -> None:
     guard = new_guard()
     far = FakeLauncher(guard.remote_workers.launchers)
     far.register()

@@ -61,7 +61,7 @@ def session(worker: WorkerReport = RUNS) -> RemoteSession:
     return RemoteSession(registration(worker), TIMEOUT_S, now=0.0)
 
 
-def test_events_count_once_and_in_order() -> None:
+def test_events_are_published_once_and_in_order() -> None:
     remote = session(DOWN)
     started = RemoteEvent(seq=1, kind=EventKind.STARTED, at=1.0, pid=7)
     ended = RemoteEvent(seq=2, kind=EventKind.ENDED, at=2.0, exit=ExitReport(kind=ExitKind.ERROR, code=3))
@@ -149,7 +149,7 @@ def test_a_stopped_worker_has_not_failed_when_its_launcher_is_lost() -> None:
 
 
 @pytest.mark.parametrize("state", [WorkerState.FAILED, WorkerState.STOPPED])
-def test_a_lost_launcher_may_have_started_its_worker_again(state: WorkerState) -> None:
+def test_a_lost_launchers_worker_is_unreachable_because_it_may_have_restarted(state: WorkerState) -> None:
     """The exception is a worker that was reported to stay down. Stopping that worker succeeds."""
     remote = session(WorkerReport(state=state))
     remote.time_passed(10.0)
@@ -204,7 +204,7 @@ def test_next_guard_keeps_the_pending_commands_of_a_lost_agent() -> None:
     assert after.command(START)[0] == 2
 
 
-def test_a_second_launcher_is_refused_while_the_first_is_in_touch() -> None:
+def test_a_second_launcher_is_rejected_while_the_first_is_connected() -> None:
     remote = session()
     with pytest.raises(Conflict, match=r"'w' is in use .* node7 \(pid 70\)"):
         remote.register(registration(launcher=OTHER), 9.9)
@@ -216,7 +216,7 @@ def test_a_second_launcher_is_refused_while_the_first_is_in_touch() -> None:
         remote.heartbeat(heartbeat(), 11.0)
 
 
-def test_the_same_launcher_may_register_as_often_as_it_likes() -> None:
+def test_reregistration_keeps_pending_commands_and_does_not_repeat_events() -> None:
     remote = session()
     remote.command(STOP)
     started = RemoteEvent(seq=1, kind=EventKind.STARTED, at=1.0, pid=7)

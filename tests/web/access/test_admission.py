@@ -54,7 +54,7 @@ def test_another_machine_needs_the_token(admission: Admission) -> None:
     admission.check(visit(ELSEWHERE, cookie=TOKEN, host="any.name"), 0.0)
 
 
-def test_only_health_is_open_to_all(admission: Admission) -> None:
+def test_only_healthz_needs_no_token(admission: Admission) -> None:
     admission.check(visit(ELSEWHERE, path="/healthz"), 0.0)
     for path in ("/healthz/", "/readyz", "/metrics", "/", "/docs", "/openapi.json", "/static/page.js"):
         assert refused(admission, visit(ELSEWHERE, path=path)) == 401

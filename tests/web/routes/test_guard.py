@@ -27,7 +27,7 @@ def client(guard: FakePageGuard) -> Iterator[httpx.Client]:
         yield client
 
 
-def test_workers_are_shown_as_status_shows_them(client: httpx.Client) -> None:
+def test_workers_routes_return_the_status_snapshot(client: httpx.Client) -> None:
     answer = client.get("/api/workers").json()
     assert [one["worker_id"] for one in answer["workers"]] == ["w0", "w1"]
     assert answer["guard"]["pid"] == 4242
@@ -124,7 +124,7 @@ def test_only_the_failure_details_include_stderr(client: httpx.Client, guard: Fa
     assert client.get("/api/failures/none").status_code == 404
 
 
-def test_a_log_is_text_or_json(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_a_log_is_returned_as_text_or_json(client: httpx.Client, guard: FakePageGuard) -> None:
     guard.written["w0", "stdout"] = "one\nzwölf\n".encode()
     answer = client.get("/api/workers/w0/logs", params={"tail": 7})
     assert (answer.text, answer.headers["x-log-offset"], answer.headers["x-log-end"]) == (
@@ -207,7 +207,9 @@ def test_dashboard_files_are_served_with_no_cache(client: httpx.Client, path: st
     assert (answer.status_code, answer.headers["cache-control"]) == (200, "no-cache")
 
 
-def test_health_and_metrics(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_a_running_guard_is_ready_and_exposes_worker_metrics(
+    client: httpx.Client, guard: FakePageGuard
+) -> None:
     assert client.get("/readyz").status_code == 200
     metrics = client.get("/metrics").text
     assert 'procguard_workers{state="running"} 1.0' in metrics

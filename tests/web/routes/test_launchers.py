@@ -46,13 +46,13 @@ def beat(client: httpx.Client, worker_id: str = "r0", **fields: Any) -> httpx.Re
     return client.post(f"/api/workers/{worker_id}/heartbeat", json=heartbeat)
 
 
-def test_a_launcher_registers_first(client: httpx.Client) -> None:
+def test_a_heartbeat_is_rejected_until_the_launcher_registers(client: httpx.Client) -> None:
     assert beat(client).status_code == 410
     assert register(client).json()["heartbeat_interval_s"] == 2.5
     assert beat(client).json() == {"epoch": 7, "event_seq": 0, "commands": []}
 
 
-def test_a_second_launcher_of_that_name_is_refused(client: httpx.Client) -> None:
+def test_a_second_launcher_with_the_same_worker_id_is_rejected(client: httpx.Client) -> None:
     register(client)
     answer = register(client, launcher_id=OTHER)
     assert answer.status_code == 409
@@ -85,7 +85,9 @@ def test_a_new_long_poll_ends_the_previous_one(client: httpx.Client) -> None:
         assert all(wait.result(DEADLINE_S).status_code == 200 for wait in waits)
 
 
-def test_logs_are_raw_bytes_at_their_offset(client: httpx.Client, remote: FakeRemote) -> None:
+def test_uploaded_logs_are_stored_as_raw_bytes_and_validated(
+    client: httpx.Client, remote: FakeRemote
+) -> None:
     register(client)
     place = {"offset": 0, "launcher_id": LAUNCHER}
     answer = client.post("/api/workers/r0/logs/stderr", params=place, content=b"\xff\x00{")
