@@ -23,7 +23,7 @@ from procguard.errors import ProcGuardError, UsageError
 from procguard.exit_codes import USAGE
 
 
-class Door(NamedTuple):
+class Subcommand(NamedTuple):
     """A subcommand's location and help summary."""
 
     module: str
@@ -33,70 +33,74 @@ class Door(NamedTuple):
 
 _GUARD = "procguard.cli.guard_verbs"
 _FAILURES = "procguard.cli.failures"
-_BOTH = "procguard.cli.status_and_kill"
+_STATUS_AND_KILL = "procguard.cli.status_and_kill"
 DOORS = {
-    "check-config": Door(
+    "check-config": Subcommand(
         "procguard.cli.check_config",
         "check_config",
         "Validate a guard configuration file and list all errors.",
     ),
-    "demo": Door("procguard.demo.command", "demo", "Run a small training job and inject replica failures."),
-    "drain": Door(
+    "demo": Subcommand(
+        "procguard.demo.command", "demo", "Run a small training job and inject replica failures."
+    ),
+    "drain": Subcommand(
         "procguard.cli.lighthouse_drain", "drain", "Stop a replica gracefully after its next step."
     ),
-    "events": Door(_GUARD, "events", "Show a guard's event log."),
-    "failures": Door(_FAILURES, "failures", "List failures with their causes and costs."),
-    "keys": Door("procguard.cli.keys", "keys", "Create, list, and revoke authentication keys."),
-    "kill": Door(_BOTH, "kill", "Send a signal to a worker, or evict a replica."),
-    "logs": Door(_GUARD, "logs", "Show a worker's output."),
-    "reload": Door(_GUARD, "reload", "Reload a guard's configuration file."),
-    "report": Door(_FAILURES, "report", "Write a failure report."),
-    "restart": Door(_GUARD, "restart", "Restart a guard's workers."),
-    "slurm": Door("procguard.slurm.cli", "slurm", "Run and restart replica groups as separate Slurm jobs."),
-    "start": Door(_GUARD, "start", "Start a guard's workers."),
-    "status": Door(
-        _BOTH,
+    "events": Subcommand(_GUARD, "events", "Show a guard's event log."),
+    "failures": Subcommand(_FAILURES, "failures", "List failures with their causes and costs."),
+    "keys": Subcommand("procguard.cli.keys", "keys", "Create, list, and revoke authentication keys."),
+    "kill": Subcommand(_STATUS_AND_KILL, "kill", "Send a signal to a worker, or evict a replica."),
+    "logs": Subcommand(_GUARD, "logs", "Show a worker's output."),
+    "reload": Subcommand(_GUARD, "reload", "Reload a guard's configuration file."),
+    "report": Subcommand(_FAILURES, "report", "Write a failure report."),
+    "restart": Subcommand(_GUARD, "restart", "Restart a guard's workers."),
+    "slurm": Subcommand(
+        "procguard.slurm.cli", "slurm", "Run and restart replica groups as separate Slurm jobs."
+    ),
+    "start": Subcommand(_GUARD, "start", "Start a guard's workers."),
+    "status": Subcommand(
+        _STATUS_AND_KILL,
         "status",
         "Show the status of a guard or a lighthouse.",
     ),
-    "stop": Door(_GUARD, "stop", "Stop a guard's workers without restarting them."),
-    "tasks": Door(_GUARD, "tasks", "Show the tasks assigned to each worker."),
+    "stop": Subcommand(_GUARD, "stop", "Stop a guard's workers without restarting them."),
+    "tasks": Subcommand(_GUARD, "tasks", "Show the tasks assigned to each worker."),
 }
 
 
-class _Misuse(click.ClickException):
+class _UsageException(click.ClickException):
     exit_code = USAGE
 
 
-class _Doors(click.Group):
+class _LazyGroup(click.Group):
     """A group that imports its subcommands lazily."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(DOORS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        door = DOORS.get(cmd_name)
-        if door is None:
+        subcommand = DOORS.get(cmd_name)
+        if subcommand is None:
             return None
-        command = getattr(import_module(door.module), door.command)
+        command = getattr(import_module(subcommand.module), subcommand.command)
         assert isinstance(command, click.Command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, door.summary) for name, door in DOORS.items()])
+            formatter.write_dl([(name, subcommand.summary) for name, subcommand in DOORS.items()])
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             with ctrl_c.Working():
                 return super().invoke(ctx)
         except ProcGuardError as error:
-            refusal = _Misuse if isinstance(error, UsageError) else click.ClickException
-            raise refusal(str(error)) from None
+            error_class = _UsageException if isinstance(error, UsageError) else click.ClickException
+            raise error_class(str(error)) from None
 
 
 @click.group(
-    cls=_Doors, invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]}
+    cls=_LazyGroup, invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]}
 )
 @click.version_option(package_name="procguard")
 @click.option("--config", metavar="FILE", help="Run a guard with this YAML configuration file.")

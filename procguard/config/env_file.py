@@ -20,7 +20,7 @@ from procguard.config.encoding import EncodingError, decode_text
 
 FILE_BYTES_MAX = 1 << 20
 
-_NOTHING = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
+_BLANK_OR_COMMENT = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
 _NAME = re.compile(r"[^\S\n]*(?:export[^\S\n]+)?([A-Za-z_][A-Za-z0-9_.]*)[^\S\n]*=")
 _QUOTED = re.compile(r"""[^\S\n]*(?:'([^']*)'|"([^"\\]*(?:\\.[^"\\]*)*)")""", re.DOTALL)
 _OPEN_QUOTE = re.compile(r"""[^\S\n]*['"]""")
@@ -37,8 +37,8 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
     """
     try:
         if not path.is_file():
-            wrong = "is not a file" if path.exists() else "does not exist"
-            return {}, [f"{wrong}; specify a file of NAME=value lines, or remove env_file"]
+            problem = "is not a file" if path.exists() else "does not exist"
+            return {}, [f"{problem}; specify a file of NAME=value lines, or remove env_file"]
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
@@ -54,21 +54,21 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
 def parsed(text: str) -> tuple[dict[str, str], list[str]]:
     """Parse the content of an environment file. The result is as for ``read_env_file``."""
     variables: dict[str, str] = {}
-    mistakes = []
-    for line, name, value, wrong in _assignments(text):
-        if wrong:
-            mistakes.append(f"has an error on line {line}: {wrong}")
+    errors = []
+    for line, name, value, problem in _assignments(text):
+        if problem:
+            errors.append(f"has an error on line {line}: {problem}")
         else:
             variables[name] = value
-    return variables, mistakes
+    return variables, errors
 
 
 def _assignments(text: str) -> Iterator[tuple[int, str, str, str]]:
     """Yield the line number, name, value, and error (empty if valid) of each assignment."""
     at, line, counted = 0, 1, 0
     while at < len(text):
-        if nothing := _NOTHING.match(text, at):
-            at = nothing.end()
+        if blank := _BLANK_OR_COMMENT.match(text, at):
+            at = blank.end()
             continue
         line, counted = line + text.count("\n", counted, at), at
         name = _NAME.match(text, at)
@@ -90,7 +90,7 @@ def _assignments(text: str) -> Iterator[tuple[int, str, str, str]]:
             yield line, name[1], _COMMENT.sub("", text[name.end() : at]).strip(), ""
         else:
             value = quoted[1] if quoted[1] is not None else _ESCAPE.sub(_character, quoted[2])
-            ended = _NOTHING.match(text, quoted.end())
+            ended = _BLANK_OR_COMMENT.match(text, quoted.end())
             yield (
                 line,
                 name[1],
@@ -110,7 +110,7 @@ def _character(escape: re.Match[str]) -> str:
     return _ESCAPED.get(escape[1], escape[1])
 
 
-def named_in(entry: Mapping[str, Any]) -> list[str]:
+def env_file_paths(entry: Mapping[str, Any]) -> list[str]:
     """Return the paths in a worker's ``env_file``, skipping invalid entries, which the model reports."""
     named = entry.get("env_file")
     listed: Collection[Any] = named if isinstance(named, (list, tuple)) else [named]

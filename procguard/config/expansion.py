@@ -48,8 +48,8 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> str:
     return _REFERENCE.sub(value, text)
 
 
-def expand_path(text: str, folder: Path, environ: Mapping[str, str]) -> str:
-    """Expand ``text`` and resolve it against ``folder``. Raises ``ValueError`` with a user-facing phrase."""
+def expand_path(text: str, directory: Path, environ: Mapping[str, str]) -> str:
+    """Expand ``text`` and resolve it against ``directory``. Raises ``ValueError`` if that fails."""
     expanded = expand_variables(text, environ)
     if "\0" in expanded:
         raise ValueError("contains a NUL character; remove it")
@@ -60,4 +60,4 @@ def expand_path(text: str, folder: Path, environ: Mapping[str, str]) -> str:
         expanded = os.path.expanduser(expanded)
     if not expanded:
         raise ValueError("is empty after expanding environment variables; set them, or remove the key")
-    return os.path.normpath(folder / expanded)
+    return os.path.normpath(directory / expanded)

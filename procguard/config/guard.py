@@ -256,9 +256,9 @@ def broken_rules(
     if communication is not None:
         yield from _unknown_adapter_keys(communication)
     if recovery is not None and state is not None:
-        yield from _forgotten_moves(recovery, state)
-    yield from _doubles(workers)
-    yield from _mixed_outputs(workers)
+        yield from _reassignment_without_auto_save(recovery, state)
+    yield from _duplicates(workers)
+    yield from _colliding_log_files(workers)
     first: dict[str, int] = {}
     for index, worker in workers:
         first.setdefault(worker.worker_id, index)
@@ -278,7 +278,7 @@ def _timeout_too_short(monitoring: MonitoringConfig) -> Iterator[Broken]:
         )
 
 
-def _forgotten_moves(recovery: RecoveryConfig, state: StateConfig) -> Iterator[Broken]:
+def _reassignment_without_auto_save(recovery: RecoveryConfig, state: StateConfig) -> Iterator[Broken]:
     if recovery.task_reassignment and not state.auto_save:
         yield Broken(
             ("state", "auto_save"),
@@ -315,7 +315,7 @@ def _is_name(value: object) -> bool:
     return isinstance(value, str) and "\0" not in value and 1 <= len(value.encode()) <= _NAME_BYTES_MAX
 
 
-def _doubles(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
+def _duplicates(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
     """Yield duplicate worker IDs, tasks, PID files, and log files."""
     first: dict[str, int] = {}
     owner: dict[tuple[str, str], str] = {}
@@ -346,7 +346,7 @@ def _doubles(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
                 )
 
 
-def _mixed_outputs(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
+def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
     """Yield different ``log_file`` values that collide through the stderr files derived from them."""
     owner: dict[Path, tuple[str, str]] = {}
     for index, worker in workers:
@@ -365,14 +365,14 @@ def _mixed_outputs(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Brok
                     "extension"
                 )
                 yield Broken(("workers", index, "log_file"), worker.log_file, phrase)
-            break  # ``_doubles`` reports an identical log_file, so skip its stderr file
+            break  # ``_duplicates`` reports an identical log_file, so skip its stderr file
 
 
 def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: list[str]) -> Iterator[Broken]:
-    there = set(known)
+    known_ids = set(known)
     for index, worker in workers:
         for number, name in enumerate(worker.depends_on):
-            if name not in there:
+            if name not in known_ids:
                 path = ("workers", index, "depends_on", number)
                 remedy = nearest(name, known, "defined workers:")
                 yield Broken(path, name, f"is not a defined worker; {remedy}")
@@ -385,13 +385,13 @@ def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int
         try:
             TopologicalSorter(waits_for).prepare()
         except CycleError as error:
-            circle: list[str] = list(reversed(error.args[1]))  # graphlib lists dependencies first
-            words = " -> ".join(circle)
-            index = first[circle[0]]
+            cycle: list[str] = list(reversed(error.args[1]))  # graphlib lists dependencies first
+            words = " -> ".join(cycle)
+            index = first[cycle[0]]
             listed = next(worker.depends_on for at, worker in workers if at == index)
             phrase = f"creates a dependency cycle: {words}; remove one of these dependencies"
             yield Broken(("workers", index, "depends_on"), list(listed), phrase)
-            for name in circle:
+            for name in cycle:
                 waits_for.pop(name, None)
         else:
             return

@@ -107,42 +107,42 @@ class LighthouseConfig(BaseModel):
     log_level: Annotated[Literal["debug", "info", "warning", "error"], BeforeValidator(_lowercase)] = "info"
 
     @model_validator(mode="after")
-    def _relations_hold(self) -> LighthouseConfig:
-        if broken := list(_broken_relations(self)):
+    def _check_conflicts(self) -> LighthouseConfig:
+        if broken := list(_conflicts(self)):
             raise PydanticCustomError("relations", "conflicting settings", {"broken": broken})
         return self
 
 
-class _Broken(NamedTuple):
+class _Conflict(NamedTuple):
     """Two conflicting keys, and the rule that they violate."""
 
     keys: tuple[str, str]
     rule: str
 
 
-def _broken_relations(config: LighthouseConfig) -> Iterator[_Broken]:
+def _conflicts(config: LighthouseConfig) -> Iterator[_Conflict]:
     timeout = config.heartbeat_timeout_ms
     least = INTERVALS_PER_TIMEOUT_MIN * config.heartbeat_interval_ms
     if timeout < least:
-        yield _Broken(
+        yield _Conflict(
             ("heartbeat_timeout_ms", "heartbeat_interval_ms"),
             f"the timeout must be at least {INTERVALS_PER_TIMEOUT_MIN} intervals to tolerate late "
             f"heartbeats; raise the timeout to {least}",
         )
     if config.thread_heartbeat_timeout_ms < timeout:
-        yield _Broken(
+        yield _Conflict(
             ("thread_heartbeat_timeout_ms", "heartbeat_timeout_ms"),
             "the thread timeout cannot be shorter, because the GIL can delay a heartbeat thread; raise it "
             f"to {timeout}",
         )
     if config.disconnect_grace_ms >= timeout:
-        yield _Broken(
+        yield _Conflict(
             ("disconnect_grace_ms", "heartbeat_timeout_ms"),
             "the disconnect grace period must be shorter than the heartbeat timeout; lower it below "
             f"{timeout}",
         )
     if config.keys is None and not config.insecure and not ipaddress.ip_address(config.bind).is_loopback:
-        yield _Broken(
+        yield _Conflict(
             ("bind", "insecure"),
             "a non-loopback address requires authentication; create keys with `procguard keys new DIR "
             "--members a b c` and pass --keys DIR, or bind 127.0.0.1. On a trusted network, pass "
@@ -175,7 +175,7 @@ def load_lighthouse_config(
     problems = list(_fill_in_paths(file, path.absolute().parent, environ)) if path else []
     for source in (file, _from_variables(environ), _from_flags(overrides or {})):
         problems += _move_port_out_of_bind(source)
-        problems += _misfits(source)  # per source, so that overridden values are validated too
+        problems += _value_errors(source)  # per source, so that overridden values are validated too
         settings.update(source)
     if problems:
         more = [f"and {len(problems) - PROBLEMS_MAX} more errors"] * (len(problems) > PROBLEMS_MAX)
@@ -215,18 +215,18 @@ def _move_port_out_of_bind(source: dict[str, _Setting]) -> Iterator[str]:
 def _from_file(path: Path | None) -> dict[str, _Setting]:
     if path is None:
         return {}
-    file = read_yaml(path, remedy="check the --config path")
+    file = read_yaml(path, hint="check the --config path")
     return {key: _Setting(value, file.place((key,))) for key, value in file.content.items()}
 
 
-def _fill_in_paths(file: dict[str, _Setting], folder: Path, environ: Mapping[str, str]) -> Iterator[str]:
+def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[str, str]) -> Iterator[str]:
     """Expand the file's paths in place, by the same rules as in a guard's file, and yield any errors."""
     for key in ("keys", "state_dir"):
         setting = file.get(key)
         if setting is None or not isinstance(setting.value, str) or not setting.value:
             continue  # the model reports invalid values
         try:
-            path = expand_path(setting.value, folder, environ)
+            path = expand_path(setting.value, directory, environ)
         except ValueError as error:
             yield f"{setting.place}: {key} = {shown(setting.value)} {error}"
             del file[key]
@@ -263,7 +263,7 @@ def _from_flags(overrides: Mapping[str, object]) -> dict[str, _Setting]:
     return {key: _Setting(value, "--" + key.replace("_", "-")) for key, value in given.items()}
 
 
-def _misfits(source: Mapping[str, _Setting]) -> Iterator[str]:
+def _value_errors(source: Mapping[str, _Setting]) -> Iterator[str]:
     """Yield the errors in individual keys of one source, ignoring conflicts between keys."""
 
     def place(path: KeyPath) -> str:
@@ -287,7 +287,7 @@ def _described_pairs(error: ValidationError, settings: Mapping[str, _Setting]) -
             yield _describe_pair(broken, settings)
 
 
-def _describe_pair(broken: _Broken, settings: Mapping[str, _Setting]) -> str:
+def _describe_pair(broken: _Conflict, settings: Mapping[str, _Setting]) -> str:
     defaults = {
         key: _Setting(field.default, "default") for key, field in LighthouseConfig.model_fields.items()
     }

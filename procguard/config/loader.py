@@ -47,9 +47,9 @@ _PATHS: tuple[KeyPath, ...] = (
     ("web", "keyfile"),
 )
 _WORKER_PATHS = ("working_dir", "pid_file", "log_file")
-_OTHERS_BUILD_ON = {"working_dir", "env", "env_file", "restart_delay", "restart_delay_max"}
+_PREREQUISITE_KEYS = {"working_dir", "env", "env_file", "restart_delay", "restart_delay_max"}
 """Worker keys whose removal could make other keys look invalid."""
-_USERS_OWN = "x-"
+_EXTENSION_PREFIX = "x-"
 """Top-level keys with this prefix are ignored and can hold YAML anchors, as in Docker Compose files."""
 
 _LINE = re.compile(r", line ([0-9]+)$")
@@ -104,7 +104,7 @@ class ConfigLoader:
         """Return ``(config, [])`` for a valid file, or ``(None, problems)`` for an invalid one."""
         self._problems, self.warnings = [], []
         try:
-            self._file = read_yaml(self.path, remedy="check the path of the guard configuration file")
+            self._file = read_yaml(self.path, hint="check the path of the guard configuration file")
         except ConfigError as error:
             return None, [Problem("", "", str(error))]
         content = dict(self._file.content)
@@ -112,19 +112,19 @@ class ConfigLoader:
         for path in _PATHS:
             self._expand(content, path, self._absolute)
         sections = self._sections(content)
-        workers, unread = self._workers(content.get("workers"))
+        workers, invalid_ids = self._workers(content.get("workers"))
         broken = broken_rules(
             workers,
             sections.get("monitoring"),
             sections.get("communication"),
             sections.get("recovery"),
             sections.get("state"),
-            also_there=unread,
+            also_there=invalid_ids,
             streams={w.log_file for _, w in workers if w.log_file and is_stream(w.log_file)},
         )
         self._problems += [problem_at(*rule, self._file.place) for rule in broken]
         if self._look_at_machine:
-            self._look(workers, sections)
+            self._check_machine(workers, sections)
         if self._problems:
             return None, sorted(self._problems, key=_line)
         return GuardConfig(workers=tuple(worker for _, worker in workers), **sections), []
@@ -135,7 +135,7 @@ class ConfigLoader:
         Raises:
             ConfigError: The file cannot be read, or ``state.state_file`` is invalid.
         """
-        content = dict(read_yaml(self.path, remedy="check the path of the guard configuration file").content)
+        content = dict(read_yaml(self.path, hint="check the path of the guard configuration file").content)
         self._problems = []
         self._expand(content, ("state", "state_file"), self._absolute)
         if self._problems:
@@ -152,7 +152,7 @@ class ConfigLoader:
         Raises:
             ConfigError: The file cannot be read.
         """
-        state = read_yaml(self.path, remedy="check the path of the guard configuration file").content.get(
+        state = read_yaml(self.path, hint="check the path of the guard configuration file").content.get(
             "state"
         )
         return isinstance(state, dict) and "${" in str(state.get("state_file"))
@@ -166,28 +166,28 @@ class ConfigLoader:
             text = f"the file {problem}; restore it, or write `workers: []` to stop all workers"
             self._problems.append(Problem(str(self.path), "workers", text))
 
-    def _look(self, workers: list[tuple[int, WorkerConfig]], sections: Mapping[str, Any]) -> None:
+    def _check_machine(self, workers: list[tuple[int, WorkerConfig]], sections: Mapping[str, Any]) -> None:
         """Report executables, directories, and permissions that are missing on this machine."""
         for index, worker in workers:
             for missing in missing_places(worker):
-                self._tell(("workers", index, missing.key), missing.value, missing.phrase)
+                self._add_problem(("workers", index, missing.key), missing.value, missing.phrase)
         for path, section in ((("state", "state_file"), "state"), (("logging", "file"), "logging")):
             file = getattr(sections.get(section), path[-1], None)
-            phrase = not_writable(Path(file), makes_folders=True) if file else ""
+            phrase = not_writable(Path(file), creates_directories=True) if file else ""
             if phrase:
-                self._tell(path, file, phrase)
+                self._add_problem(path, file, phrase)
 
     def _sections(self, content: dict[str, Any]) -> dict[str, Any]:
         """Return the sections by name. A missing section has its defaults, and an invalid one is None."""
         sections: dict[str, Any] = {}
         known = GuardConfig.model_fields
         for key, value in content.items():
-            if key.startswith(_USERS_OWN):
+            if key.startswith(_EXTENSION_PREFIX):
                 continue
             kind = known[key].annotation if key in known else None
             if kind is None:
                 phrase = f"is not a key of the guard; {nearest(key, list(known))}"
-                self._tell((key,), value, phrase)
+                self._add_problem((key,), value, phrase)
             elif isinstance(kind, type) and BaseModel in kind.__mro__:
                 sections[key] = self._validated(kind, {} if value is None else value, (key,))
         for key, field in known.items():
@@ -203,16 +203,16 @@ class ConfigLoader:
         if entries is None:
             return [], []
         if not isinstance(entries, list):
-            self._tell(("workers",), entries, "must be a list; write each worker as - worker_id: NAME")
+            self._add_problem(("workers",), entries, "must be a list; write each worker as - worker_id: NAME")
             return [], []
         if len(entries) > WORKERS_COUNT_MAX:
             phrase = (
                 f"has {len(entries)} workers, but the limit is {WORKERS_COUNT_MAX}; split them across "
                 "several guards"
             )
-            self._tell(("workers",), entries, phrase)
+            self._add_problem(("workers",), entries, phrase)
             return [], []
-        workers, unread = [], []
+        workers, invalid_ids = [], []
         for index, entry in enumerate(entries):
             worker = self._worker(self._expanded(entry, index), ("workers", index))
             if worker is not None:
@@ -222,8 +222,8 @@ class ConfigLoader:
                     for key, phrase in worker_warnings(entry)
                 ]
             elif isinstance(entry, dict) and isinstance(entry.get("worker_id"), str):
-                unread.append(entry["worker_id"])
-        return workers, unread
+                invalid_ids.append(entry["worker_id"])
+        return workers, invalid_ids
 
     def _worker(self, entry: object, place: KeyPath) -> WorkerConfig | None:
         """Validate a worker. If some keys are invalid, retry without them so that later checks still run."""
@@ -232,7 +232,7 @@ class ConfigLoader:
         if worker is None and isinstance(entry, dict):
             above = f"{path_text(place)}."
             wrong = {re.split(r"[.\[]", problem.key.removeprefix(above))[0] for problem in problems}
-            if not wrong & _OTHERS_BUILD_ON:
+            if not wrong & _PREREQUISITE_KEYS:
                 rest = {key: value for key, value in entry.items() if key not in wrong}
                 worker, _ = validated(WorkerConfig, rest, self._file.place, place)
         return worker
@@ -245,9 +245,9 @@ class ConfigLoader:
         for key in _WORKER_PATHS:
             self._expand(entry, (key,), self._absolute, ("workers", index))
         if isinstance(entry.get("env"), dict):
-            entry["env"] = self._as_written(entry["env"], ("workers", index, "env"))
+            entry["env"] = self._numbers_as_text(entry["env"], ("workers", index, "env"))
             for name in entry["env"]:
-                self._expand(entry, ("env", name), self._filled_in, ("workers", index))
+                self._expand(entry, ("env", name), self._expand_variables, ("workers", index))
         return self._with_env_files(entry, ("workers", index, "env_file")) if "env_file" in entry else entry
 
     def _with_env_files(self, entry: dict[str, Any], place: KeyPath) -> dict[str, Any]:
@@ -269,14 +269,14 @@ class ConfigLoader:
         try:
             path = self._absolute(file)
         except ValueError as error:
-            self._tell(place, file, str(error))
+            self._add_problem(place, file, str(error))
             return file, {}
-        variables, mistakes = read_env_file(Path(path)) if self._look_at_machine else ({}, [])
-        for phrase in mistakes:
-            self._tell(place, path, phrase)
+        variables, errors = read_env_file(Path(path)) if self._look_at_machine else ({}, [])
+        for phrase in errors:
+            self._add_problem(place, path, phrase)
         return path, variables
 
-    def _as_written(self, env: dict[str, Any], path: KeyPath) -> dict[str, Any]:
+    def _numbers_as_text(self, env: dict[str, Any], path: KeyPath) -> dict[str, Any]:
         """Convert numbers to their source text. Booleans have many spellings and are not converted."""
         return {
             name: self._file.written((*path, name)) if type(value) in (int, float) else value
@@ -286,7 +286,7 @@ class ConfigLoader:
     def _absolute(self, text: str) -> str:
         return expand_path(text, self.path.absolute().parent, self._environ)
 
-    def _filled_in(self, text: str) -> str:
+    def _expand_variables(self, text: str) -> str:
         return expand_variables(text, self._environ)
 
     def _expand(
@@ -306,7 +306,7 @@ class ConfigLoader:
             try:
                 content[key] = expand(text)
             except ValueError as error:
-                self._tell((*above, *path), text, str(error))
+                self._add_problem((*above, *path), text, str(error))
                 del content[key]  # avoid a second error for this key
 
     def _validated(self, model: type[M], content: object, path: KeyPath) -> M | None:
@@ -314,7 +314,7 @@ class ConfigLoader:
         self._problems += problems
         return found
 
-    def _tell(self, path: KeyPath, value: object, phrase: str) -> None:
+    def _add_problem(self, path: KeyPath, value: object, phrase: str) -> None:
         self._problems.append(problem_at(path, value, phrase, self._file.place))
 
 

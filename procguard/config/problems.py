@@ -69,10 +69,10 @@ def path_text(path: KeyPath) -> str:
     return text
 
 
-def nearest(key: str, known: list[str], all_of_them: str = "valid keys:") -> str:
+def nearest(key: str, known: list[str], list_prefix: str = "valid keys:") -> str:
     """Return a hint that suggests the closest known key, or lists the known keys."""
     near = difflib.get_close_matches(key, known, n=1)
-    return f"did you mean {near[0]}?" if near else f"{all_of_them} {', '.join(known[:KEYS_SHOWN_MAX])}"
+    return f"did you mean {near[0]}?" if near else f"{list_prefix} {', '.join(known[:KEYS_SHOWN_MAX])}"
 
 
 def problem_at(path: KeyPath, value: object, phrase: str, place: Place) -> Problem:
@@ -99,7 +99,7 @@ def problem_of(details: ErrorDetails, model: type[BaseModel], place: Place, path
     kind = details["type"]
     if kind == "missing":
         return Problem(
-            place(at[:-1]), path_text(at), f"{path_text(at)} is missing; {_how_to_write(model, inside)}"
+            place(at[:-1]), path_text(at), f"{path_text(at)} is missing; {_example_hint(model, inside)}"
         )
     if kind == "extra_forbidden":
         owner = model_at(model, inside[:-1])
@@ -138,7 +138,7 @@ def _bare(annotation: Any) -> Any:
     return annotation
 
 
-def _how_to_write(model: type[BaseModel], path: KeyPath) -> str:
+def _example_hint(model: type[BaseModel], path: KeyPath) -> str:
     """Return a hint for a missing key, using the field's first example if it has one."""
     owner = model_at(model, path[:-1])
     field = owner.model_fields.get(str(path[-1])) if owner else None

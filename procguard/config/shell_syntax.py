@@ -27,10 +27,10 @@ _PATH = re.compile(r"[\w./~*][\w./~*-]*")
 _QUOTING = set("'\"\\")
 _ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 _SHELLS = {"sh", "bash", "dash", "zsh", "ksh", "fish"}
-_IN_A_SHELL = "use sh -c '...'"
+_SHELL_HINT = "use sh -c '...'"
 
 
-def without_line_joints(command: str) -> str:
+def join_continuation_lines(command: str) -> str:
     """Remove backslash-newline continuations, except within single quotes."""
 
     def joined(found: re.Match[str]) -> str:
@@ -45,11 +45,11 @@ def leading_assignment(command: str) -> str:
     """Describe the error if the command starts with ``NAME=value``, which cannot be executed."""
     first = _WORD.search(command)
     if first and _ASSIGNMENT.match(first[0]):
-        return f"starts with the assignment {first[0]!r}; move it to env, or {_IN_A_SHELL}"
+        return f"starts with the assignment {first[0]!r}; move it to env, or {_SHELL_HINT}"
     return ""
 
 
-def shells_own(command: str, which: Callable[[str], str | None] = shutil.which) -> str:
+def shell_syntax_problem(command: str, which: Callable[[str], str | None] = shutil.which) -> str:
     """Describe any unquoted shell syntax in ``command`` and its fix, or return an empty string.
 
     Args:
@@ -61,24 +61,24 @@ def shells_own(command: str, which: Callable[[str], str | None] = shutil.which) 
     for word in words:
         if _OPERATOR.fullmatch(word) and not set(word) & _QUOTING:
             where = ", or set working_dir" if words[0] == "cd" else ""
-            return f"contains {word!r}, which is passed literally; for shell syntax, {_IN_A_SHELL}{where}"
+            return f"contains {word!r}, which is passed literally; for shell syntax, {_SHELL_HINT}{where}"
     if any(word.startswith("\\ ") for word in words):
         return "contains a backslash before a space; YAML already joins the lines, so remove the backslashes"
     if second := _second_command(command, which):
         return (
             f"has a line starting with {second!r}, which is passed as arguments; to run several commands, "
-            f"{_IN_A_SHELL}, or indent continuation lines"
+            f"{_SHELL_HINT}, or indent continuation lines"
         )
     if any(word.rpartition("/")[2] in _SHELLS for word in words):
         return ""  # that shell interprets the rest
     unquoted = re.sub(r"'[^']*'|\\.", "", command)
     if found := _SUBSTITUTION.search(unquoted):
-        return f"contains {found[0]!r}, which is passed literally; for shell syntax, {_IN_A_SHELL}"
+        return f"contains {found[0]!r}, which is passed literally; for shell syntax, {_SHELL_HINT}"
     for before, word in pairwise(["", *words]):
         is_glob = ("*." in word or "/*" in word) and _PATH.fullmatch(word) and not before.startswith("-")
         if (is_glob or _VARIABLE.search(word)) and not set(word) & _QUOTING:
             return (
-                f"contains {word!r}, which is passed literally; to expand it, {_IN_A_SHELL}, or quote it "
+                f"contains {word!r}, which is passed literally; to expand it, {_SHELL_HINT}, or quote it "
                 "to silence this warning"
             )
     return ""

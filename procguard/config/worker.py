@@ -18,9 +18,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
-from procguard.config.env_file import named_in, read_env_file, with_variables
+from procguard.config.env_file import env_file_paths, read_env_file, with_variables
 from procguard.config.problems import validated
-from procguard.config.shell_syntax import leading_assignment, shells_own, without_line_joints
+from procguard.config.shell_syntax import join_continuation_lines, leading_assignment, shell_syntax_problem
 from procguard.errors import UsageError
 from procguard.system.text import is_http_url
 
@@ -51,7 +51,7 @@ def _words(command: Any) -> Any:
     """Split a command string into words by shell rules, without any expansion."""
     if not isinstance(command, str):
         return _tuple(command)
-    command = without_line_joints(command)
+    command = join_continuation_lines(command)
     try:
         words = shlex.split(command)
     except ValueError as error:
@@ -65,7 +65,7 @@ def _words(command: Any) -> Any:
     return tuple(words)
 
 
-def _program_named(command: tuple[str, ...]) -> tuple[str, ...]:
+def _check_executable(command: tuple[str, ...]) -> tuple[str, ...]:
     if not command or not command[0]:
         raise ValueError("has no executable; specify a command such as [python, train.py]")
     if any("\0" in word for word in command):
@@ -116,8 +116,8 @@ def _signal_name(text: str) -> str:
     name = text.upper() if text.upper().startswith("SIG") else f"SIG{text.upper()}"
     if name not in STOP_SIGNALS:
         near = difflib.get_close_matches(name, sorted(STOP_SIGNALS), n=1)
-        remedy = f"did you mean {near[0]}?" if near else "use SIGTERM, SIGINT, SIGQUIT, SIGUSR1, or SIGKILL"
-        raise ValueError(f"is not a valid stop signal; {remedy}")
+        hint = f"did you mean {near[0]}?" if near else "use SIGTERM, SIGINT, SIGQUIT, SIGUSR1, or SIGKILL"
+        raise ValueError(f"is not a valid stop signal; {hint}")
     return name
 
 
@@ -146,7 +146,7 @@ class WorkerConfig(BaseModel):
     command: Annotated[
         tuple[str, ...],
         BeforeValidator(_words),
-        AfterValidator(_program_named),
+        AfterValidator(_check_executable),
         Field(max_length=WORDS_COUNT_MAX, examples=["python train.py"]),
     ]
     working_dir: PathText | None = None
@@ -186,7 +186,7 @@ class WorkerConfig(BaseModel):
 def worker_warnings(entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the key and an explanation for each setting that is valid but probably unintended."""
     command, kind = entry.get("command"), entry.get("worker_type")
-    if isinstance(command, str) and (problem := shells_own(without_line_joints(command))):
+    if isinstance(command, str) and (problem := shell_syntax_problem(join_continuation_lines(command))):
         yield "command", problem
     if (
         isinstance(kind, str)
@@ -198,8 +198,8 @@ def worker_warnings(entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def error_file_of(log_file: Path) -> Path:
     """Return the stderr file that goes with ``log_file``: ``x.err`` for ``x.log``."""
-    beside = log_file.with_suffix(".err")
-    return beside if beside != log_file else log_file.with_name(log_file.name + ".err")
+    error_file = log_file.with_suffix(".err")
+    return error_file if error_file != log_file else log_file.with_name(log_file.name + ".err")
 
 
 def parse_worker(worker_id: str, config: WorkerConfig | Mapping[str, Any]) -> WorkerConfig:
@@ -220,10 +220,10 @@ def parse_worker(worker_id: str, config: WorkerConfig | Mapping[str, Any]) -> Wo
     if not isinstance(config, Mapping):
         raise UsageError(f"{worker_id}: expected a mapping or WorkerConfig, got {type(config).__name__}")
     variables: dict[str, str] = {}
-    for path in named_in(config):
-        more, mistakes = read_env_file(Path(path))
-        if mistakes:
-            raise UsageError("\n".join(f"{worker_id}: env_file = {path!r} {phrase}" for phrase in mistakes))
+    for path in env_file_paths(config):
+        more, errors = read_env_file(Path(path))
+        if errors:
+            raise UsageError("\n".join(f"{worker_id}: env_file = {path!r} {phrase}" for phrase in errors))
         variables |= more
     entry = with_variables({"worker_id": worker_id, **config}, variables)
     found, problems = validated(WorkerConfig, entry, lambda path: "")

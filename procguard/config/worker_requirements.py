@@ -29,20 +29,20 @@ class Missing(NamedTuple):
 def missing_places(worker: WorkerConfig) -> Iterator[Missing]:
     """Yield every unmet requirement that would prevent this worker from starting."""
     try:
-        folder = Path(worker.working_dir or Path.cwd())
+        directory = Path(worker.working_dir or Path.cwd())
     except FileNotFoundError:  # the current directory was removed, but a worker can still inherit it
-        folder = Path()
-    if phrase := _no_folder(folder):
-        yield Missing("working_dir", worker.working_dir or str(folder), phrase)
-    elif phrase := _no_program(worker, folder):
+        directory = Path()
+    if phrase := _directory_problem(directory):
+        yield Missing("working_dir", worker.working_dir or str(directory), phrase)
+    elif phrase := _executable_problem(worker, directory):
         yield Missing("command", " ".join(worker.command), phrase)
-    if worker.pid_file and (phrase := not_writable(folder / worker.pid_file, makes_folders=False)):
+    if worker.pid_file and (phrase := not_writable(directory / worker.pid_file, creates_directories=False)):
         yield Missing("pid_file", worker.pid_file, phrase)
-    if worker.log_file and (phrase := not_writable(folder / worker.log_file, makes_folders=True)):
+    if worker.log_file and (phrase := not_writable(directory / worker.log_file, creates_directories=True)):
         yield Missing("log_file", worker.log_file, phrase)
 
 
-def _out_of_reach(path: Path) -> str:
+def _permission_problem(path: Path) -> str:
     """Describe a permission error, if any. Call this before ``exists`` or ``is_dir``, which may raise it."""
     try:
         path.stat()
@@ -53,19 +53,19 @@ def _out_of_reach(path: Path) -> str:
     return ""
 
 
-def _no_folder(folder: Path) -> str:
-    if phrase := _out_of_reach(folder):
+def _directory_problem(directory: Path) -> str:
+    if phrase := _permission_problem(directory):
         return phrase
-    if not folder.exists():
+    if not directory.exists():
         return "does not exist; create the directory or correct the path"
-    if not folder.is_dir():
+    if not directory.is_dir():
         return "is not a directory; correct the path"
-    if not os.access(folder, os.X_OK):
+    if not os.access(directory, os.X_OK):
         return "is not accessible to this user; check its permissions"
     return ""
 
 
-def _no_program(worker: WorkerConfig, folder: Path) -> str:
+def _executable_problem(worker: WorkerConfig, directory: Path) -> str:
     """Check the executable: relative to the worker's directory if it has a slash, otherwise in its PATH."""
     program = worker.command[0]
     if "/" not in program:
@@ -73,10 +73,10 @@ def _no_program(worker: WorkerConfig, folder: Path) -> str:
         if shutil.which(program, path=search):
             return ""
         has_python3 = program == "python" and shutil.which("python3", path=search)
-        remedy = "use python3" if has_python3 else "use the full path of the executable"
-        return f"starts with {program}, which is not found in PATH = {shown(search)}; {remedy}"
-    path = folder / program
-    if phrase := _out_of_reach(path):
+        hint = "use python3" if has_python3 else "use the full path of the executable"
+        return f"starts with {program}, which is not found in PATH = {shown(search)}; {hint}"
+    path = directory / program
+    if phrase := _permission_problem(path):
         return f"starts with {program}, which {phrase}"
     if not path.exists():
         hint = "; ~ is not expanded in commands" if program.startswith("~") else ""
@@ -89,28 +89,28 @@ def _no_program(worker: WorkerConfig, folder: Path) -> str:
     return ""
 
 
-def not_writable(path: Path, *, makes_folders: bool) -> str:
+def not_writable(path: Path, *, creates_directories: bool) -> str:
     """Return why the file cannot be written, worded to follow ``key = value``, or an empty string.
 
     Args:
-        makes_folders: The writer creates missing parent directories, so check the nearest existing one.
+        creates_directories: The writer creates missing parent directories, so check the nearest existing one.
     """
     if own_descriptor(path) in (1, 2):
         return ""
-    if phrase := _out_of_reach(path):
+    if phrase := _permission_problem(path):
         return phrase
     if path.is_dir():
         return "is a directory; specify a file"
     if path.exists():
         writable = os.access(path, os.W_OK)
         return "" if writable else "is not writable by this user; check its permissions"
-    folder = path.parent
-    while makes_folders and not folder.exists() and folder != folder.parent:
-        folder = folder.parent
-    if not folder.exists():
-        return f"cannot be created: {folder} does not exist; create the directory or correct the path"
-    if not folder.is_dir():
-        return f"cannot be created: {folder} is not a directory; correct the path"
-    if not os.access(folder, os.W_OK | os.X_OK):
-        return f"cannot be created: {folder} is not writable by this user; check its permissions"
+    directory = path.parent
+    while creates_directories and not directory.exists() and directory != directory.parent:
+        directory = directory.parent
+    if not directory.exists():
+        return f"cannot be created: {directory} does not exist; create the directory or correct the path"
+    if not directory.is_dir():
+        return f"cannot be created: {directory} is not a directory; correct the path"
+    if not os.access(directory, os.W_OK | os.X_OK):
+        return f"cannot be created: {directory} is not writable by this user; check its permissions"
     return ""

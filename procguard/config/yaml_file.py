@@ -26,7 +26,7 @@ ITEMS_COUNT_MAX = 20_000
 MERGED_COUNT_MAX = 100_000
 """The limit on keys added through merge keys (``<<``), which prevents memory exhaustion."""
 _MERGE = "tag:yaml.org,2002:merge"
-_REMEDIES = {
+_HINTS = {
     r"found character '\t'": "use spaces instead of tabs",
     "found character": "put the value in quotes",
     "mapping values are not allowed here": ("quote values that contain ': ', or check the indentation"),
@@ -113,9 +113,9 @@ class _StrictLoader(yaml.SafeLoader):
                 raise _at(key, f"the key {key.value} is already set; remove the duplicate")
             seen.add(key.value)
         if merges:
-            node.value = [*own, *self._brought_in(node, merges, seen)]
+            node.value = [*own, *self._merged_pairs(node, merges, seen)]
 
-    def _brought_in(
+    def _merged_pairs(
         self, node: yaml.MappingNode, merges: list[tuple[yaml.Node, yaml.Node]], seen: set[str]
     ) -> list[tuple[yaml.Node, yaml.Node]]:
         """Return the merged keys that are not already set. The first definition wins."""
@@ -157,22 +157,22 @@ def _at(node: yaml.Node, problem: str) -> yaml.MarkedYAMLError:
     return yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
 
 
-def _with_remedy(problem: str) -> str:
-    remedies = (remedy for beginning, remedy in _REMEDIES.items() if problem.startswith(beginning))
-    return "; ".join([problem, *islice(remedies, 1)])
+def _with_hint(problem: str) -> str:
+    hints = (hint for beginning, hint in _HINTS.items() if problem.startswith(beginning))
+    return "; ".join([problem, *islice(hints, 1)])
 
 
-def read_yaml(path: Path, remedy: str) -> YamlFile:
+def read_yaml(path: Path, hint: str) -> YamlFile:
     """Read a YAML mapping. An empty file gives an empty mapping.
 
     Args:
-        remedy: The hint to show if the file cannot be read.
+        hint: The hint to show if the file cannot be read.
 
     Raises:
         ConfigError: The file is unreadable or is not a valid mapping.
     """
     try:
-        text = decode_text(_read_bounded(path, remedy))
+        text = decode_text(_read_bounded(path, hint))
     except EncodingError as error:
         raise ConfigError(f"{path}, line {error.line}: {error}") from None
     use_libyaml = yaml.__with_libyaml__ and len(text) > PYTHON_PARSER_CHARACTERS_MAX
@@ -185,7 +185,7 @@ def read_yaml(path: Path, remedy: str) -> YamlFile:
             loader.dispose()
     except yaml.MarkedYAMLError as error:
         line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
-        raise ConfigError(f"{path}{line}: {_with_remedy(str(error.problem))}") from None
+        raise ConfigError(f"{path}{line}: {_with_hint(str(error.problem))}") from None
     except yaml.reader.ReaderError as error:
         number = text.count("\n", 0, error.position) + 1
         raise ConfigError(
@@ -203,12 +203,12 @@ def read_yaml(path: Path, remedy: str) -> YamlFile:
     return YamlFile(path, content, root)
 
 
-def _read_bounded(path: Path, remedy: str) -> bytes:
+def _read_bounded(path: Path, hint: str) -> bytes:
     try:
         with path.open("rb") as file:
             text = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be read ({error.strerror}); {remedy}") from None
+        raise ConfigError(f"{path}: cannot be read ({error.strerror}); {hint}") from None
     if len(text) > FILE_BYTES_MAX:
         raise ConfigError(
             f"{path}: is larger than {FILE_BYTES_MAX} bytes; check that it is a configuration file"

@@ -52,12 +52,12 @@ class AllWorkers:
         self._monitor = monitor
         self._remote = remote
 
-    def is_here(self, worker_id: str) -> bool:
+    def is_local(self, worker_id: str) -> bool:
         """Return whether the worker is local. Unknown workers count as local."""
         return worker_id in self._manager or worker_id not in self._remote
 
     def config_of(self, worker_id: str) -> WorkerConfig | None:
-        if self.is_here(worker_id):
+        if self.is_local(worker_id):
             return self._configs.get(worker_id)
         return self._remote.config_of(worker_id)
 
@@ -65,12 +65,12 @@ class AllWorkers:
 
     def statuses(self) -> dict[str, WorkerStatus]:
         """Return the status of every worker, local workers first. Never blocks."""
-        here = self._manager.statuses()
-        return here | {w: status for w, status in self._remote.statuses().items() if w not in here}
+        local = self._manager.statuses()
+        return local | {w: status for w, status in self._remote.statuses().items() if w not in local}
 
     def get_worker_status(self, worker_id: str) -> WorkerStatus:
         """Return the worker's status. Raises ``UsageError`` for an unknown worker."""
-        if self.is_here(worker_id):
+        if self.is_local(worker_id):
             return self._manager.get_worker_status(worker_id)
         return self._remote.statuses()[worker_id]
 
@@ -78,21 +78,21 @@ class AllWorkers:
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
         """Start a worker, like ``ProcessManager.start_worker``."""
-        where = self._manager if self.is_here(worker_id) else self._remote
-        return where.start_worker(worker_id, delay_s=delay_s, environment=environment)
+        owner = self._manager if self.is_local(worker_id) else self._remote
+        return owner.start_worker(worker_id, delay_s=delay_s, environment=environment)
 
     def stop_workers(self, stops: Mapping[str, Stop], force: bool = False) -> dict[str, bool]:
         """Stop workers concurrently, like ``ProcessManager.stop_workers``."""
-        here = {worker_id: stop for worker_id, stop in stops.items() if self.is_here(worker_id)}
-        elsewhere = {worker_id: stop for worker_id, stop in stops.items() if worker_id not in here}
-        asked = self._remote.ask_to_stop(elsewhere, force)
-        stopped = self._manager.stop_workers(here, force)
-        return stopped | {worker_id: future.result().ok for worker_id, future in asked.items()}
+        local = {worker_id: stop for worker_id, stop in stops.items() if self.is_local(worker_id)}
+        remote = {worker_id: stop for worker_id, stop in stops.items() if worker_id not in local}
+        pending = self._remote.ask_to_stop(remote, force)
+        stopped = self._manager.stop_workers(local, force)
+        return stopped | {worker_id: future.result().ok for worker_id, future in pending.items()}
 
     def kill_worker(self, worker_id: str, signal: str | int) -> bool:
         """Signal a worker, like ``ProcessManager.kill_worker``."""
-        where = self._manager if self.is_here(worker_id) else self._remote
-        return where.kill_worker(worker_id, signal)
+        owner = self._manager if self.is_local(worker_id) else self._remote
+        return owner.kill_worker(worker_id, signal)
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
         """Register a callback for all worker events. It must return quickly."""
@@ -101,26 +101,26 @@ class AllWorkers:
 
     def read_log(self, worker_id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
         """Return part of a worker's output, or its tail if ``offset`` is None. Raises ``UsageError``."""
-        where = self._manager if self.is_here(worker_id) else self._remote.launchers
-        return where.read_log(worker_id, stream, offset, bytes_max)
+        owner = self._manager if self.is_local(worker_id) else self._remote.launchers
+        return owner.read_log(worker_id, stream, offset, bytes_max)
 
     # --- health
 
     def get_status(self, worker_id: str) -> HealthStatus:
         """Return the worker's health status."""
-        return self._watched_by(worker_id).get_status(worker_id)
+        return self._monitor_of(worker_id).get_status(worker_id)
 
     def get_reasons(self, worker_id: str) -> list[str]:
         """Return human-readable reasons why the worker is not healthy."""
-        return self._watched_by(worker_id).get_reasons(worker_id)
+        return self._monitor_of(worker_id).get_reasons(worker_id)
 
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
         """Return CPU and memory usage, or None if it is unavailable."""
-        return self._watched_by(worker_id).get_usage(worker_id)
+        return self._monitor_of(worker_id).get_usage(worker_id)
 
     def environment(self, worker_id: str) -> dict[str, str]:
         """Return the environment that a local worker needs to reach its monitor. Launchers add their own."""
-        return self._monitor.environment(worker_id) if self.is_here(worker_id) else {}
+        return self._monitor.environment(worker_id) if self.is_local(worker_id) else {}
 
-    def _watched_by(self, worker_id: str) -> WatchesWorkers:
-        return self._monitor if self.is_here(worker_id) else self._remote
+    def _monitor_of(self, worker_id: str) -> WatchesWorkers:
+        return self._monitor if self.is_local(worker_id) else self._remote

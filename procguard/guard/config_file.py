@@ -19,7 +19,7 @@ from procguard.errors import ConfigError
 WEB_MODULES = ("fastapi", "uvicorn", "prometheus_client")
 
 
-def anchored(path: Path) -> Path:
+def absolute_path(path: Path) -> Path:
     """Return an absolute path that stays valid if the current directory is removed. Symlinks are kept."""
     if path.is_absolute():
         return path

@@ -13,7 +13,7 @@ from procguard.errors import ProcGuardError, UsageError
 from procguard.guard.all_workers import AllWorkers
 from procguard.guard.event_log import UNKILLABLE_TEXT, EventLog
 from procguard.guard.recovery.handler import FailureHandler
-from procguard.guard.remote.session import HasFailed
+from procguard.guard.remote.session import WorkerFailed
 from procguard.guard.remote.workers import RemoteWorkers
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted, WorkerUnkillable
 from procguard.process.exits import ExitKind
@@ -92,7 +92,7 @@ class EventRouter:
             hung = {failure.worker_id: failure.text for failure in failures if failure.reason.hung}
             self._recover({failure.worker_id: failure.pid for failure in failures}, hung)
 
-    def remote_failure(self, failure: HasFailed) -> None:
+    def remote_failure(self, failure: WorkerFailed) -> None:
         """Handle a failure that a launcher reported, or a launcher's heartbeat timeout.
 
         After a timeout, the worker may still be running, so it is left alone unless all workers restart

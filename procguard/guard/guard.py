@@ -32,7 +32,7 @@ from procguard.config.problems import Problem, one_line_each
 from procguard.env import guard_folders
 from procguard.errors import ConfigError, GuardError, ProcGuardError, StateError, UsageError
 from procguard.guard.all_workers import AllWorkers
-from procguard.guard.config_file import anchored, checked
+from procguard.guard.config_file import absolute_path, checked
 from procguard.guard.control.commands import GuardCommands
 from procguard.guard.control.server import ControlServer
 from procguard.guard.control.snapshot import GuardState, GuardStatus
@@ -62,7 +62,7 @@ EXIT_FAILED = 1
 EXIT_USAGE = 2
 NAMES_TOLD_MAX = 5
 LOOK_INTERVAL_S = 5.0
-REMOTE_FOLDER = "remote"
+REMOTE_DIRECTORY = "remote"
 JOBS_CLOSE_S = 10.0
 """How long shutdown waits for a background job. It exceeds an adapter's default timeout."""
 OPEN_FILES_WANTED = 1 << 16
@@ -91,7 +91,7 @@ class ProcGuard:
         web: bool = False,
     ) -> None:
         self.config_path = Path(config_path)
-        self._config_file = anchored(self.config_path)
+        self._config_file = absolute_path(self.config_path)
         self._config_warnings: list[Problem] = []
         self._full_directories: list[Path] = []
         self._web = web
@@ -99,10 +99,10 @@ class ProcGuard:
         self.config: GuardConfig | None = None
         self._stack = contextlib.ExitStack()
         self._initialized = False
-        self._stop_asked = threading.Event()
+        self._stop_requested = threading.Event()
         self._wake = threading.Event()
         self._started = False
-        self._has_taken_over = threading.Event()
+        self._has_adopted = threading.Event()
         self._terminal = Terminal()
         self._outlives_terminal = False
         self._reloading = threading.Lock()
@@ -114,7 +114,7 @@ class ProcGuard:
 
     def load_config(self) -> GuardConfig:
         """Load and validate the configuration file. Raises ``ConfigError`` with one line per error."""
-        self._config_file = anchored(Path(self.config_path))
+        self._config_file = absolute_path(Path(self.config_path))
         loader = ConfigLoader(self.config_path)
         self.config = loader.load()
         self._config_warnings = loader.warnings
@@ -143,28 +143,28 @@ class ProcGuard:
         raise_limit(OPEN_FILES_WANTED)
         self._worker_configs = {worker.worker_id: worker for worker in config.workers}
         state_file = Path(config.state.state_file)
-        folder = state_file.with_name(state_file.name + FOLDER_SUFFIX)
+        directory = state_file.with_name(state_file.name + FOLDER_SUFFIX)
         self.event_log = EventLog()
         self.state_manager = StateManager(state_file, config.state.auto_save)
         self.state_manager.lock()
         self._stack.callback(self.state_manager.close)
-        self.process_manager = ProcessManager(folder)
+        self.process_manager = ProcessManager(directory)
         for worker in config.workers:
             self.process_manager.register_worker_config(worker.worker_id, worker)
-        watching = config.monitoring
+        monitoring = config.monitoring
         self.process_monitor = ProcessMonitor(
             config.workers,
-            watching.interval,
-            watching.heartbeat_timeout,
-            watching.zombie_detection,
-            watching.cpu_threshold,
-            watching.memory_threshold,
+            monitoring.interval,
+            monitoring.heartbeat_timeout,
+            monitoring.zombie_detection,
+            monitoring.cpu_threshold,
+            monitoring.memory_threshold,
             process_manager=self.process_manager,
-            state_dir=folder,
+            state_dir=directory,
         )
         self.remote_workers = RemoteWorkers(
-            folder / REMOTE_FOLDER,
-            watching.heartbeat_timeout,
+            directory / REMOTE_DIRECTORY,
+            monitoring.heartbeat_timeout,
             recovers=config.recovery.enable_auto_recovery,
             is_local=self.process_manager.__contains__,
             has_local=lambda: any(status.pid for status in self.process_manager.statuses().values()),
@@ -208,7 +208,7 @@ class ProcGuard:
             state=self.state_manager,
             event_log=self.event_log,
             reports=self.process_monitor.reports,
-            about=self._about,
+            about=self._status,
             ended_at=self.event_log.ended_at,
             reload=lambda: self.reload()._asdict(),
         )
@@ -235,7 +235,7 @@ class ProcGuard:
         self._started = True
         with self._reloading:
             self._connect()
-            outcome = self.failure_handler.resume(self._worker_configs, first=self._take_over)
+            outcome = self.failure_handler.resume(self._worker_configs, first=self._adopt_workers)
             self._reload.finish()
             return bool(outcome)
 
@@ -250,7 +250,7 @@ class ProcGuard:
             GuardError: The guard has not started or is shutting down.
         """
         with self._reloading:
-            if not self._started or self._stop_asked.is_set():
+            if not self._started or self._stop_requested.is_set():
                 raise GuardError(
                     "cannot reload while the guard is starting or shutting down; the file is read at startup"
                 )
@@ -260,7 +260,7 @@ class ProcGuard:
                 raise ConfigError(one_line_each(problems))
             result = self._reload.apply(self._loaded(), after)
             self.config = self._loaded().model_copy(update={"workers": after.workers})
-            if not self._stop_asked.is_set():  # otherwise, the next guard finishes the reload
+            if not self._stop_requested.is_set():  # otherwise, the next guard finishes the reload
                 self._reload.finish()
         self.event_log.add("reload", f"configuration reloaded: {result}")
         result.log()
@@ -276,7 +276,7 @@ class ProcGuard:
         self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         with contextlib.ExitStack() as at_exit:
             at_exit.enter_context(
-                stop_signals(self._signalled, although_ignored=(signal.SIGHUP,))
+                stop_signals(self._on_signal, although_ignored=(signal.SIGHUP,))
             )  # also active during close, where a second signal forces the stop
             at_exit.callback(self.close)
             self._loaded()
@@ -284,7 +284,7 @@ class ProcGuard:
             self.initialize_components()
             _log.info("Supervising %d workers from %s", len(self._loaded().workers), self.config_path)
             self._jobs.call(self._start_all)
-            while not self._stop_asked.is_set():
+            while not self._stop_requested.is_set():
                 self._wake.wait(min(LOOK_INTERVAL_S, self._service.watchdog_interval_s or LOOK_INTERVAL_S))
                 self._wake.clear()
                 self._service.alive()
@@ -326,14 +326,14 @@ class ProcGuard:
 
     def stop(self) -> None:
         """Make :meth:`run` stop all workers and return. A second call sends SIGKILL. Thread-safe."""
-        if self._stop_asked.is_set() and self._started:
+        if self._stop_requested.is_set() and self._started:
             threading.Thread(target=self._force, name="procguard-force").start()
-        self._stop_asked.set()
+        self._stop_requested.set()
         self._wake.set()
 
     def close(self) -> None:
         """Stop all workers and release all resources. Idempotent."""
-        self._stop_asked.set()
+        self._stop_requested.set()
         with contextlib.ExitStack() as parts:  # callbacks run in reverse order, even if one raises
             parts.callback(self._stack.close)
             if self._initialized:
@@ -369,7 +369,7 @@ class ProcGuard:
         control = ControlServer(
             self._commands,
             Path(self._loaded().state.state_file),
-            folders=guard_folders(),
+            directories=guard_folders(),
             config=self._config_file,
             started_at=self._started_at,
         )
@@ -390,8 +390,8 @@ class ProcGuard:
                 "'procguard[web]', or disable it"
             ) from None
         config, launchers = self._loaded(), self.remote_workers.launchers
-        folder, has_started = self.process_manager.state_dir, self._has_taken_over.is_set
-        self.web_server = guard_server(config, self._commands, launchers, folder, has_started)
+        directory, has_started = self.process_manager.state_dir, self._has_adopted.is_set
+        self.web_server = guard_server(config, self._commands, launchers, directory, has_started)
         launchers.start()  # as late as possible, because heartbeat timeouts start now
         try:
             self.web_server.start()
@@ -399,7 +399,7 @@ class ProcGuard:
             raise GuardError(str(error)) from None
         self._stack.callback(self.web_server.close)
 
-    def _take_over(self, desired: DesiredState) -> None:
+    def _adopt_workers(self, desired: DesiredState) -> None:
         """Adopt running workers before any slow step, so that the guard knows which are alive."""
         adopted = self.process_manager.adopt()
         for worker_id in adopted:
@@ -414,7 +414,7 @@ class ProcGuard:
         desired.finish_end()  # before opening the adapter, which may block on a lighthouse
         self._events.open_adapter(self._loaded().communication.adapter_type, self._worker_configs)
         # Report readiness before all workers have started, because a recovery may take a long time.
-        self._has_taken_over.set()
+        self._has_adopted.set()
         self._service.ready(f"guarding {len(self._worker_configs)} workers")
         self._reload.resume(desired)
 
@@ -455,7 +455,7 @@ class ProcGuard:
             self._end(EXIT_FAILED if completion.failed else 0, completion.text)
 
     def _end(self, exit_code: int, reason: str) -> None:
-        if not self._stop_asked.is_set():
+        if not self._stop_requested.is_set():
             self._exit_code, self._reason = exit_code, reason
             self.stop()
 
@@ -467,14 +467,14 @@ class ProcGuard:
             for line in str(error).splitlines():
                 _log.error("Reload rejected: %s", line)
 
-    def _signalled(self, number: int) -> None:
+    def _on_signal(self, number: int) -> None:
         if number == signal.SIGHUP and not self._terminal.hung_up:
             if self._initialized:  # otherwise, the file is about to be read anyway
                 self._jobs.call(self._reload_by_signal)
             return
-        if number == signal.SIGHUP and (self._outlives_terminal or self._stop_asked.is_set()):
+        if number == signal.SIGHUP and (self._outlives_terminal or self._stop_requested.is_set()):
             return  # both the exiting shell and the kernel send SIGHUP, so a repeat does not force
-        if not self._stop_asked.is_set():
+        if not self._stop_requested.is_set():
             self._reason = f"received {signal.Signals(number).name}"
         self.stop()
 
@@ -482,12 +482,12 @@ class ProcGuard:
         with contextlib.suppress(UsageError):  # closed meanwhile
             self.process_manager.stop_all_workers(force=True, reason=StopReason.SHUTDOWN)
 
-    def _about(self) -> GuardStatus:
+    def _status(self) -> GuardStatus:
         gave_up = self.failure_handler.gave_up
         state = GuardState.RUNNING
         if gave_up is not None:
             state = GuardState.GAVE_UP
-        elif self._stop_asked.is_set():
+        elif self._stop_requested.is_set():
             state = GuardState.STOPPING
         elif self.failure_handler.in_progress:
             state = GuardState.RECOVERING

@@ -25,21 +25,21 @@ class ServiceManager:
     def __init__(self, environ: MutableMapping[str, str]) -> None:
         found = {name: environ.pop(name, "") for name in _VARIABLES}
         self._address = found["NOTIFY_SOCKET"]
-        mine = found["WATCHDOG_PID"] in ("", str(os.getpid()))
+        is_for_this_process = found["WATCHDOG_PID"] in ("", str(os.getpid()))
         usec = found["WATCHDOG_USEC"]
-        watched = mine and self._address and usec.isascii() and usec.isdecimal() and int(usec)
+        watched = is_for_this_process and self._address and usec.isascii() and usec.isdecimal() and int(usec)
         self.watchdog_interval_s = int(usec) / 1e6 / INTERVALS_PER_WATCHDOG if watched else None
 
     def ready(self, status: str) -> None:
-        self._tell(f"READY=1\nSTATUS={status}")
+        self._notify(f"READY=1\nSTATUS={status}")
 
     def alive(self) -> None:
-        self._tell("WATCHDOG=1")
+        self._notify("WATCHDOG=1")
 
     def stopping(self, status: str) -> None:
-        self._tell(f"STOPPING=1\nSTATUS={status}")
+        self._notify(f"STOPPING=1\nSTATUS={status}")
 
-    def _tell(self, text: str) -> None:
+    def _notify(self, text: str) -> None:
         if not self._address.startswith(("/", "@")):
             return
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address

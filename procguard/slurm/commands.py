@@ -17,7 +17,7 @@ from procguard.slurm.core import UNKNOWN, Job
 
 TIMEOUT_S = 60.0
 COLUMNS = {"JobID": 20, "Name": 300, "State": 30, "exit_code": 12, "NodeList": 2000}
-KEPT = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
+INHERITED_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
 """The ``SLURM_*`` variables to pass on. Others, from an enclosing job, would affect the submitted jobs."""
 
 
@@ -31,7 +31,9 @@ class Slurm:
     def __init__(self, name: str, environment: Mapping[str, str] = os.environ) -> None:
         self._name = name
         self._environment = {
-            key: value for key, value in environment.items() if not key.startswith("SLURM_") or key in KEPT
+            key: value
+            for key, value in environment.items()
+            if not key.startswith("SLURM_") or key in INHERITED_VARIABLES
         }
 
     def submit(
@@ -41,7 +43,7 @@ class Slurm:
         options = ["--parsable", "--no-requeue", f"--job-name={self._name}-{replica}"]
         if exclude:
             options.append(f"--exclude={','.join(exclude)}")
-        answer = self._ask(["sbatch", *options, *command], variables)
+        answer = self._run(["sbatch", *options, *command], variables)
         return int(answer.strip().partition(";")[0])  # the cluster's name may follow
 
     def jobs(self, known: Mapping[int, int] | None = None) -> list[Job]:
@@ -54,16 +56,16 @@ class Slurm:
             SlurmError: Slurm could not be queried.
         """
         columns = ",".join(f"{name}:{width}" for name, width in COLUMNS.items())
-        answer = self._ask(["squeue", "-h", "-a", "-t", "all", "-u", getpass.getuser(), "-O", columns])
+        answer = self._run(["squeue", "-h", "-a", "-t", "all", "-u", getpass.getuser(), "-O", columns])
         found = [job for line in answer.splitlines() if (job := self._read(line))]
         ids = {job.id for job in found}
         return found + [
-            self._forgotten(job, replica) for job, replica in (known or {}).items() if job not in ids
+            self._job_from_sacct(job, replica) for job, replica in (known or {}).items() if job not in ids
         ]
 
     def cancel(self, jobs: Sequence[int]) -> None:
         """Cancel jobs. Raises ``SlurmError``."""
-        self._ask(["scancel", *map(str, jobs)])
+        self._run(["scancel", *map(str, jobs)])
 
     def _read(self, line: str) -> Job | None:
         cells, at = [], 0
@@ -81,11 +83,11 @@ class Slurm:
             return tuple(nodes.split(",")) if nodes else ()
         if state in ("RUNNING", "COMPLETING"):  # only displayed, so not worth a call to scontrol
             return (nodes,)
-        return tuple(self._ask(["scontrol", "show", "hostnames", nodes]).split())
+        return tuple(self._run(["scontrol", "show", "hostnames", nodes]).split())
 
-    def _forgotten(self, job: int, replica: int) -> Job:
+    def _job_from_sacct(self, job: int, replica: int) -> Job:
         try:
-            answer = self._ask(["sacct", "-X", "-n", "-P", "-j", str(job), "-o", "State,ExitCode"])
+            answer = self._run(["sacct", "-X", "-n", "-P", "-j", str(job), "-o", "State,ExitCode"])
             state, code = answer.splitlines()[0].split("|")
             number, _, signal = code.partition(":")
             status = int(number) or (SIGNAL_BASE + int(signal) if int(signal) else 0)
@@ -93,7 +95,7 @@ class Slurm:
         except (SlurmError, ValueError, IndexError):
             return Job(job, replica, UNKNOWN)
 
-    def _ask(self, command: Sequence[str], variables: Mapping[str, str] | None = None) -> str:
+    def _run(self, command: Sequence[str], variables: Mapping[str, str] | None = None) -> str:
         try:
             done = subprocess.run(
                 command,

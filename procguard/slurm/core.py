@@ -19,7 +19,7 @@ from typing import NamedTuple
 from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, LOST_PEERS, SIGNAL_BASE, UNFIT_NODE, USAGE
 from procguard.process.restart_policy import RestartHistory, RestartPolicy, decide_restart
 
-SUBMIT_AGAIN_S = 60.0
+SUBMIT_RETRY_S = 60.0
 """Retry delay after ``sbatch`` fails, for example because the Slurm controller is unreachable."""
 NO_FAILURE = frozenset({"TIMEOUT", "PREEMPTED", "NODE_FAIL"})
 STOPPED = SIGNAL_BASE + 15
@@ -62,7 +62,7 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Polled:
     """The result of a poll: all jobs with this name, including tracked ones that Slurm no longer lists.
 
     ``chance`` is a random number in [0, 1) for backoff jitter.
@@ -81,7 +81,7 @@ class Submitted:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class SubmitFailed:
     """A ``Submit`` failed."""
 
     replica: int
@@ -89,14 +89,14 @@ class Refused:
 
 
 @dataclass(frozen=True, slots=True)
-class Signalled:
+class Signaled:
     """The runner received a stop signal. If ``cancels``, it cancels its jobs."""
 
     number: int
     cancels: bool
 
 
-Event = Seen | Submitted | Refused | Signalled
+Event = Polled | Submitted | SubmitFailed | Signaled
 
 
 # --- effects ---
@@ -104,7 +104,7 @@ Event = Seen | Submitted | Refused | Signalled
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """Submit a job for this replica, and report ``Submitted`` or ``Refused``."""
+    """Submit a job for this replica, and report ``Submitted`` or ``SubmitFailed``."""
 
     replica: int
     exclude: tuple[str, ...] = ()
@@ -118,20 +118,20 @@ class Cancel:
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class Log:
     """Log this message."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class Exit:
     """Exit the runner with this status."""
 
     status: int
 
 
-Effect = Submit | Cancel | Say | End
+Effect = Submit | Cancel | Log | Exit
 
 
 @dataclass(slots=True)
@@ -156,7 +156,7 @@ class RunnerCore:
         self._failures: dict[str, list[float]] = {}
         """Failure times by node."""
         self._quarantined: set[str] = set()
-        self._has_looked = self._has_submitted = self._has_finished = False
+        self._has_polled = self._has_submitted = self._has_finished = False
         self._old: frozenset[int] = frozenset()
         """Jobs of an earlier run of this name."""
 
@@ -171,28 +171,28 @@ class RunnerCore:
 
     def _step(self, event: Event, now: float) -> Iterator[Effect]:
         match event:
-            case Seen():
-                yield from self._seen(event, now)
+            case Polled():
+                yield from self._on_poll(event, now)
             case Submitted():
                 self._has_submitted = True
                 self._replicas[event.replica].job = Job(event.job, event.replica, "PENDING")
-                yield Say(f"Replica {event.replica} was submitted as job {event.job}")
-            case Refused():
-                yield Say(f"Replica {event.replica} could not be submitted: {event.why}")
+                yield Log(f"Replica {event.replica} was submitted as job {event.job}")
+            case SubmitFailed():
+                yield Log(f"Replica {event.replica} could not be submitted: {event.why}")
                 if self._has_submitted:
-                    self._replicas[event.replica].due = now + SUBMIT_AGAIN_S
+                    self._replicas[event.replica].due = now + SUBMIT_RETRY_S
                 else:  # no submission has succeeded, so the script or an option is wrong
-                    yield End(USAGE)
-            case Signalled():
+                    yield Exit(USAGE)
+            case Signaled():
                 if event.cancels and self.running_jobs:
                     yield Cancel(tuple(sorted(self.running_jobs)))
                 elif self.running_jobs:
-                    yield Say("The jobs are still running. Rerun this command to resume monitoring")
-                yield End(SIGNAL_BASE + event.number)
+                    yield Log("The jobs are still running. Rerun this command to resume monitoring")
+                yield Exit(SIGNAL_BASE + event.number)
 
-    def _seen(self, event: Seen, now: float) -> Iterator[Effect]:
-        if not self._has_looked:
-            self._has_looked = True
+    def _on_poll(self, event: Polled, now: float) -> Iterator[Effect]:
+        if not self._has_polled:
+            self._has_polled = True
             if all(job.has_ended for job in event.jobs):
                 self._old = frozenset(job.id for job in event.jobs)
         newest = {
@@ -208,7 +208,7 @@ class RunnerCore:
                 ended.append((replica, job))
             else:
                 if replica.due is not None:
-                    yield Say(f"Replica {replica.index} is already running as job {job.id}")
+                    yield Log(f"Replica {replica.index} is already running as job {job.id}")
                 replica.job, replica.due, self._has_submitted = job, None, True
         for replica, job in ended:  # second pass: this needs to know which replicas are running
             yield from self._ended(replica, job, now, event.chance)
@@ -224,7 +224,7 @@ class RunnerCore:
             replica.due = None
             yield Submit(replica.index, tuple(sorted(self._quarantined)))
         if not due and all(replica.job is None and replica.due is None for replica in self._replicas):
-            yield End(self._status)
+            yield Exit(self._status)
 
     # --- a job has ended ---
 
@@ -232,48 +232,48 @@ class RunnerCore:
         what = f"Replica {replica.index} (job {job.id}, on {', '.join(job.nodes) or 'no node'})"
         if job.state == "COMPLETED":
             self._has_finished = True
-            yield Say(f"{what} succeeded: training is complete")
+            yield Log(f"{what} succeeded: training is complete")
         elif job.state == "CANCELLED":
-            yield Say(f"{what} was canceled and will not be restarted")
+            yield Log(f"{what} was canceled and will not be restarted")
         elif job.exit_code in (USAGE, DO_NOT_RETRY):
-            yield Say(f"{what} will not be restarted: exit code {job.exit_code} is not retryable")
+            yield Log(f"{what} will not be restarted: exit code {job.exit_code} is not retryable")
         elif job.state in NO_FAILURE:
             replica.due = now
-            yield Say(f"{what} will restart: {job.state}")
+            yield Log(f"{what} will restart: {job.state}")
         elif job.exit_code == STOPPED:
             replica.stops, delay_s = decide_restart(replica.stops, STOPS, now, chance)
             replica.due = now + (delay_s or 0.0)
-            yield Say(f"{what} will restart in {delay_s or 0:.0f} s: it stopped early")
+            yield Log(f"{what} will restart in {delay_s or 0:.0f} s: it stopped early")
         else:
             yield from self._failed(replica, job, what, now, chance)
 
     def _failed(self, replica: _Replica, job: Job, what: str, now: float, chance: float) -> Iterator[Effect]:
-        yield from self._blame(job, now)
+        yield from self._count_node_failure(job, now)
         policy = self._options.policy
         replica.restarts, delay_s = decide_restart(replica.restarts, policy, now, chance)
         how = f"{job.state}, exit code {job.exit_code}"
         if delay_s is None:
-            yield Say(f"{what} will not be restarted: {how}; it {policy.limit_text}")
+            yield Log(f"{what} will not be restarted: {how}; it {policy.limit_text}")
         else:
             replica.due = now + delay_s
-            yield Say(f"{what} will restart in {delay_s:.0f} s: {how}")
+            yield Log(f"{what} will restart in {delay_s:.0f} s: {how}")
 
-    def _blame(self, job: Job, now: float) -> Iterator[Effect]:
+    def _count_node_failure(self, job: Job, now: float) -> Iterator[Effect]:
         """Count a failure against the job's nodes, but only while other replicas run.
 
         If all replicas fail, the nodes are unlikely to be the cause.
         """
-        most = self._options.quarantine_after
+        threshold = self._options.quarantine_after
         others_run = any(one.job and one.job.state == "RUNNING" for one in self._replicas)
-        if not most or not others_run or job.exit_code == LOST_PEERS:
+        if not threshold or not others_run or job.exit_code == LOST_PEERS:
             return
         is_unfit = job.exit_code == UNFIT_NODE and len(job.nodes) == 1
         for node in job.nodes:
-            lately = [at for at in self._failures.get(node, []) if at > now - self._options.policy.window_s]
-            self._failures[node] = [*lately, now]
-            if node not in self._quarantined and (is_unfit or len(lately) + 1 >= most):
+            recent = [at for at in self._failures.get(node, []) if at > now - self._options.policy.window_s]
+            self._failures[node] = [*recent, now]
+            if node not in self._quarantined and (is_unfit or len(recent) + 1 >= threshold):
                 self._quarantined.add(node)
-                yield Say(f"Node {node} is excluded after {len(lately) + 1} failures")
+                yield Log(f"Node {node} is excluded after {len(recent) + 1} failures")
 
     # --- exit status ---
 

@@ -48,25 +48,25 @@ class Runner:
         """Run to completion and return the exit status. Raises ``UsageError`` if Slurm is not installed."""
         with stop_signals(self._signals.put):
             while self._status is None:
-                self._look()
+                self._poll()
                 if self._status is None:
                     self._wait()
         return self._status
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         try:
             jobs = self._slurm.jobs(self._core.running_jobs)
         except SlurmError as error:
             _log.warning("Could not query Slurm, will retry: %s", error)
             return
-        self._step(core.Seen(jobs, self._random.random()))
+        self._step(core.Polled(jobs, self._random.random()))
 
     def _wait(self) -> None:
         try:
             number = self._signals.get(timeout=self._interval_s)
         except Empty:
             return
-        self._step(core.Signalled(number, self._cancels))
+        self._step(core.Signaled(number, self._cancels))
 
     def _step(self, event: core.Event) -> None:
         for effect in self._core.step(event, time.monotonic()):
@@ -82,9 +82,9 @@ class Runner:
                     self._slurm.cancel(effect.jobs)
                 except SlurmError as error:
                     _log.error("Could not cancel jobs %s: %s", ", ".join(map(str, effect.jobs)), error)
-            case core.Say():
+            case core.Log():
                 _log.info("%s", effect.text)
-            case core.End():
+            case core.Exit():
                 self._status = effect.status
 
     def _submit(self, submit: core.Submit) -> None:
@@ -92,6 +92,6 @@ class Runner:
         try:
             job = self._slurm.submit(submit.replica, self._command, submit.exclude, variables)
         except SlurmError as error:
-            self._step(core.Refused(submit.replica, str(error)))
+            self._step(core.SubmitFailed(submit.replica, str(error)))
         else:
             self._step(core.Submitted(submit.replica, job))

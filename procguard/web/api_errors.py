@@ -70,12 +70,12 @@ def validation_error(errors: Sequence[Any]) -> ApiError:
     """Return the response for pydantic's validation ``errors`` in a body or parameter."""
     if errors[0]["type"] == "json_invalid":
         place, why = errors[0]["loc"][-1], errors[0].get("ctx", {}).get("error", "")
-        return no_json(f"{why}, character {place}")
+        return invalid_json_error(f"{why}, character {place}")
     found = [f"{'.'.join(map(str, error['loc']))}: {error['msg']}" for error in errors[:FAULTS_SHOWN_MAX]]
     what = "invalid request body or parameter"
     return ApiError(422, what, "; ".join(found), "see /docs for the request schema")
 
 
-def no_json(why: str) -> ApiError:
+def invalid_json_error(why: str) -> ApiError:
     """Return the response for a body that is not valid JSON."""
     return ApiError(422, "the body is not valid JSON", why, "see /docs for the request schema")

@@ -16,7 +16,7 @@ from starlette.exceptions import HTTPException
 
 import procguard
 from procguard.errors import ProcGuardError
-from procguard.web.api_errors import ApiError, ErrorBody, as_api_error, no_json, validation_error
+from procguard.web.api_errors import ApiError, ErrorBody, as_api_error, invalid_json_error, validation_error
 
 PAGE = Path(__file__).parent / "page"
 API_PAGE = Path(__file__).parent / "api_page"
@@ -40,7 +40,7 @@ HEADERS = {
 
 def make_app(routers: Sequence[APIRouter]) -> FastAPI:
     """Return an application that serves these routers and the dashboard."""
-    app = _Described(
+    app = _App(
         title="ProcGuard",
         version=procguard.__version__,
         docs_url=None,
@@ -54,11 +54,11 @@ def make_app(routers: Sequence[APIRouter]) -> FastAPI:
         app.get(path, include_in_schema=False)(_sender(file))
     app.mount("/docs/assets", _Files(packages=[SWAGGER]))
     app.mount("/static", _Files(directory=PAGE))
-    app.exception_handler(ApiError)(_refused)
-    app.exception_handler(ProcGuardError)(_refused)
-    app.exception_handler(RequestValidationError)(_invalid)
-    app.exception_handler(HTTPException)(_no_route)
-    app.exception_handler(Exception)(_bug)
+    app.exception_handler(ApiError)(_handle_error)
+    app.exception_handler(ProcGuardError)(_handle_error)
+    app.exception_handler(RequestValidationError)(_handle_validation_error)
+    app.exception_handler(HTTPException)(_handle_http_error)
+    app.exception_handler(Exception)(_handle_internal_error)
     return app
 
 
@@ -70,7 +70,7 @@ _FILES = {
 }
 
 
-class _Described(FastAPI):
+class _App(FastAPI):
     """Uses the first paragraph of each route's docstring as its OpenAPI summary, instead of its name."""
 
     def openapi(self) -> dict[str, Any]:
@@ -80,8 +80,8 @@ class _Described(FastAPI):
             routes = [route for methods in schema["paths"].values() for route in methods.values()]
             for route in routes:
                 route["summary"], _, route["description"] = route["description"].partition("\n\n")
-            there = {tag for route in routes for tag in route["tags"]}
-            schema["tags"] = [{"name": tag} for tag in TAGS if tag in there]
+            used_tags = {tag for route in routes for tag in route["tags"]}
+            schema["tags"] = [{"name": tag} for tag in TAGS if tag in used_tags]
         return super().openapi()
 
 
@@ -114,16 +114,16 @@ def _answer(error: ApiError) -> Response:
     return Response(error.body(), error.status, error.headers, "application/json")
 
 
-async def _refused(request: Request, error: Exception) -> Response:
+async def _handle_error(request: Request, error: Exception) -> Response:
     return _answer(error if isinstance(error, ApiError) else as_api_error(error))
 
 
-async def _invalid(request: Request, error: Exception) -> Response:
+async def _handle_validation_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, RequestValidationError)
     return _answer(validation_error(error.errors()))
 
 
-async def _no_route(request: Request, error: Exception) -> Response:
+async def _handle_http_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     path, method = request.url.path[:200], request.method
     if error.status_code == 405:
@@ -131,13 +131,13 @@ async def _no_route(request: Request, error: Exception) -> Response:
         remedy = f"use {allowed}" if allowed else "see /docs"
         return _answer(ApiError(405, f"{path} does not support {method}", "", remedy, {"Allow": allowed}))
     if error.status_code == 400:
-        return _answer(no_json("it is nested too deeply or is not UTF-8"))
+        return _answer(invalid_json_error("it is nested too deeply or is not UTF-8"))
     return _answer(
         ApiError(404, f"{path} not found", "no route matches this path", "see /docs for the available routes")
     )
 
 
-async def _bug(request: Request, error: Exception) -> Response:
+async def _handle_internal_error(request: Request, error: Exception) -> Response:
     """Respond with status 500. ``Gate`` logs the exception."""
     return _answer(
         ApiError(500, "internal server error", "see the server log for details", "please report this bug")

@@ -21,8 +21,8 @@ from procguard.web.json_answer import as_json
 from procguard.web.pools import Pools
 from procguard.web.snapshots import STATUS_AGE_S_MAX, Snapshots, changes
 
-LOOK_INTERVAL_S = 0.1
-SILENCE_S_MAX = 15.0
+POLL_INTERVAL_S = 0.1
+KEEP_ALIVE_S = 15.0
 """After this idle time, a comment is sent to keep proxies connected and to detect dead clients."""
 CHUNKS_COUNT_MAX = 100
 """The queue limit per client."""
@@ -59,7 +59,7 @@ class EventStream:
         self._pools = pools
         self._started = started
         self._readers: set[_Reader] = set()
-        self._look_now = asyncio.Event()
+        self._poll_now = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._seq: int | None = None
         self._status: GuardSnapshot | None = None
@@ -75,14 +75,14 @@ class EventStream:
         """Yield the events after ``last_id``, or else the last ``count``, followed by new events."""
         reader = _Reader(self._seq_of(last_id), count, status)
         self._readers.add(reader)
-        self._look_now.set()
+        self._poll_now.set()
         if self._task is None:
             self._task = asyncio.create_task(self._run())
         try:
             yield b"retry: 1000\n\n"
             while not self.closed:
                 try:
-                    chunk = await asyncio.wait_for(reader.chunks.get(), SILENCE_S_MAX)
+                    chunk = await asyncio.wait_for(reader.chunks.get(), KEEP_ALIVE_S)
                 except asyncio.TimeoutError:
                     chunk = b": nothing new\n\n"
                 if chunk is None:
@@ -112,17 +112,17 @@ class EventStream:
         try:
             while self._readers:
                 with suppress(ProcGuardError):  # the guard is shutting down
-                    await self._look()
+                    await self._poll()
                 with suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(self._look_now.wait(), LOOK_INTERVAL_S)
-                self._look_now.clear()
+                    await asyncio.wait_for(self._poll_now.wait(), POLL_INTERVAL_S)
+                self._poll_now.clear()
         finally:
             self._task = self._seq = self._status = None
 
     async def _events(self, after_seq: int | None, count: int) -> Sequence[Mapping[str, Any]]:
         return await self._pools.read(partial(self._guard.events, after_seq, count))
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         if self._seq is None:
             last = await self._events(None, 1)
             self._seq = last[-1]["seq"] if last else 0
@@ -139,9 +139,9 @@ class EventStream:
                     reader.put(old)
             elif chunk:
                 reader.put(chunk)
-        await self._look_at_status()
+        await self._poll_status()
 
-    async def _look_at_status(self) -> None:
+    async def _poll_status(self) -> None:
         wanted = [reader for reader in self._readers if reader.status]
         is_due = time.monotonic() - self._status_at >= STATUS_AGE_S_MAX
         if not wanted or not (is_due or any(not reader.has_status for reader in wanted)):

@@ -16,12 +16,12 @@ from procguard.web.server import WebServer
 
 
 def guard_server(
-    config: GuardConfig, guard: GuardApi, remote: RemoteApi, folder: Path, has_started: Callable[[], bool]
+    config: GuardConfig, guard: GuardApi, remote: RemoteApi, directory: Path, has_started: Callable[[], bool]
 ) -> WebServer:
     """Return a server that has not been started yet.
 
     Args:
-        folder: The guard's state directory.
+        directory: The guard's state directory.
         has_started: Returns whether the guard has taken control of its workers.
 
     Raises:
@@ -34,7 +34,7 @@ def guard_server(
         guard,
         remote,
         lighthouse,
-        folder=folder,
+        directory=directory,
         has_started=has_started,
         logs_to_console=logs_to_console,
     )

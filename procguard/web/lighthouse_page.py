@@ -27,11 +27,11 @@ def main(text: str) -> int:
     if os.getppid() != options["parent"]:  # it already exited, and its PID was reused
         return 0
     signal.signal(signal.SIGTERM, lambda number, frame: os._exit(0))
-    threading.Thread(target=_end_with, args=(lighthouse,), daemon=True).start()
+    threading.Thread(target=_exit_with, args=(lighthouse,), daemon=True).start()
     return _serve(options)
 
 
-def _end_with(process: int) -> None:
+def _exit_with(process: int) -> None:
     select.select([process], [], [])
     os._exit(0)
 
@@ -50,11 +50,11 @@ def _serve(options: dict[str, Any]) -> int:
 
     with written_log(*options["log"]):
         config = WebConfig(enabled=True, host=options["host"], port=options["port"])
-        folder = Path(options["folder"]) if options["folder"] else None
+        directory = Path(options["folder"]) if options["folder"] else None
         try:
             target = find(str(Address(*options["lighthouse"])))._replace(origin="which serves this dashboard")
             listener = socket.socket(fileno=options["listener"])
-            server = WebServer(config, None, lighthouse=target, folder=folder, listener=listener)
+            server = WebServer(config, None, lighthouse=target, directory=directory, listener=listener)
             server.start()
         except ProcGuardError as error:
             print(f"Cannot start the lighthouse dashboard: {error}", file=sys.stderr)

@@ -25,17 +25,17 @@ WAITING_COUNT_MAX = 1_000
 class _Pool:
     def __init__(self, name: str, count: int) -> None:
         self._threads = ThreadPoolExecutor(count, f"procguard-web-{name}")
-        self._under_way = 0
+        self._pending = 0
         self._name = name
 
     async def run(self, call: Callable[[], T]) -> T:
-        if self._under_way >= WAITING_COUNT_MAX:
+        if self._pending >= WAITING_COUNT_MAX:
             raise ApiError(503, f"too many {self._name} in progress", remedy="try again later")
-        self._under_way += 1
+        self._pending += 1
         try:
             return await asyncio.get_running_loop().run_in_executor(self._threads, call)
         finally:
-            self._under_way -= 1
+            self._pending -= 1
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)

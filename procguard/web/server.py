@@ -34,7 +34,7 @@ from procguard.web.routes.health import HealthRoutes
 from procguard.web.routes.launchers import LauncherRoutes
 from procguard.web.routes.lighthouse import LighthouseRoutes, no_events
 from procguard.web.routes.logs import LogRoutes
-from procguard.web.snapshots import STATUS_AGE_S_MAX, Recent, Snapshots
+from procguard.web.snapshots import STATUS_AGE_S_MAX, Cached, Snapshots
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class WebServer:
         guard: The guard to show and control, or None for a standalone lighthouse.
         remote: The API for launchers. If None, they cannot register.
         lighthouse: The lighthouse to show, if any.
-        folder: Where to save a generated token.
+        directory: Where to save a generated token.
         has_started: Returns whether the guard is ready. Called frequently from the server's thread.
         listener: A socket that is already listening, to use instead of binding one.
         logs_to_console: False if the log goes to a file. A generated token is then also printed to stderr.
@@ -65,14 +65,14 @@ class WebServer:
         remote: RemoteApi | None = None,
         lighthouse: Target | None = None,
         *,
-        folder: Path | None = None,
+        directory: Path | None = None,
         has_started: Callable[[], bool] = lambda: True,
         listener: socket.socket | None = None,
         logs_to_console: bool = True,
     ) -> None:
         self._logs_to_console = logs_to_console
         self._config = config
-        self._folder = folder
+        self._directory = directory
         self._given_listener = listener
         self._pools = Pools()
         self._closers: list[Callable[[], None]] = []
@@ -81,7 +81,7 @@ class WebServer:
         routers = [on_lighthouse.router()]
         snapshots: Snapshots | None = None
         if guard is not None:
-            snapshots = Recent(lambda: self._pools.read(guard.status), STATUS_AGE_S_MAX)
+            snapshots = Cached(lambda: self._pools.read(guard.status), STATUS_AGE_S_MAX)
             stream = EventStream(guard, snapshots, self._pools, int(time.time() * 1000))
             logs = LogRoutes(guard, self._pools)
             if remote is not None:  # added first, because its paths are more specific
@@ -111,12 +111,12 @@ class WebServer:
         config = self._config
         context = tls_context(config.certfile, config.keyfile) if config.certfile else None
         setting = config.token.get_secret_value() if config.token else None
-        token = find_token(setting, os.environ, self._folder)
+        token = find_token(setting, os.environ, self._directory)
         self.token = token.text
         listener = self._listener()
         self.port = listener.getsockname()[1]
         names = {socket.gethostname(), config.host}
-        admission = Admission(token.text, names, trusts_machine=config.trust_loopback)
+        admission = Admission(token.text, names, trust_loopback=config.trust_loopback)
         options = uvicorn.Config(
             Gate(self.app, admission, f"procguard-{self.port}"),
             http=BoundedProtocol,
@@ -139,7 +139,7 @@ class WebServer:
         self._thread = threading.Thread(target=self._run, args=(listener,), name="procguard-web", daemon=True)
         self._thread.start()
         self._is_open.wait(START_S)
-        self._announce(is_made=not token.is_chosen)
+        self._announce(is_generated=not token.is_chosen)
 
     def close(self) -> None:
         """Stop serving. Idempotent."""
@@ -148,12 +148,12 @@ class WebServer:
             return
         if self._loop is not None:
             with suppress(RuntimeError):  # the loop has already closed
-                self._loop.call_soon_threadsafe(self._end_waiting)
+                self._loop.call_soon_threadsafe(self._close_routes)
         server.should_exit = True
         self._thread.join(CLOSE_S + 3)
         self._pools.close()
 
-    def _end_waiting(self) -> None:
+    def _close_routes(self) -> None:
         for close in self._closers:
             close()
 
@@ -181,7 +181,7 @@ class WebServer:
         listener.count_max = connections_max()
         return listener
 
-    def _announce(self, *, is_made: bool) -> None:
+    def _announce(self, *, is_generated: bool) -> None:
         """Log the dashboard URL and the command that connects a launcher."""
         config = self._config
         scheme = "https" if config.certfile else "http"
@@ -189,12 +189,12 @@ class WebServer:
         everywhere = config.host in ("0.0.0.0", "::")
         host = socket.gethostname() if everywhere else config.host
         url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}"
-        shows_token = is_made and not (is_local and config.trust_loopback)
+        shows_token = is_generated and not (is_local and config.trust_loopback)
         query = f"/?token={self.token}" if shows_token else ""
         lines = [f"Web: {url}{query}{' (for this machine only)' if is_local else ''}"]
         if self._launchers is not None and not is_local:
             lines.append(
-                f"On each other machine: {VARIABLE}={self.token if is_made else '...'} "
+                f"On each other machine: {VARIABLE}={self.token if is_generated else '...'} "
                 f"procguard-worker --worker-id NAME --manager-url {url} --command '...'"
             )
         for line in lines:

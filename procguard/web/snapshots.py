@@ -16,26 +16,26 @@ STATUS_AGE_S_MAX = 0.25
 """The minimum time between worker status samples, regardless of the number of clients."""
 
 
-class Recent(Generic[T]):
+class Cached(Generic[T]):
     """Caches the result of an async call. Use it only on the server's event loop.
 
     Args:
-        ask: Fetches a new value.
+        fetch: Fetches a new value.
         age_s_max: How long a value stays valid, in seconds.
     """
 
-    def __init__(self, ask: Callable[[], Awaitable[T]], age_s_max: float) -> None:
-        self._ask = ask
+    def __init__(self, fetch: Callable[[], Awaitable[T]], age_s_max: float) -> None:
+        self._fetch = fetch
         self._age_s_max = age_s_max
         self._answer: asyncio.Future[T] | None = None
-        self._asked_at = 0.0
+        self._fetched_at = 0.0
 
     async def get(self) -> T:
         """Return the cached value, or join or start a fetch."""
         answer, now = self._answer, time.monotonic()
-        if answer is None or (answer.done() and now - self._asked_at > self._age_s_max):
-            answer = self._answer = asyncio.ensure_future(self._ask())
-            self._asked_at = now
+        if answer is None or (answer.done() and now - self._fetched_at > self._age_s_max):
+            answer = self._answer = asyncio.ensure_future(self._fetch())
+            self._fetched_at = now
         try:
             return await asyncio.shield(answer)
         except Exception:
@@ -48,17 +48,17 @@ class Recent(Generic[T]):
         self._answer = None
 
 
-Snapshots = Recent[GuardSnapshot]
+Snapshots = Cached[GuardSnapshot]
 
 
 def changes(before: GuardSnapshot, after: GuardSnapshot) -> bytes:
     """Return the differences as JSON: ``{"guard", "recovery", "workers": [changed], "removed": [ids]}``."""
     old = {worker.worker_id: worker for worker in before.workers}
-    there = {worker.worker_id for worker in after.workers}
+    current_ids = {worker.worker_id for worker in after.workers}
     changed: dict[str, Any] = {
         "guard": after.guard,
         "recovery": after.recovery,
         "workers": [worker for worker in after.workers if old.get(worker.worker_id) != worker],
-        "removed": [worker_id for worker_id in old if worker_id not in there],
+        "removed": [worker_id for worker_id in old if worker_id not in current_ids],
     }
     return as_json(changed)

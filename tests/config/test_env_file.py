@@ -51,10 +51,10 @@ def test_valid_syntax_is_parsed(text: str, variables: dict[str, str]) -> None:
     ],
 )
 def test_error_names_the_line_without_revealing_its_content(text: str, line: int, wrong: str) -> None:
-    variables, [said] = parsed(text + "\nLAST=1")
-    assert said.startswith(f"has an error on line {line}: {wrong}")
-    assert "secret" not in said
-    assert variables["LAST"] == "1", "what comes after it is read"
+    variables, [message] = parsed(text + "\nLAST=1")
+    assert message.startswith(f"has an error on line {line}: {wrong}")
+    assert "secret" not in message
+    assert variables["LAST"] == "1", "parsing continues after the error"
 
 
 @given(st.dictionaries(st.from_regex(r"[A-Za-z_][A-Za-z0-9_]{0,5}", fullmatch=True), st.text()))
@@ -110,8 +110,8 @@ def test_all_errors_name_the_config_line_and_the_env_file_line(tmp_path: Path) -
         "- {worker_id: c, command: 'true', env_file: '${NOPE}/x'}\n"
         "- {worker_id: d, command: 'true', env_file: 5}\n"
     )
-    said = [str(problem) for problem in ConfigLoader(config, {}).check()[1]]
-    assert [line.partition(" = ")[0] for line in said] == [
+    message = [str(problem) for problem in ConfigLoader(config, {}).check()[1]]
+    assert [line.partition(" = ")[0] for line in message] == [
         f"{config}, line 5: workers[0].env_file[0]",
         f"{config}, line 5: workers[0].env_file[0]",
         f"{config}, line 6: workers[0].env_file[1]",
@@ -119,7 +119,7 @@ def test_all_errors_name_the_config_line_and_the_env_file_line(tmp_path: Path) -
         f"{config}, line 8: workers[2].env_file",
         f"{config}, line 9: workers[3].env_file",
     ]
-    assert [line.partition("' ")[2].partition(";")[0] for line in said[:4]] == [
+    assert [line.partition("' ")[2].partition(";")[0] for line in message[:4]] == [
         "has an error on line 2: expected NAME=value",
         "has an error on line 4: unterminated quote",
         "does not exist",

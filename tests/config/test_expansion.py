@@ -14,7 +14,7 @@ ENVIRON = {"HOME": "/home/ada", "RUN": "run", "EMPTY": "", "NESTED": "${RUN}"}
 
 
 @pytest.mark.parametrize(
-    ("text", "means"),
+    ("text", "expected"),
     [
         ("plain", "plain"),
         ("${RUN}/${RUN}", "run/run"),
@@ -27,21 +27,21 @@ ENVIRON = {"HOME": "/home/ada", "RUN": "run", "EMPTY": "", "NESTED": "${RUN}"}
         ("${NESTED}", "${RUN}"),
     ],
 )
-def test_variables_are_expanded(text: str, means: str) -> None:
-    assert expand_variables(text, ENVIRON) == means
+def test_variables_are_expanded(text: str, expected: str) -> None:
+    assert expand_variables(text, ENVIRON) == expected
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [("${NONE}", "NONE"), ("${1}", "invalid"), ("${RUN", "invalid"), ("${RUN:x}", "invalid")],
 )
-def test_unset_or_malformed_variable_is_rejected(text: str, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_unset_or_malformed_variable_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         expand_variables(text, ENVIRON)
 
 
 @pytest.mark.parametrize(
-    ("text", "means"),
+    ("text", "expected"),
     [
         ("a/../b", "/etc/pg/b"),
         ("/var/x", "/var/x"),
@@ -53,8 +53,8 @@ def test_unset_or_malformed_variable_is_rejected(text: str, said: str) -> None:
         (".", "/etc/pg"),
     ],
 )
-def test_paths_are_expanded_and_made_absolute(text: str, means: str) -> None:
-    assert expand_path(text, Path("/etc/pg"), ENVIRON) == means
+def test_paths_are_expanded_and_made_absolute(text: str, expected: str) -> None:
+    assert expand_path(text, Path("/etc/pg"), ENVIRON) == expected
 
 
 @given(st.text(alphabet="${}:-~/RUN \0x", max_size=20))

@@ -43,22 +43,22 @@ def problem_of(
 
 
 def test_the_shipped_file_holds_the_defaults_of_every_key() -> None:
-    content = read_yaml(SHIPPED, remedy="").content
+    content = read_yaml(SHIPPED, hint="").content
     assert sorted(content) == sorted(LighthouseConfig.model_fields)
     assert load_lighthouse_config(SHIPPED, {}, {}) == LighthouseConfig() == load_lighthouse_config(environ={})
 
 
 def test_shipped_file_documents_the_default_and_unit_of_each_key() -> None:
-    told: dict[str, str] = {}
+    comments: dict[str, str] = {}
     comment = ""
     for line in SHIPPED.read_text(encoding="utf-8").splitlines():
         if line and not line.startswith("#"):
-            told[line.split(":")[0]] = comment
+            comments[line.split(":")[0]] = comment
         comment = comment + line if line.startswith("#") else ""
     for key, field in LighthouseConfig.model_fields.items():
         default = "null" if field.default is None else str(field.default).lower()
-        assert re.search(rf"Default {re.escape(default)}\b", told[key]), key
-        assert "milliseconds" in told[key] or not key.endswith("_ms"), key
+        assert re.search(rf"Default {re.escape(default)}\b", comments[key]), key
+        assert "milliseconds" in comments[key] or not key.endswith("_ms"), key
 
 
 def test_flags_override_the_environment_which_overrides_the_file(write_yaml: WriteYaml) -> None:
@@ -194,7 +194,7 @@ def test_unknown_key_without_a_close_match_lists_the_valid_keys(write_yaml: Writ
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("port: '29510'", "port = '29510' must be an integer"),
         ("port: 29510.5", "port = 29510.5 must be an integer"),
@@ -216,10 +216,10 @@ def test_unknown_key_without_a_close_match_lists_the_valid_keys(write_yaml: Writ
         ("state_dir: 5", "state_dir = 5 must be the path of a directory"),
     ],
 )
-def test_invalid_value_is_reported_with_its_line(write_yaml: WriteYaml, line: str, said: str) -> None:
+def test_invalid_value_is_reported_with_its_line(write_yaml: WriteYaml, line: str, message: str) -> None:
     path = write_yaml(f"# a comment\n{line}\n")
     problem = problem_of(path)
-    assert problem.startswith(f"{path}, line 2: {said}")
+    assert problem.startswith(f"{path}, line 2: {message}")
     assert len(problem.splitlines()) == 1
 
 
@@ -296,7 +296,7 @@ def test_two_ports_from_one_source_are_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("bind", "said"),
+    ("bind", "message"),
     [
         ("127.0.0.1:65535", "--bind: port = 65535 must be less than 65535"),
         ("127.0.0.1:", "--bind: bind = '127.0.0.1:' must be an IP address of this machine"),
@@ -307,9 +307,9 @@ def test_two_ports_from_one_source_are_rejected() -> None:
         ("127.0.0.1:٣", "--bind: bind = '127.0.0.1:٣' must be an IP address of this machine"),
     ],
 )
-def test_invalid_bind_is_rejected(bind: str, said: str) -> None:
+def test_invalid_bind_is_rejected(bind: str, message: str) -> None:
     problem = problem_of(overrides={"bind": bind})
-    assert problem.startswith(said)
+    assert problem.startswith(message)
     assert len(problem.splitlines()) == 1
 
 

@@ -192,7 +192,7 @@ def test_values_shared_through_an_alias_are_expanded_once_per_worker(write_yaml:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         (
             "env: {X: '${NOPE}'}",
@@ -203,16 +203,16 @@ def test_values_shared_through_an_alias_are_expanded_once_per_worker(write_yaml:
         ("pid_file: '${EMPTY:-}'", "pid_file = '${EMPTY:-}' is empty"),
     ],
 )
-def test_expansion_errors_are_reported(write_yaml: WriteYaml, line: str, said: str) -> None:
+def test_expansion_errors_are_reported(write_yaml: WriteYaml, line: str, message: str) -> None:
     [problem] = problems_of(write_yaml(WORKER + f"  {line}\n"))
-    assert problem.startswith(f"line 4: workers[0].{said}")
+    assert problem.startswith(f"line 4: workers[0].{message}")
 
 
 # --- invalid configurations ---
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("comand: x", "comand = 'x' is not a key of a worker; did you mean command?"),
         ("max_restarts: '5'", "max_restarts = '5' must be an integer"),
@@ -248,13 +248,13 @@ def test_expansion_errors_are_reported(write_yaml: WriteYaml, line: str, said: s
         ("on_supervisor_death: die", "on_supervisor_death = 'die' must be 'keep' or 'kill'"),
     ],
 )
-def test_invalid_worker_setting_is_reported(write_yaml: WriteYaml, line: str, said: str) -> None:
+def test_invalid_worker_setting_is_reported(write_yaml: WriteYaml, line: str, message: str) -> None:
     [problem] = problems_of(write_yaml(WORKER + f"  {line}\n"))
-    assert problem.startswith(f"line 4: workers[0].{said}")
+    assert problem.startswith(f"line 4: workers[0].{message}")
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "message"),
     [
         ("''", "'' is empty"),
         ("[]", "[] has no executable"),
@@ -268,10 +268,10 @@ def test_invalid_worker_setting_is_reported(write_yaml: WriteYaml, line: str, sa
         ),
     ],
 )
-def test_a_command_that_cannot_run_is_reported(write_yaml: WriteYaml, command: str, said: str) -> None:
+def test_a_command_that_cannot_run_is_reported(write_yaml: WriteYaml, command: str, message: str) -> None:
     path = write_yaml(f"workers:\n- worker_id: a\n  command: {command}\n")
     [problem] = problems_of(path)
-    assert problem.startswith(f"line 3: workers[0].command = {said}")
+    assert problem.startswith(f"line 3: workers[0].command = {message}")
 
 
 def test_command_arguments_must_be_strings(write_yaml: WriteYaml) -> None:
@@ -280,7 +280,7 @@ def test_command_arguments_must_be_strings(write_yaml: WriteYaml) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("monitor: {}", "monitor = {} is not a key of the guard; did you mean monitoring?"),
         ("workers: 5", "workers = 5 must be a list; write each worker as - worker_id: NAME"),
@@ -304,9 +304,9 @@ def test_command_arguments_must_be_strings(write_yaml: WriteYaml) -> None:
         ("logging: {file: /}", "logging.file = '/' is a directory; specify a file"),
     ],
 )
-def test_invalid_guard_setting_is_reported(write_yaml: WriteYaml, text: str, said: str) -> None:
+def test_invalid_guard_setting_is_reported(write_yaml: WriteYaml, text: str, message: str) -> None:
     [problem] = problems_of(write_yaml(text + "\n"))
-    assert problem.startswith(f"line 1: {said}")
+    assert problem.startswith(f"line 1: {message}")
 
 
 def test_a_heartbeat_timeout_below_three_intervals_is_reported_with_both_keys(write_yaml: WriteYaml) -> None:
@@ -347,10 +347,10 @@ def test_duplicate_ids_tasks_and_files_are_rejected(write_yaml: WriteYaml) -> No
 @pytest.mark.parametrize(
     ("first", "second", "phrase"),
     [
-        ("w.log", "w.out", "sends stderr to '{folder}/w.err', which is also the stderr file of a"),
+        ("w.log", "w.out", "sends stderr to '{directory}/w.err', which is also the stderr file of a"),
         ("w.log", "w.err", "is also the stderr file of a"),
-        ("w.err", "w.log", "sends stderr to '{folder}/w.err', which is also the log_file of a"),
-        ("w", "w.log", "sends stderr to '{folder}/w.err', which is also the stderr file of a"),
+        ("w.err", "w.log", "sends stderr to '{directory}/w.err', which is also the log_file of a"),
+        ("w", "w.log", "sends stderr to '{directory}/w.err', which is also the stderr file of a"),
     ],
 )
 def test_shared_stderr_file_is_rejected(write_yaml: WriteYaml, first: str, second: str, phrase: str) -> None:
@@ -362,7 +362,7 @@ def test_shared_stderr_file_is_rejected(write_yaml: WriteYaml, first: str, secon
     path = write_yaml(text)
     [problem] = problems_of(path)
     assert problem.startswith(f"line 3: workers[1].log_file = '{path.parent}/{second}'")
-    assert phrase.format(folder=path.parent) in problem
+    assert phrase.format(directory=path.parent) in problem
 
 
 def test_each_dependency_cycle_is_reported_once_with_only_its_members(write_yaml: WriteYaml) -> None:
@@ -389,7 +389,7 @@ def test_an_invalid_value_does_not_hide_other_errors_in_its_worker(write_yaml: W
 - {worker_id: a, command: sleep 1}
 - worker_id: a
   command: sleep 1
-  working_dir: /no/such/folder
+  working_dir: /no/such/directory
   stop_timeout: ten
 """
     lines = [problem.split(" = ")[0] for problem in problems_of(write_yaml(text))]

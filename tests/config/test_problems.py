@@ -39,7 +39,7 @@ def place(path: KeyPath) -> str:
     return f"at {path_text(path)}"
 
 
-def told(content: object, path: KeyPath = ()) -> list[str]:
+def messages_for(content: object, path: KeyPath = ()) -> list[str]:
     _, problems = validated(Outer, content, place, path)
     return [str(problem) for problem in problems]
 
@@ -50,7 +50,7 @@ def test_valid_content_yields_the_model() -> None:
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "message"),
     [
         ({"inner": {}}, "at inner: inner.name is missing; write name: ada"),
         (
@@ -70,18 +70,18 @@ def test_valid_content_yields_the_model() -> None:
         ({"inner": {"name": "x", "size": True}}, "at inner.size: inner.size = True must be an integer"),
     ],
 )
-def test_each_validation_error_is_one_line(content: object, said: str) -> None:
-    assert told(content) == [said]
+def test_each_validation_error_is_one_line(content: object, message: str) -> None:
+    assert messages_for(content) == [message]
 
 
 def test_parent_path_is_prefixed_to_the_key() -> None:
-    assert told({"ratio": None}, ("workers", 3)) == [
+    assert messages_for({"ratio": None}, ("workers", 3)) == [
         "at workers[3].ratio: workers[3].ratio = None must be a number"
     ]
 
 
 def test_all_problems_are_reported_without_pydantic_wording() -> None:
-    found = told({"ratio": "x", "inner": {"size": "y"}, "other": 1, "many": ({"name": "x"},) * 3})
+    found = messages_for({"ratio": "x", "inner": {"size": "y"}, "other": 1, "many": ({"name": "x"},) * 3})
     assert len(found) == 5
     assert not any("pydantic" in line or "Input" in line or "type=" in line for line in found)
 

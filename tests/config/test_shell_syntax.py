@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.config.shell_syntax import shells_own
+from procguard.config.shell_syntax import shell_syntax_problem
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ from procguard.config.shell_syntax import shells_own
     ],
 )
 def test_shell_syntax_is_detected(command: str, words: str) -> None:
-    assert words in shells_own(command)
+    assert words in shell_syntax_problem(command)
 
 
 @pytest.mark.parametrize(
@@ -62,4 +62,4 @@ def test_shell_syntax_is_detected(command: str, words: str) -> None:
     ],
 )
 def test_command_without_shell_syntax_is_accepted(command: str) -> None:
-    assert shells_own(command) == ""
+    assert shell_syntax_problem(command) == ""

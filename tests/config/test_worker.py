@@ -34,7 +34,7 @@ def test_lines_are_joined_as_a_shell_joins_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("worker_id", "config", "said"),
+    ("worker_id", "config", "message"),
     [
         ("a", {}, "a: command is missing; write command: python train.py"),
         (
@@ -59,10 +59,10 @@ def test_lines_are_joined_as_a_shell_joins_them() -> None:
         ("a", {**COMMAND, "worker_type": 5}, "worker_type = 5"),
     ],
 )
-def test_invalid_settings_are_rejected(worker_id: str, config: Any, said: str) -> None:
+def test_invalid_settings_are_rejected(worker_id: str, config: Any, message: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_worker(worker_id, config)
-    assert said in str(caught.value)
+    assert message in str(caught.value)
 
 
 def test_all_errors_are_reported_together() -> None:

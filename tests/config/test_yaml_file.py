@@ -25,10 +25,10 @@ last:
 """
 
 
-def read(folder: Path, text: str) -> YamlFile:
-    path = folder / "f.yaml"
+def read(directory: Path, text: str) -> YamlFile:
+    path = directory / "f.yaml"
     path.write_text(text, encoding="utf-8")
-    return read_yaml(path, remedy="")
+    return read_yaml(path, hint="")
 
 
 @pytest.fixture
@@ -86,14 +86,14 @@ def test_yaml_syntax_error_includes_a_hint(tmp_path: Path, text: str, words: str
 def test_an_empty_file_has_no_lines(tmp_path: Path) -> None:
     path = tmp_path / "f.yaml"
     path.write_text("", encoding="utf-8")
-    assert read_yaml(path, remedy="") == YamlFile(path, {}, None)
-    assert read_yaml(path, remedy="").place(("a",)) == str(path)
+    assert read_yaml(path, hint="") == YamlFile(path, {}, None)
+    assert read_yaml(path, hint="").place(("a",)) == str(path)
 
 
 def test_key_path_through_a_recursive_alias_terminates(tmp_path: Path) -> None:
     path = tmp_path / "f.yaml"
     path.write_text("a: &x [*x]\n", encoding="utf-8")
-    assert read_yaml(path, remedy="").place(("a", *(0,) * 1000)) == f"{path}, line 1"
+    assert read_yaml(path, hint="").place(("a", *(0,) * 1000)) == f"{path}, line 1"
 
 
 def test_merge_keys_fill_in_unset_keys_and_the_first_source_wins(tmp_path: Path) -> None:

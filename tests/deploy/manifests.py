@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import yaml
 
 REPOSITORY = Path(__file__).parent.parent.parent
-FOLDER = REPOSITORY / "deploy" / "kubernetes"
+DIRECTORY = REPOSITORY / "deploy" / "kubernetes"
 Manifest = dict[str, Any]
 
 
@@ -47,7 +47,7 @@ def _value(entry: Manifest, labels: Mapping[str, str], secrets: Mapping[str, str
 
 def manifests() -> dict[str, list[Manifest]]:
     """Return the manifests by file name."""
-    files = sorted(FOLDER.glob("*.yaml"))
+    files = sorted(DIRECTORY.glob("*.yaml"))
     return {file.name: list(yaml.safe_load_all(file.read_text(encoding="utf-8"))) for file in files}
 
 

@@ -38,26 +38,26 @@ def why_not() -> str:
 class Pod:
     """A running container.
 
-    ``folder`` is the pod's directory, which holds the volumes that ``volumes`` (directories by mount path)
+    ``directory`` is the pod's directory, which holds the volumes that ``volumes`` (directories by mount path)
     does not list. ``replaced`` gives text substitutions for the command and the environment.
     """
 
     def __init__(
         self,
         container: Container,
-        folder: Path,
+        directory: Path,
         environment: Mapping[str, str],
         replaced: Mapping[str, str],
         volumes: Mapping[str, Path],
     ) -> None:
         paths = [mount["mountPath"] for mount in container.spec["volumeMounts"]]
-        self._places = {path: str(volumes.get(path, folder / path.strip("/"))) for path in paths}
+        self._places = {path: str(volumes.get(path, directory / path.strip("/"))) for path in paths}
         self._replaced = replaced
         for place in self._places.values():
             Path(place).mkdir(parents=True, exist_ok=True)
-        program, *arguments = [self._here(word) for word in container.command(environment)]
-        variables = {name: self._here(value) for name, value in environment.items()}
-        self._log = folder / "log"
+        program, *arguments = [self._localize(word) for word in container.command(environment)]
+        variables = {name: self._localize(value) for name, value in environment.items()}
+        self._log = directory / "log"
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 [*NAMESPACE, sys.executable, "-m", PROGRAMS[program], *arguments],
@@ -68,7 +68,7 @@ class Pod:
                 stderr=log,
             )
 
-    def _here(self, text: str) -> str:
+    def _localize(self, text: str) -> str:
         for word, other in self._replaced.items():
             text = text.replace(word, other)
         option, equals, path = text.rpartition("=")

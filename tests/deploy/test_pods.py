@@ -48,9 +48,9 @@ class Cluster(NamedTuple):
 
 
 @contextmanager
-def cluster(folder: Path) -> Iterator[Cluster]:
+def cluster(directory: Path) -> Iterator[Cluster]:
     """Start a lighthouse with keys and a dashboard, and yield a cluster that can start trainers."""
-    found, keys = containers(), folder / "keys"
+    found, keys = containers(), directory / "keys"
     make_directory(keys, ["trainers", "page"], ["me"])
     os.rename(keys / "members" / "page.key", keys / "page.key")
     port, http_port = free_ports(), free_ports()
@@ -63,7 +63,7 @@ def cluster(folder: Path) -> Iterator[Cluster]:
 
         def start(file: str, name: str, labels: dict[str, str], keys: Path) -> Pod:
             environment = found[file].environment(labels, {"procguard-lighthouse/token": TOKEN})
-            pod = Pod(found[file], folder / name, environment, replaced, {"/keys": keys})
+            pod = Pod(found[file], directory / name, environment, replaced, {"/keys": keys})
             stack.callback(pod.close)
             return pod
 

@@ -128,15 +128,15 @@ class FakeCommands:
 
 @contextmanager
 def fake_guard(
-    folder: Path,
+    directory: Path,
     commands: FakeCommands | None = None,
     *,
     config: Path | None = None,
     folders: Sequence[Path] = (),
 ) -> Iterator[tuple[ControlServer, FakeCommands]]:
-    """Serve a fake guard whose state file is in ``folder``."""
+    """Serve a fake guard whose state file is in ``directory``."""
     commands = commands or FakeCommands()
-    with ControlServer(commands, folder / "s.json", config=config, folders=folders) as server:
+    with ControlServer(commands, directory / "s.json", config=config, directories=folders) as server:
         try:
             yield server, commands
         finally:

@@ -35,7 +35,7 @@ def until(look: Callable[[], T | None], what: str) -> T:
     """Poll ``look`` and return its first truthy result. Fail after the deadline."""
     deadline = time.monotonic() + DEADLINE_S
     while not (answer := look()):
-        assert time.monotonic() < deadline, f"not in time: {what}"
+        assert time.monotonic() < deadline, f"timed out waiting for: {what}"
         time.sleep(POLL_S)
     return answer
 

@@ -23,7 +23,7 @@ def until(condition: Callable[[], object], what: str = "it") -> None:
     """Wait until ``condition`` is true. Fail after the deadline."""
     end = time.monotonic() + DEADLINE_S
     while not condition():
-        assert time.monotonic() < end, f"{what} did not come about within {DEADLINE_S} s"
+        assert time.monotonic() < end, f"{what} did not happen within {DEADLINE_S} s"
         time.sleep(POLL_S)
 
 
@@ -63,22 +63,22 @@ def process(
 @contextlib.contextmanager
 def forked_child() -> Iterator[int]:
     """Yield the PID of an idle fork of this process, which holds copies of all open descriptors."""
-    told, tell = os.pipe()
+    ready_read, ready_write = os.pipe()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # Forking with threads is intended.
         pid = os.fork()
     if pid == 0:
-        os.write(tell, b"x")
+        os.write(ready_write, b"x")
         while True:
             signal.pause()
     try:
-        os.read(told, 1)  # Wait until the child has run its at-fork handlers.
+        os.read(ready_read, 1)  # Wait until the child has run its at-fork handlers.
         yield pid
     finally:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        os.close(told)
-        os.close(tell)
+        os.close(ready_read)
+        os.close(ready_write)
 
 
 WAIT = "import sys; sys.stdin.read()"

@@ -37,13 +37,13 @@ FORK_S = 0.2
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     """Yield a directory whose path is short enough for a Unix socket address."""
     with tempfile.TemporaryDirectory(prefix="pg-") as name:
         yield Path(name)
 
 
-class Stranger:
+class ForkingThread:
     """A thread that tries to fork at the moment that the test chooses."""
 
     def __init__(self) -> None:
@@ -85,52 +85,52 @@ def start_keeper(state: Path) -> None:
         assert manager.start_worker("w0")
 
 
-def ask_a_tool(state: Path) -> None:
+def run_stack_tool(state: Path) -> None:
     assert stacks._output_of([sys.executable, "-S", "-c", "print('here')"], DEADLINE_S) == "here\n"
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-@pytest.mark.parametrize("start", [start_worker, start_keeper, ask_a_tool])
+@pytest.mark.parametrize("start", [start_worker, start_keeper, run_stack_tool])
 def test_a_start_does_not_wait_for_a_child_that_was_forked_meanwhile(
     start: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stranger, pipe = Stranger(), os.pipe
+    forker, pipe = ForkingThread(), os.pipe
 
     def pipe_and_fork() -> tuple[int, int]:
         ends = pipe()
         if sys._getframe(1).f_code.co_name == "_execute_child":  # Popen's pipe for exec errors.
-            stranger.fork()
+            forker.fork()
         return ends
 
     monkeypatch.setattr(os, "pipe", pipe_and_fork)
     start(tmp_path)
-    assert stranger.lives()
+    assert forker.lives()
 
 
 def test_every_subprocess_start_holds_the_fork_lock() -> None:
     """Without the lock, a concurrently forked child inherits Popen's error pipe and blocks the start."""
-    rooms = Path(stacks.__file__).parent.parent.rglob("*.py")
-    lines = [line for room in rooms for line in room.read_text().splitlines()]
+    modules = Path(stacks.__file__).parent.parent.rglob("*.py")
+    lines = [line for module in modules for line in module.read_text().splitlines()]
     starts = [at for at, line in enumerate(lines) if "subprocess.Popen(" in line or "subprocess.run(" in line]
     assert len(starts) == 3
     assert all(lines[at - 1].strip() == "with fork_lock:" for at in starts)
 
 
-def test_forked_child_does_not_hold_the_socket_or_state_lock(folder: Path) -> None:
-    state, path = StateFile(folder / "state.json"), folder / "s.sock"
+def test_forked_child_does_not_hold_the_socket_or_state_lock(directory: Path) -> None:
+    state, path = StateFile(directory / "state.json"), directory / "s.sock"
     state.lock()
     listener = claim(path)
     with forked_child():
         listener.close()
         state.close()
         claim(path).close()
-        after = StateFile(folder / "state.json")
+        after = StateFile(directory / "state.json")
         after.lock()
         after.close()
 
 
-def test_closed_notify_socket_rejects_workers_despite_a_forked_child(folder: Path) -> None:
-    notify = NotifySocket(folder / "notify.sock")
+def test_closed_notify_socket_rejects_workers_despite_a_forked_child(directory: Path) -> None:
+    notify = NotifySocket(directory / "notify.sock")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as worker:
         worker.connect(str(notify.path))
         with forked_child():
@@ -141,16 +141,16 @@ def test_closed_notify_socket_rejects_workers_despite_a_forked_child(folder: Pat
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_sd_notify_barrier_does_not_wait_for_a_forked_child(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stranger, close_all = Stranger(), notify_socket._close_all
+    forker, close_all = ForkingThread(), notify_socket._close_all
 
     def fork_and_close(payload: bytes) -> None:
-        stranger.fork()
+        forker.fork()
         close_all(payload)
 
     monkeypatch.setattr(notify_socket, "_close_all", fork_and_close)
-    notify = NotifySocket(folder / "notify.sock")
+    notify = NotifySocket(directory / "notify.sock")
     end, passed_on = os.pipe()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as worker:
         worker.connect(str(notify.path))
@@ -158,14 +158,14 @@ def test_sd_notify_barrier_does_not_wait_for_a_forked_child(
     os.close(passed_on)
     assert notify.receive()
     assert os.read(end, 1) == b""
-    assert stranger.lives()
+    assert forker.lives()
     os.close(end)
     notify.close()
 
 
-def test_control_client_sees_eof_despite_a_forked_child(folder: Path) -> None:
+def test_control_client_sees_eof_despite_a_forked_child(directory: Path) -> None:
     guard: Any = None  # The client sends no request.
-    server = ControlServer(guard, folder / "s")
+    server = ControlServer(guard, directory / "s")
     server.start()
     with closing(socket.socket(socket.AF_UNIX)) as client:
         client.settimeout(DEADLINE_S)
@@ -185,7 +185,7 @@ def test_dead_worker_leaves_the_epoll_set_despite_a_forked_child() -> None:
             monitor.register_worker("w", {"pid": worker.pid})
             with forked_child():
                 worker.kill()
-                until(lambda: monitor._workers._workers["w"].pidfd is None, "its death")
+                until(lambda: monitor._workers._workers["w"].pidfd is None, "the worker's exit is detected")
                 assert monitor._running is not None
                 assert monitor._running.loop._poll.poll(0) == []
     finally:

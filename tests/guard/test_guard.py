@@ -25,8 +25,8 @@ import pytest
 from tests.cli.guards import REPOSITORY, Guard, environ_of, lines, lives, python, worker
 from tests.lighthouse.running import free_ports
 
-QUICK = {"interval": 0.1, "heartbeat_timeout": 0.5}
-APART = {"stop_all_on_failure": False}
+FAST_MONITORING = {"interval": 0.1, "heartbeat_timeout": 0.5}
+NO_STOP_ALL = {"stop_all_on_failure": False}
 
 
 def test_crash_restarts_all_workers_with_their_tasks(tmp_path: Path) -> None:
@@ -44,7 +44,7 @@ def test_crash_restarts_all_workers_with_their_tasks(tmp_path: Path) -> None:
         assert shown["a"]["last_exit"]["kind"] == "signal"
         assert shown["a"]["restarts"] == 1
         assert shown["b"]["last_exit"]["text"] == "stopped for a recovery"
-        assert shown["b"]["restarts"] == 0, "a healthy one that was stopped with it is not counted"
+        assert shown["b"]["restarts"] == 0, "a healthy worker's restart is not counted"
         reports = guard.own_folder / "failures"
         [report] = guard.until(lambda: list(reports.glob("*.json")), "there is a report")
         assert "SIGKILL" in report.read_text()
@@ -52,7 +52,7 @@ def test_crash_restarts_all_workers_with_their_tasks(tmp_path: Path) -> None:
 
 
 def test_without_stop_all_only_the_failed_worker_restarts(tmp_path: Path) -> None:
-    with Guard(tmp_path, [worker("a"), worker("b")], recovery=APART) as guard:
+    with Guard(tmp_path, [worker("a"), worker("b")], recovery=NO_STOP_ALL) as guard:
         guard.start()
         before = guard.until_running("a", "b")
         os.kill(before["a"], signal.SIGSEGV)
@@ -99,7 +99,7 @@ def test_simultaneous_failures_cause_one_recovery(tmp_path: Path) -> None:
         assert guard.state()["chains_count"] == 1
 
 
-BEATS = """
+SENDS_HEARTBEATS = """
 import time
 from procguard.client import beat
 for n in range(10 ** 6):
@@ -114,15 +114,18 @@ def test_worker_whose_heartbeats_stop_is_replaced(tmp_path: Path) -> None:
     port = free_ports()
     zmq = {"adapter_type": "zmq", "adapter_config": {"port_base": port}}
     entry = worker(
-        "a", [sys.executable, "-c", BEATS], working_dir=str(tmp_path), env={"PYTHONPATH": str(REPOSITORY)}
+        "a",
+        [sys.executable, "-c", SENDS_HEARTBEATS],
+        working_dir=str(tmp_path),
+        env={"PYTHONPATH": str(REPOSITORY)},
     )
-    patient = {**QUICK, "heartbeat_timeout": 1.5}
-    with Guard(tmp_path, [entry], communication=zmq, monitoring=patient) as guard:
+    monitoring = {**FAST_MONITORING, "heartbeat_timeout": 1.5}
+    with Guard(tmp_path, [entry], communication=zmq, monitoring=monitoring) as guard:
         guard.start()
         pid = guard.until_running("a")["a"]
-        guard.until((tmp_path / "beats").exists, "it has beaten")
+        guard.until((tmp_path / "beats").exists, "the worker has sent heartbeats")
         os.kill(pid, signal.SIGSTOP)
-        guard.until(lambda: guard.pids().get("a", pid) != pid, "it is replaced")
+        guard.until(lambda: guard.pids().get("a", pid) != pid, "the worker is replaced")
         assert not lives(pid)
         shown = guard.workers()["a"]["last_exit"]
         assert (shown["kind"], "no heartbeat" in shown["text"]) == ("watchdog", True)
@@ -138,15 +141,15 @@ time.sleep(1000)
 
 def test_a_worker_whose_watchdog_stops_is_replaced(tmp_path: Path) -> None:
     entry = worker("a", python(NOTIFIES), worker_type="notify")
-    with Guard(tmp_path, [entry], monitoring=QUICK) as guard:
+    with Guard(tmp_path, [entry], monitoring=FAST_MONITORING) as guard:
         guard.start()
         pid = guard.until_running("a")["a"]
-        guard.until(lambda: guard.pids().get("a", pid) != pid, "it is replaced")
+        guard.until(lambda: guard.pids().get("a", pid) != pid, "the worker is replaced")
         assert guard.workers()["a"]["last_exit"]["kind"] == "watchdog"
         assert not lives(pid)
 
 
-class _Answers(BaseHTTPRequestHandler):
+class _HealthHandler(BaseHTTPRequestHandler):
     status = 200
 
     def do_GET(self) -> None:
@@ -158,17 +161,17 @@ class _Answers(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def health_server() -> Iterator[tuple[str, type[_Answers]]]:
+def health_server() -> Iterator[tuple[str, type[_HealthHandler]]]:
     """Yield a health check URL and the handler class whose ``status`` sets the response."""
 
-    class Answers(_Answers):
+    class Handler(_HealthHandler):
         pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Answers) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         try:
-            yield f"http://127.0.0.1:{server.server_port}/health", Answers
+            yield f"http://127.0.0.1:{server.server_port}/health", Handler
         finally:
             server.shutdown()
             thread.join()
@@ -177,12 +180,12 @@ def health_server() -> Iterator[tuple[str, type[_Answers]]]:
 def test_a_worker_whose_health_url_fails_is_replaced(tmp_path: Path) -> None:
     with health_server() as (url, answers):
         checks = {"health_check_url": url, "health_check_interval": 0.1, "health_check_failures": 2}
-        with Guard(tmp_path, [worker("a", **checks, start_period=0)], monitoring=QUICK) as guard:
+        with Guard(tmp_path, [worker("a", **checks, start_period=0)], monitoring=FAST_MONITORING) as guard:
             guard.start()
             pid = guard.until_running("a")["a"]
-            guard.until(lambda: guard.workers()["a"]["health"] == "healthy", "its URL is good")
+            guard.until(lambda: guard.workers()["a"]["health"] == "healthy", "the health check passes")
             answers.status = 500
-            guard.until(lambda: guard.pids().get("a", pid) != pid, "it is replaced")
+            guard.until(lambda: guard.pids().get("a", pid) != pid, "the worker is replaced")
             answers.status = 200
             assert "health checks failed" in guard.workers()["a"]["last_exit"]["text"]
 
@@ -215,7 +218,7 @@ def test_tasks_of_a_removed_worker_go_to_the_next_worker_that_starts(tmp_path: P
         guard.write([a])
         guard.start()
         assert guard.until_running("a") == {"a": pids["a"]}
-        assert guard.ask("tasks")["workers"]["b"] == ["s1"], "as long as b lives it has its task"
+        assert guard.ask("tasks")["workers"]["b"] == ["s1"], "b keeps its task while it runs"
         assert guard.stop() == 0
         os.kill(pids["b"], signal.SIGKILL)
         guard.until(lambda: not lives(pids["b"]), "b is gone")
@@ -224,7 +227,7 @@ def test_tasks_of_a_removed_worker_go_to_the_next_worker_that_starts(tmp_path: P
 
 
 def test_a_worker_that_crashed_while_no_guard_was_running_is_recovered(tmp_path: Path) -> None:
-    with Guard(tmp_path, [worker("a"), worker("b")], recovery=APART) as guard:
+    with Guard(tmp_path, [worker("a"), worker("b")], recovery=NO_STOP_ALL) as guard:
         guard.start()
         before = guard.until_running("a", "b")
         guard.kill()
@@ -245,22 +248,25 @@ def test_on_supervisor_death_kill_kills_only_that_worker(tmp_path: Path) -> None
         assert lives(pids["b"])
 
 
-DEAF = """
+IGNORES_SIGTERM = """
 import signal, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
-open("deaf", "w")
+open("ignoring", "w")
 time.sleep(1000)
 """
 
 
 def test_sigterm_stops_all_workers_and_a_second_sigterm_forces_the_stop(tmp_path: Path) -> None:
-    workers = [worker("a"), worker("b", python(DEAF), stop_timeout=1000, working_dir=str(tmp_path))]
+    workers = [
+        worker("a"),
+        worker("b", python(IGNORES_SIGTERM), stop_timeout=1000, working_dir=str(tmp_path)),
+    ]
     with Guard(tmp_path, workers) as guard:
         guard.start()
         pids = guard.until_running("a", "b")
-        guard.until((tmp_path / "deaf").exists, "b is deaf")
+        guard.until((tmp_path / "ignoring").exists, "b ignores SIGTERM")
         guard.signal(signal.SIGTERM)
-        guard.until(lambda: not lives(pids["a"]), "a ends")
+        guard.until(lambda: not lives(pids["a"]), "a exits")
         assert guard.lives
         assert lives(pids["b"])
         assert guard.snapshot()["guard"]["state"] == "stopping"  # type: ignore[index]
@@ -269,30 +275,32 @@ def test_sigterm_stops_all_workers_and_a_second_sigterm_forces_the_stop(tmp_path
 
 
 def test_next_guard_completes_an_interrupted_shutdown(tmp_path: Path) -> None:
-    workers = [worker("a"), worker("b", python(DEAF), stop_timeout=2, working_dir=str(tmp_path))]
+    workers = [worker("a"), worker("b", python(IGNORES_SIGTERM), stop_timeout=2, working_dir=str(tmp_path))]
     with Guard(tmp_path, workers) as guard:
         guard.start()
         before = guard.until_running("a", "b")
-        guard.until((tmp_path / "deaf").exists, "b is deaf")
+        guard.until((tmp_path / "ignoring").exists, "b ignores SIGTERM")
         guard.signal(signal.SIGTERM)
-        guard.until(lambda: not lives(before["a"]), "a ends")
+        guard.until(lambda: not lives(before["a"]), "a exits")
         guard.kill()
         guard.start()
         after = guard.until_running("a", "b")
         assert not set(before.values()) & set(after.values())
         assert not lives(before["b"])
-        assert guard.state()["chains_count"] == 0, "nobody has failed"
+        assert guard.state()["chains_count"] == 0, "no recovery has run"
 
 
 def test_worker_that_ignores_sigterm_is_killed_after_stop_timeout(tmp_path: Path) -> None:
-    with Guard(tmp_path, [worker("a", python(DEAF), stop_timeout=0.2, working_dir=str(tmp_path))]) as guard:
+    with Guard(
+        tmp_path, [worker("a", python(IGNORES_SIGTERM), stop_timeout=0.2, working_dir=str(tmp_path))]
+    ) as guard:
         guard.start()
         pid = guard.until_running("a")["a"]
-        guard.until((tmp_path / "deaf").exists, "it is deaf")
+        guard.until((tmp_path / "ignoring").exists, "the worker ignores SIGTERM")
         assert guard.cli_json("stop", "a") == {"a": True}
         assert not lives(pid)
         assert guard.states() == {"a": "stopped"}
-        assert guard.cli_json("stop", "a") == {"a": True}, "said again, it is still so"
+        assert guard.cli_json("stop", "a") == {"a": True}, "stop is idempotent"
         assert guard.cli_json("start", "a") == {"a": True}
         guard.until_running("a")
 
@@ -325,10 +333,10 @@ def test_restart_limit_exits_the_guard_with_a_code_and_a_reason(tmp_path: Path) 
 
 def test_without_stop_all_a_crash_loop_backs_off_and_affects_no_other_worker(tmp_path: Path) -> None:
     crashes = worker("a", python("raise SystemExit(3)"), max_restarts=3)
-    with Guard(tmp_path, [crashes, worker("b")], recovery=APART) as guard:
+    with Guard(tmp_path, [crashes, worker("b")], recovery=NO_STOP_ALL) as guard:
         guard.start()
         b = guard.until_running("b")["b"]
-        guard.until(lambda: guard.states().get("a") == "exhausted", "a is given up")
+        guard.until(lambda: guard.states().get("a") == "exhausted", "a reaches its restart limit")
         shown = guard.workers()
         assert "failed again after 3 restarts" in " ".join(shown["a"]["reasons"])
         starts = [event["at"] for event in guard.events("started", "a")]
@@ -348,7 +356,7 @@ def test_guard_exits_with_0_when_every_worker_has_finished(tmp_path: Path) -> No
 def test_restarted_guard_counts_workers_that_finished_before_its_start(tmp_path: Path) -> None:
     waits = "import os, time\nwhile not os.path.exists('go'): time.sleep(0.01)"
     workers = [worker("short", "true"), worker("long", python(waits), working_dir=str(tmp_path))]
-    with Guard(tmp_path, workers, recovery=APART) as guard:
+    with Guard(tmp_path, workers, recovery=NO_STOP_ALL) as guard:
         guard.start()
         guard.until_running("long")
         guard.until(lambda: guard.state()["workers"]["short"]["left_out"], "short has finished")
@@ -365,7 +373,7 @@ def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, recovers:
     script = tmp_path / "script"
     script.write_text("#!/no/such/interpreter\n")
     script.chmod(0o755)
-    recovery = {**APART, "enable_auto_recovery": recovers, "max_recovery_attempts": 1}
+    recovery = {**NO_STOP_ALL, "enable_auto_recovery": recovers, "max_recovery_attempts": 1}
     with Guard(tmp_path, [worker("a", [str(script)]), worker("b", "true")], recovery=recovery) as guard:
         guard.start()
         assert guard.wait() == 1
@@ -383,7 +391,7 @@ def test_disabled_recovery_overrides_restart_always(tmp_path: Path) -> None:
 
 def test_guard_exits_with_1_when_a_restart_never_worker_has_failed(tmp_path: Path) -> None:
     with Guard(
-        tmp_path, [worker("a", "false", restart="never"), worker("b", "true")], recovery=APART
+        tmp_path, [worker("a", "false", restart="never"), worker("b", "true")], recovery=NO_STOP_ALL
     ) as guard:
         guard.start()
         assert guard.wait() == 1
@@ -454,7 +462,7 @@ def test_orphans_are_killed_before_their_worker_restarts(tmp_path: Path) -> None
     )
     with Guard(tmp_path, [worker("a", python(forks), working_dir=str(tmp_path), max_restarts=100)]) as guard:
         guard.start()
-        guard.until(lambda: len(lines(tmp_path / "left")) >= 2, "it has started again")
+        guard.until(lambda: len(lines(tmp_path / "left")) >= 2, "the worker has restarted")
         (tmp_path / "again").touch()
         guard.until_running("a")
 
@@ -462,19 +470,19 @@ def test_orphans_are_killed_before_their_worker_restarts(tmp_path: Path) -> None
             *gone, last = map(int, lines(tmp_path / "left"))
             return lives(last) and not any(map(lives, gone))
 
-        guard.until(only_the_last_lives, "nothing of the dead ones lives")
+        guard.until(only_the_last_lives, "the orphans of earlier runs are gone")
 
 
 def test_stdout_flood_does_not_block_recovery(tmp_path: Path) -> None:
     floods = "import sys, time\nwhile True: sys.stdout.write(('x' * 99 + '\\n') * 200); time.sleep(0.001)"
     rotation = {"max_bytes": 1 << 20, "backups": 1}
     with Guard(
-        tmp_path, [worker("a", python(floods), log_rotation=rotation), worker("b")], recovery=APART
+        tmp_path, [worker("a", python(floods), log_rotation=rotation), worker("b")], recovery=NO_STOP_ALL
     ) as guard:
         guard.start()
         pids = guard.until_running("a", "b")
         log = guard.log("a")
-        guard.until(log.with_name(log.name + ".1").exists, "its log has begun anew")
+        guard.until(log.with_name(log.name + ".1").exists, "the log is rotated")
         os.kill(pids["b"], signal.SIGKILL)
         guard.until_recovered()
         assert guard.until_running("a", "b")["a"] == pids["a"]
@@ -521,12 +529,12 @@ def test_guards_with_state_files_in_one_directory_share_nothing(tmp_path: Path) 
             tasks = Path(environ["PROCGUARD_TASKS_FILE"])
             assert tasks.parent.parent == guard.own_folder
             assert [task["task_id"] for task in json.loads(tasks.read_text())] == [name]
-            guard.until(partial(lines, guard.log("a")), "it has written")
+            guard.until(partial(lines, guard.log("a")), "the worker has written its log")
             assert lines(guard.log("a")) == [name]
             [record] = (guard.own_folder / "processes").iterdir()
             assert json.loads(record.read_text())["pid"] == pids["a"]
         assert one.stop() == 0
-        assert lives(second["a"]), "one guard's end is not the other's"
+        assert lives(second["a"]), "stopping one guard does not affect the other's worker"
         assert other.stop() == 0
 
 
@@ -538,14 +546,14 @@ def test_process_that_reuses_a_recorded_pid_is_not_touched(tmp_path: Path) -> No
         os.kill(pid, signal.SIGKILL)
         guard.until(lambda: not lives(pid), "a is gone")
         other.start()
-        stranger = other.until_running("x")["x"]
+        unrelated_pid = other.until_running("x")["x"]
         [record] = list((guard.own_folder / "processes").iterdir())
         content = json.loads(record.read_text())
-        record.write_text(json.dumps({**content, "pid": stranger}))
+        record.write_text(json.dumps({**content, "pid": unrelated_pid}))
         guard.start()
-        assert guard.until_running("a")["a"] not in (pid, stranger)
+        assert guard.until_running("a")["a"] not in (pid, unrelated_pid)
         assert guard.stop() == 0
-        assert lives(stranger)
+        assert lives(unrelated_pid)
 
 
 def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> None:
@@ -566,7 +574,7 @@ def test_removal_of_the_lock_file_is_logged_once(tmp_path: Path) -> None:
         guard.start()
         guard.until_running("a")
         guard.state_file.with_name("state.json.lock").unlink()
-        guard.until(lambda: f"`kill {guard.pid}`" in guard.said, "it says so")
+        guard.until(lambda: f"`kill {guard.pid}`" in guard.said, "the removal is logged")
         assert guard.stop() == 0
         assert guard.said.count("was removed") == 1
 
@@ -587,19 +595,19 @@ def test_systemd_receives_ready_watchdog_and_stopping(tmp_path: Path) -> None:
         with Guard(tmp_path, [worker("a")]) as guard:
             guard.environ = {"NOTIFY_SOCKET": str(path), "WATCHDOG_USEC": "300000"}
             guard.start()
-            assert _word(systemd).startswith(b"READY=1\n")
+            assert _next_message(systemd).startswith(b"READY=1\n")
             assert [systemd.recv(4096) for _ in range(3)] == [b"WATCHDOG=1"] * 3
             pid = guard.until_running("a")["a"]
-            assert environ_of(pid)["NOTIFY_SOCKET"] != str(path), "that one is the guard's alone"
+            assert environ_of(pid)["NOTIFY_SOCKET"] != str(path), "workers do not get the guard's socket"
             assert guard.stop() == 0
-            assert _word(systemd).startswith(b"STOPPING=1\n")
+            assert _next_message(systemd).startswith(b"STOPPING=1\n")
 
 
-def _word(systemd: socket.socket) -> bytes:
+def _next_message(systemd: socket.socket) -> bytes:
     """Return the next message that is not a watchdog ping."""
-    while (heard := systemd.recv(4096)) == b"WATCHDOG=1":
+    while (message := systemd.recv(4096)) == b"WATCHDOG=1":
         pass
-    return heard
+    return message
 
 
 def test_sighup_under_nohup_does_not_stop_the_guard(tmp_path: Path) -> None:
@@ -639,7 +647,7 @@ def test_sigint_stops_the_guard_gracefully(tmp_path: Path) -> None:
 def test_adopted_worker_need_not_report_readiness_again(tmp_path: Path) -> None:
     ready = NOTIFIES.replace("WATCHDOG=1", "STATUS=x")
     entry = worker("a", python(ready), worker_type="notify", start_period=0.5)
-    with Guard(tmp_path, [entry, worker("b", depends_on=["a"])], recovery=APART) as guard:
+    with Guard(tmp_path, [entry, worker("b", depends_on=["a"])], recovery=NO_STOP_ALL) as guard:
         guard.start()
         pids = guard.until_running("a", "b")
         guard.until(lambda: guard.workers()["a"]["health"] == "healthy", "it is ready")
@@ -647,7 +655,8 @@ def test_adopted_worker_need_not_report_readiness_again(tmp_path: Path) -> None:
         os.kill(pids["b"], signal.SIGKILL)
         guard.start()
         guard.until(
-            lambda: guard.snapshot() and guard.workers()["a"]["health"] != "starting", "its time is over"
+            lambda: guard.snapshot() and guard.workers()["a"]["health"] != "starting",
+            "start_period has expired",
         )
         assert guard.until_running("a", "b")["a"] == pids["a"]
         assert guard.workers()["a"]["health"] == "healthy"

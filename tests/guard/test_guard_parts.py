@@ -20,20 +20,20 @@ from procguard.process.stop_signals import Terminal
 from tests.guard.programs import until
 
 
-class Unreachable(MockCommunicationAdapter):
+class FailsToInitialize(MockCommunicationAdapter):
     """A third-party adapter that raises an arbitrary exception."""
 
     def initialize(self) -> None:
         raise OSError("no route to host")
 
 
-class Sticky(MockCommunicationAdapter):
+class FailsToClose(MockCommunicationAdapter):
     def close(self) -> None:
         raise RuntimeError("not now")
 
 
 @pytest.fixture
-def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
+def notify_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
     """Yield a socket that stands in for systemd's notification socket."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.bind(str(tmp_path / "n"))
@@ -55,9 +55,9 @@ def guard_with(tmp_path: Path, adapter: type | None = None, command: str = "slee
 
 
 def test_adapter_initialization_error_exits_the_guard_and_names_the_adapter(tmp_path: Path) -> None:
-    assert guard_with(tmp_path, Unreachable).run() == 1
+    assert guard_with(tmp_path, FailsToInitialize).run() == 1
     log = (tmp_path / "guard.log").read_text()
-    assert "Unreachable' could not be initialized: OSError: no route to host; correct" in log
+    assert "FailsToInitialize' could not be initialized: OSError: no route to host; correct" in log
     assert "bug" not in log
 
 
@@ -75,7 +75,7 @@ def test_port_in_use_exits_with_a_retryable_code(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other, guard.config_path.open("a") as file:
         file.write(f"web: {{enabled: true, port: {other.getsockname()[1]}}}\n")
         file.flush()
-        assert guard.run() == 1, "2 would keep a service manager from trying again"
+        assert guard.run() == 1, "exit code 2 would stop a service manager from retrying"
     assert "is in use on 127.0.0.1" in (tmp_path / "guard.log").read_text()
 
 
@@ -87,9 +87,9 @@ def test_graceful_shutdown_clears_the_ending_flag(tmp_path: Path) -> None:
 
 
 def test_adapter_close_error_does_not_keep_the_state_locked(tmp_path: Path) -> None:
-    assert guard_with(tmp_path, Sticky, command="'true'").run() == 0
+    assert guard_with(tmp_path, FailsToClose, command="'true'").run() == 0
     assert "RuntimeError: not now" in (tmp_path / "guard.log").read_text()
-    assert guard_with(tmp_path, command="'true'").run() == 0, "the state is nobody's any more"
+    assert guard_with(tmp_path, command="'true'").run() == 0, "the state file is unlocked"
 
 
 def test_late_health_update_of_an_exited_worker_is_not_logged(tmp_path: Path) -> None:
@@ -97,10 +97,10 @@ def test_late_health_update_of_an_exited_worker_is_not_logged(tmp_path: Path) ->
     try:
         guard.start_workers()
         until(lambda: "exit code 1" in [event["text"] for event in guard.event_log.since(None, 9)])
-        told = guard.process_monitor._status_callback  # Simulates a late call from the monitor thread.
-        assert told is not None
+        callback = guard.process_monitor._status_callback  # Simulates a late call from the monitor thread.
+        assert callback is not None
         guard.event_log.add("mark", "from here on")
-        told("w0", HealthStatus.HEALTHY, ())
+        callback("w0", HealthStatus.HEALTHY, ())
         events = [event["text"] for event in guard.event_log.since(None, 100)]
         assert "healthy" not in events[events.index("from here on") :]
     finally:
@@ -121,24 +121,24 @@ def test_before_stop_is_called_while_a_hung_worker_is_still_running(tmp_path: Pa
     guard.checkpoint_adapter = Checkpoints()
     try:
         guard.start_workers()
-        guard._events.adapter_failures([WorkerFailure("w0", "it computes no more", 0, "")])
-        until(lambda: guard.process_manager.get_worker_status("w0").restarts, "it is replaced")
+        guard._events.adapter_failures([WorkerFailure("w0", "no progress", 0, "")])
+        until(lambda: guard.process_manager.get_worker_status("w0").restarts, "the worker is replaced")
         last = guard.process_manager.get_worker_status("w0").last_exit
         assert last is not None
-        assert (last.kind, last.text) == (ExitKind.WATCHDOG, "hung: it computes no more")
+        assert (last.kind, last.text) == (ExitKind.WATCHDOG, "hung: no progress")
         assert states == [WorkerState.RUNNING]
     finally:
         guard.close()
 
 
-def test_start_workers_notifies_systemd_without_run(tmp_path: Path, told: socket.socket) -> None:
+def test_start_workers_notifies_systemd_without_run(tmp_path: Path, notify_socket: socket.socket) -> None:
     guard = guard_with(tmp_path)
     try:
         guard.load_config()
         guard.setup_logging()
         guard.initialize_components()
         assert guard.start_workers()
-        assert told.recv(100) == b"READY=1\nSTATUS=guarding 1 workers"
+        assert notify_socket.recv(100) == b"READY=1\nSTATUS=guarding 1 workers"
     finally:
         guard.close()
     assert guard.process_manager.get_worker_status("w0").pid is None
@@ -147,17 +147,17 @@ def test_start_workers_notifies_systemd_without_run(tmp_path: Path, told: socket
 def test_repeated_sighup_from_a_closed_terminal_does_not_force_the_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    guard, told = guard_with(tmp_path), []
+    guard, stops = guard_with(tmp_path), []
     is_there = iter([True, False, False])
     guard._terminal = Terminal(lambda: next(is_there))
 
     def stop() -> None:
-        told.append("stop")
-        guard._stop_asked.set()
+        stops.append("stop")
+        guard._stop_requested.set()
 
     monkeypatch.setattr(guard, "stop", stop)
-    guard._signalled(signal.SIGHUP)
-    guard._signalled(signal.SIGHUP)
-    assert told == ["stop"]
-    guard._signalled(signal.SIGTERM)
-    assert told == ["stop", "stop"], "an operator who says it again does mean it"
+    guard._on_signal(signal.SIGHUP)
+    guard._on_signal(signal.SIGHUP)
+    assert stops == ["stop"]
+    guard._on_signal(signal.SIGTERM)
+    assert stops == ["stop", "stop"], "a second stop request from an operator forces the stop"

@@ -98,8 +98,8 @@ def manager() -> Iterator[ProcessManager]:
         yield manager
 
 
-def written(folder: Path, text: str) -> Path:
-    path = folder / "procguard_config.yaml"
+def written(directory: Path, text: str) -> Path:
+    path = directory / "procguard_config.yaml"
     path.write_text(text)
     return path
 
@@ -121,7 +121,7 @@ def test_procguard_can_be_started_in_steps_before_run(tmp_path: Path) -> None:
         assert (tmp_path / "trainer-0.pid").read_text().strip() == str(pids[0])
         ends = threading.Timer(0.1, guard.stop)
         ends.start()
-        assert guard.run() == 0, "it goes on with what was started, and ends when it is told to"
+        assert guard.run() == 0, "run() supervises the started workers until stop()"
         ends.join()
     finally:
         guard.close()
@@ -143,22 +143,22 @@ def test_procguard_runs_to_completion_in_another_thread(tmp_path: Path) -> None:
 
 
 def test_procguard_calls_a_checkpoint_adapter_around_a_recovery(tmp_path: Path) -> None:
-    told: list[tuple[str, ...]] = []
+    notified: list[tuple[str, ...]] = []
 
     class Checkpoints(CheckpointAdapter):
         def before_stop(self, worker_ids: Any) -> None:
-            told.append(("before_stop", *worker_ids))
+            notified.append(("before_stop", *worker_ids))
 
         def after_restart(self, worker_ids: Any) -> None:
-            told.append(("after_restart", *worker_ids))
+            notified.append(("after_restart", *worker_ids))
 
     text = yaml.safe_dump({"workers": [{"worker_id": w, "command": "sleep 1000"} for w in "ab"]})
     guard = ProcGuard(written(tmp_path, text), checkpoint_adapter=Checkpoints())
     try:
         assert guard.start_workers()
         assert guard.process_manager.kill_worker("a", "KILL")
-        until(lambda: len(told) == 2, "both are told")
-        assert told == [("before_stop", "a", "b"), ("after_restart", "a", "b")]
+        until(lambda: len(notified) == 2, "both hooks are called")
+        assert notified == [("before_stop", "a", "b"), ("after_restart", "a", "b")]
     finally:
         guard.close()
 
@@ -207,7 +207,7 @@ def test_guard_runs_without_local_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, []) as guard:
         guard.config.write_text("state: {state_file: state.json}\n")
         guard.start()
-        guard.until(guard.snapshot, "it can be asked")
+        guard.until(guard.snapshot, "the control socket responds")
         assert guard.workers() == {}
         assert guard.stop() == 0
 
@@ -226,7 +226,7 @@ def test_config_loader_reads_every_key(tmp_path: Path) -> None:
     assert config.state.state_file == str(tmp_path / "procguard_state.json")
     assert config.web.port == 8080
     set_keys = set(yaml.safe_load(EVERY_KEY)["workers"][0])
-    assert set_keys == set(type(first).model_fields), "each key of a worker stands in this file"
+    assert set_keys == set(type(first).model_fields), "EVERY_KEY lists every worker key"
 
 
 # --- the five classes of procguard.core
@@ -251,11 +251,11 @@ def test_process_manager_starts_restarts_and_stops_workers(manager: ProcessManag
 
 def test_process_monitor_reports_failed_workers() -> None:
     failed: list[list[str]] = []
-    told = threading.Event()
+    notified = threading.Event()
 
     def callback(worker_ids: list[str]) -> None:
         failed.append(worker_ids)
-        told.set()
+        notified.set()
 
     monitor = ProcessMonitor(
         [], monitoring_interval=1.0, heartbeat_timeout=10.0, zombie_detection=True, cpu_threshold=1.0,
@@ -267,9 +267,9 @@ def test_process_monitor_reports_failed_workers() -> None:
         monitor.set_failure_callback(callback)
         monitor.start()
         try:
-            until(lambda: monitor.get_status("w1") is HealthStatus.HEALTHY, "it is well")
+            until(lambda: monitor.get_status("w1") is HealthStatus.HEALTHY, "the worker is healthy")
             process.kill()
-            assert told.wait(DEADLINE_S)
+            assert notified.wait(DEADLINE_S)
             assert failed == [["w1"]]
             assert monitor.get_status("w1") in (HealthStatus.DEAD, HealthStatus.ZOMBIE)
         finally:
@@ -280,15 +280,15 @@ def test_process_monitor_reports_failed_workers() -> None:
 def test_process_monitor_with_worker_configs_and_a_manager(manager: ProcessManager) -> None:
     configs = [{"worker_id": "w0", "command": "sleep 1000"}]
     manager.register_worker_config("w0", configs[0])
-    told = threading.Event()
+    notified = threading.Event()
     monitor = ProcessMonitor(configs, heartbeat_timeout=10.0, process_manager=manager)
-    monitor.set_failure_callback(lambda worker_ids: told.set())
+    monitor.set_failure_callback(lambda worker_ids: notified.set())
     monitor.start()
     try:
         manager.start_worker("w0")
-        until(lambda: monitor.get_status("w0") is HealthStatus.HEALTHY, "it is well")
+        until(lambda: monitor.get_status("w0") is HealthStatus.HEALTHY, "the worker is healthy")
         os.kill(manager.get_worker_status("w0")["pid"], 9)
-        assert told.wait(DEADLINE_S)
+        assert notified.wait(DEADLINE_S)
     finally:
         monitor.stop()
 
@@ -357,28 +357,28 @@ def test_health_status_has_the_documented_members() -> None:
 
 
 def test_mock_adapter_accepts_commands_and_heartbeats() -> None:
-    heard: list[str] = []
+    heartbeats: list[str] = []
     adapter: CommunicationAdapter = MockCommunicationAdapter()
     with adapter:
         adapter.register_worker("w0")
-        adapter.set_heartbeat_callback(heard.append)
+        adapter.set_heartbeat_callback(heartbeats.append)
         assert isinstance(adapter.send_command("w0", "save", step=3), bool)
         assert adapter.send_heartbeat("w0") is True
         assert adapter.send_heartbeat("nobody") is False
-    until(lambda: heard == ["w0"], "the beat is told")
+    until(lambda: heartbeats == ["w0"], "the heartbeat callback is called")
 
 
 def test_zmq_adapter_receives_heartbeats_from_beat() -> None:
-    heard = threading.Event()
+    heartbeats = threading.Event()
     adapter = ZMQCommunicationAdapter(host="127.0.0.1", port_base=free_ports(), timeout=5000)
-    adapter.set_heartbeat_callback(lambda worker_id: heard.set())
+    adapter.set_heartbeat_callback(lambda worker_id: heartbeats.set())
     beats = "import time\nfrom procguard.client import beat\nwhile beat(): time.sleep(0.02)"
     with adapter:
         adapter.register_worker("w0")
         environ = {**os.environ, **adapter.environment("w0")}
         with subprocess.Popen([sys.executable, "-c", beats], cwd=REPOSITORY, env=environ) as process:
             try:
-                assert heard.wait(DEADLINE_S)
+                assert heartbeats.wait(DEADLINE_S)
             finally:
                 process.kill()
 
@@ -395,7 +395,7 @@ def test_zmq_adapter_sends_commands() -> None:
             return 7
 
         with Heart(on_command, environ=place):
-            until(lambda: adapter.connected_workers() == ["w0"], "it is there")
+            until(lambda: adapter.connected_workers() == ["w0"], "the worker connects")
             assert adapter.send_command("w0", "save", step=3) is True
             assert adapter.request("w0", "save", {"step": 4}) == CommandAnswer(True, 7)
         assert adapter.send_command("nobody", "save") is False
@@ -418,9 +418,9 @@ class OwnAdapter(MockCommunicationAdapter):
 
 
 def test_custom_adapter_is_loaded_by_import_path(tmp_path: Path) -> None:
-    says = python(f"import os; open({str(tmp_path / 'said')!r}, 'w').write(os.environ['GREETING'])")
+    command = python(f"import os; open({str(tmp_path / 'said')!r}, 'w').write(os.environ['GREETING'])")
     own = {"adapter_type": "tests.guard.test_interface:OwnAdapter", "adapter_config": {"greeting": "hello"}}
-    with Guard(tmp_path, [{"worker_id": "w0", "command": says}], communication=own) as guard:
+    with Guard(tmp_path, [{"worker_id": "w0", "command": command}], communication=own) as guard:
         guard.start()
         assert guard.wait() == 0, guard.said
     assert (tmp_path / "said").read_text() == "hello, w0"

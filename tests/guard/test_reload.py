@@ -14,7 +14,7 @@ from typing import Any
 
 from tests.cli.guards import REPOSITORY, Guard, environ_of, lives, python, worker
 
-NOTES = """
+LOGS_EVENTS = """
 import os, signal, sys, time
 def note(what):
     with open("diary", "a") as diary:
@@ -28,10 +28,10 @@ time.sleep(1000)
 """
 
 
-def noting(folder: Path, name: str, **keys: Any) -> dict[str, Any]:
+def logging_worker(directory: Path, name: str, **keys: Any) -> dict[str, Any]:
     """Return a worker that logs its start and exit to the file "diary"."""
     env = {"NAME": name, **keys.pop("env", {})}
-    return worker(name, python(NOTES), working_dir=str(folder), env=env, **keys)
+    return worker(name, python(LOGS_EVENTS), working_dir=str(directory), env=env, **keys)
 
 
 def test_reload_starts_new_stops_removed_and_restarts_changed_workers(tmp_path: Path) -> None:
@@ -39,24 +39,24 @@ def test_reload_starts_new_stops_removed_and_restarts_changed_workers(tmp_path: 
         guard.start()
         before = guard.until_running("same", "gone", "changed")
         guard.write([worker("new"), worker("same"), worker("changed", env={"A": "1"})])
-        told = guard.cli("reload")
-        assert told.stdout.splitlines() == [
+        result = guard.cli("reload")
+        assert result.stdout.splitlines() == [
             "new: started",
             "same: unchanged",
             "changed: restarted",
             "gone: stopped",
         ]
-        assert (told.returncode, told.stderr) == (0, "")
+        assert (result.returncode, result.stderr) == (0, "")
         after = guard.until_running("new", "same", "changed")
         assert guard.pids() == after
         assert after["same"] == before["same"]
         assert not lives(before["gone"])
         assert not lives(before["changed"])
         assert environ_of(after["changed"])["A"] == "1"
-        assert guard.state()["chains_count"] == 0, "nothing of it was a failure"
+        assert guard.state()["chains_count"] == 0, "a reload is not a failure"
         assert guard.workers()["changed"]["restarts"] == 0
         holders = [name for name, tasks in guard.ask("tasks")["workers"].items() if "t" in tasks]
-        assert holders in (["new"], ["changed"]), "the task of who is gone goes to one that starts"
+        assert holders in (["new"], ["changed"]), "the removed worker's task goes to a starting worker"
         again = guard.cli_json("reload")
         assert again["workers"] == dict.fromkeys(["new", "same", "changed"], "unchanged")
         assert guard.pids() == after
@@ -79,9 +79,9 @@ def test_a_renamed_worker_keeps_its_tasks(tmp_path: Path) -> None:
 def test_stops_and_starts_keep_the_order_of_depends_on(tmp_path: Path) -> None:
     def chain(**env: str) -> list[dict[str, Any]]:
         return [
-            noting(tmp_path, "c", depends_on=["b"], env=env),
-            noting(tmp_path, "b", depends_on=["a"], env=env),
-            noting(tmp_path, "a", env=env),
+            logging_worker(tmp_path, "c", depends_on=["b"], env=env),
+            logging_worker(tmp_path, "b", depends_on=["a"], env=env),
+            logging_worker(tmp_path, "a", env=env),
         ]
 
     diary = tmp_path / "diary"
@@ -107,13 +107,13 @@ def test_invalid_config_changes_nothing_and_is_reported_like_check_config(tmp_pa
             [worker("a", env_file="nowhere.env")],
         ):
             guard.write(wrong)
-            told = guard.cli("reload")
+            result = guard.cli("reload")
             checked = subprocess.run(
                 [sys.executable, "-m", "procguard.main", "check-config", str(guard.config)],
                 cwd=REPOSITORY, capture_output=True, text=True, check=False,
             )  # fmt: skip
             assert checked.stderr
-            assert (told.returncode, told.stdout, told.stderr) == (2, "", checked.stderr)
+            assert (result.returncode, result.stdout, result.stderr) == (2, "", checked.stderr)
         guard.config.write_text("workers: [")
         assert guard.cli("reload").returncode == 2
         assert guard.until_running("a", "b") == before
@@ -126,9 +126,9 @@ def test_reload_lists_settings_that_need_a_guard_restart_and_updates_workers(tmp
         guard.until_running("a")
         guard.write([worker("b")], monitoring={"interval": 2}, logging={"level": "DEBUG"})
         for expected in ("b: started\na: stopped\n", "b: unchanged\n"):
-            told = guard.cli("reload")
-            assert (told.returncode, told.stdout) == (0, expected)
-            assert told.stderr.splitlines() == [
+            result = guard.cli("reload")
+            assert (result.returncode, result.stdout) == (0, expected)
+            assert result.stderr.splitlines() == [
                 "monitoring.interval: requires a guard restart",
                 "logging.level: requires a guard restart",
             ]
@@ -165,10 +165,10 @@ def test_sighup_reloads_and_logs_the_result(tmp_path: Path) -> None:
         guard.write([worker("a"), worker("b")])
         guard.signal(signal.SIGHUP)
         assert guard.until_running("a", "b")["a"] == pids["a"]
-        guard.until(lambda: "started b" in guard.said, "the log says so")
+        guard.until(lambda: "started b" in guard.said, "the reload is logged")
         guard.config.write_text("wrokers: []")
         guard.signal(signal.SIGHUP)
-        guard.until(lambda: "did you mean workers?" in guard.said, "the log says what is wrong")
+        guard.until(lambda: "did you mean workers?" in guard.said, "the error is logged")
         assert guard.until_running("a", "b")["a"] == pids["a"]
 
 
@@ -192,7 +192,7 @@ def test_under_nohup_sighup_reloads_and_a_terminal_hangup_is_ignored(tmp_path: P
         pid, terminal = start_on_terminal(guard, "sh", "-c", 'exec nohup "$@" >/dev/null 2>&1', "sh")
         worker_pid = guard.until_running("a")["a"]
         os.kill(pid, signal.SIGHUP)
-        guard.until(lambda: guard.events("reload"), "whoever sends it wants a reload")
+        guard.until(lambda: guard.events("reload"), "an explicit SIGHUP reloads")
         os.close(terminal)
         guard.until(lambda: not has_terminal(pid), "its terminal is gone")
         assert guard.until_running("a")["a"] == worker_pid
@@ -210,7 +210,7 @@ def test_terminal_hangup_stops_the_guard_instead_of_reloading(tmp_path: Path) ->
         pid, terminal = start_on_terminal(guard)
         worker_pid = guard.until_running("a")["a"]
         os.kill(pid, signal.SIGHUP)
-        guard.until(lambda: guard.events("reload"), "whoever sends it wants a reload")
+        guard.until(lambda: guard.events("reload"), "an explicit SIGHUP reloads")
         assert lives(worker_pid)
         os.close(terminal)
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
@@ -227,12 +227,12 @@ def test_reload_after_a_guard_restart_detects_changed_and_removed_workers(tmp_pa
         guard.write([worker("same"), worker("changed", env={"X": "1"})])
         guard.start()
         assert guard.until_running("same", "changed") == {w: before[w] for w in ("same", "changed")}
-        assert lives(before["gone"]), "a guard that was replaced changes nothing by itself"
+        assert lives(before["gone"]), "a restarted guard does not stop removed workers"
         assert "procguard reload" in " ".join(guard.workers()["changed"]["reasons"])
         began = time.monotonic()
-        told = guard.ask("reload")["workers"]
-        assert told == {"same": "unchanged", "changed": "restarted", "gone": "stopped"}
-        assert time.monotonic() - began < 50, "it was stopped by the signal that it was started with"
+        result = guard.ask("reload")["workers"]
+        assert result == {"same": "unchanged", "changed": "restarted", "gone": "stopped"}
+        assert time.monotonic() - began < 50, "the worker's original stop_signal was used"
         assert not lives(before["gone"])
         after = guard.until_running("same", "changed")
         assert after["same"] == before["same"]

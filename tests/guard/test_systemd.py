@@ -13,22 +13,22 @@ from procguard.guard.systemd import ServiceManager
 
 
 @pytest.fixture
-def told(tmp_path: Path) -> Iterator[socket.socket]:
+def notify_socket(tmp_path: Path) -> Iterator[socket.socket]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.bind(str(tmp_path / "notify"))
         listening.setblocking(False)
         yield listening
 
 
-def test_ready_watchdog_and_stopping_are_sent(told: socket.socket) -> None:
-    environ = {"NOTIFY_SOCKET": told.getsockname(), "WATCHDOG_USEC": "3000000", "PATH": "/bin"}
+def test_ready_watchdog_and_stopping_are_sent(notify_socket: socket.socket) -> None:
+    environ = {"NOTIFY_SOCKET": notify_socket.getsockname(), "WATCHDOG_USEC": "3000000", "PATH": "/bin"}
     service = ServiceManager(environ)
-    assert environ == {"PATH": "/bin"}, "the guard's own socket is not its workers'"
+    assert environ == {"PATH": "/bin"}, "workers must not inherit the systemd variables"
     assert service.watchdog_interval_s == 1.0
     service.ready("guarding 2 workers")
     service.alive()
     service.stopping("by SIGTERM")
-    assert [told.recv(100) for _ in range(3)] == [
+    assert [notify_socket.recv(100) for _ in range(3)] == [
         b"READY=1\nSTATUS=guarding 2 workers",
         b"WATCHDOG=1",
         b"STOPPING=1\nSTATUS=by SIGTERM",

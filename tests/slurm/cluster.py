@@ -33,13 +33,13 @@ SlurmUser=root
 SlurmdUser=root
 AuthType=auth/munge
 CredType=cred/munge
-AuthInfo=socket={folder}/munge.socket,cred_expire=5
-StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool-%n
-SlurmctldPidFile={folder}/slurmctld.pid
-SlurmdPidFile={folder}/slurmd-%n.pid
-SlurmctldLogFile={folder}/slurmctld.log
-SlurmdLogFile={folder}/slurmd-%n.log
+AuthInfo=socket={directory}/munge.socket,cred_expire=5
+StateSaveLocation={directory}/state
+SlurmdSpoolDir={directory}/spool-%n
+SlurmctldPidFile={directory}/slurmctld.pid
+SlurmdPidFile={directory}/slurmd-%n.pid
+SlurmctldLogFile={directory}/slurmctld.log
+SlurmdLogFile={directory}/slurmd-%n.log
 PluginDir={plugins}
 PlugStackConfig=/dev/null
 ProctrackType=proctrack/linuxproc
@@ -77,12 +77,12 @@ def _path() -> str:
 class Cluster:
     """A local Slurm cluster. ``environment`` points Slurm commands at it."""
 
-    def __init__(self, folder: Path, slurmd_timeout_s: int) -> None:
-        self.folder, self._slurmd_timeout_s = folder, slurmd_timeout_s
+    def __init__(self, directory: Path, slurmd_timeout_s: int) -> None:
+        self.directory, self._slurmd_timeout_s = directory, slurmd_timeout_s
         ambient = {
             name: text for name, text in os.environ.items() if not name.startswith(("SLURM", "SBATCH"))
         }
-        self.environment = {**ambient, "PATH": _path(), "SLURM_CONF": str(folder / "slurm.conf")}
+        self.environment = {**ambient, "PATH": _path(), "SLURM_CONF": str(directory / "slurm.conf")}
         self._daemons: list[subprocess.Popen[bytes]] = []
 
     def run(self, *command: str, cwd: Path | None = None, **variables: str) -> str:
@@ -100,7 +100,7 @@ class Cluster:
         return done.stdout.strip()
 
     def start(self) -> None:
-        folder, ports = self.folder, _free_ports(1 + len(NODES))
+        directory, ports = self.directory, _free_ports(1 + len(NODES))
         hostname = socket.gethostname().partition(".")[0]
         nodes = "\n".join(
             f"NodeName={name} NodeHostname={hostname} NodeAddr=127.0.0.1 Port={port} CPUs=8 State=UNKNOWN"
@@ -110,19 +110,19 @@ class Cluster:
         config = CONFIG.format(
             hostname=hostname,
             ports=ports,
-            folder=folder,
+            directory=directory,
             plugins=plugins,
             nodes=nodes,
             slurmd_timeout_s=self._slurmd_timeout_s,
             first_job=1 + os.getpid() % 1000 * 50,
         )
-        (folder / "slurm.conf").write_text(config, encoding="utf-8")
-        (folder / "state").mkdir()
-        key = folder / "munge.key"
+        (directory / "slurm.conf").write_text(config, encoding="utf-8")
+        (directory / "state").mkdir()
+        key = directory / "munge.key"
         key.write_bytes(os.urandom(128))
         key.chmod(0o400)
-        own = {"key-file": key, "socket": folder / "munge.socket", "pid-file": folder / "munged.pid"}
-        own |= {"log-file": folder / "munged.log", "seed-file": folder / "munged.seed"}
+        own = {"key-file": key, "socket": directory / "munge.socket", "pid-file": directory / "munged.pid"}
+        own |= {"log-file": directory / "munged.log", "seed-file": directory / "munged.seed"}
         self._daemon(
             "munged",
             "--foreground",
@@ -130,28 +130,28 @@ class Cluster:
             "--num-threads=2",
             *(f"--{name}={at}" for name, at in own.items()),
         )
-        self._await((folder / "munge.socket").exists)
+        self._await((directory / "munge.socket").exists)
         self._daemon("slurmctld", "-D", "-c")
         for name in NODES:
-            (folder / f"spool-{name}").mkdir()
+            (directory / f"spool-{name}").mkdir()
             self._daemon("slurmd", "-D", "-N", name)
         self._await(lambda: self._idle() == len(NODES))
 
     def _daemon(self, *command: str) -> None:
-        with (self.folder / f"{command[0]}.out").open("ab") as out:
+        with (self.directory / f"{command[0]}.out").open("ab") as out:
             daemon = subprocess.Popen(
                 command, env=self.environment, stdin=subprocess.DEVNULL, stdout=out, stderr=out
             )
         self._daemons.append(daemon)
 
     def _await(self, condition: Callable[[], bool]) -> None:
-        give_up_at = time.monotonic() + START_TIMEOUT_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not condition():
-            if time.monotonic() > give_up_at:
-                said = "\n".join(
-                    path.read_text(errors="replace")[-2000:] for path in self.folder.glob("*.out")
+            if time.monotonic() > deadline:
+                log = "\n".join(
+                    path.read_text(errors="replace")[-2000:] for path in self.directory.glob("*.out")
                 )
-                raise AssertionError(f"Slurm does not start:\n{said}")
+                raise AssertionError(f"Slurm does not start:\n{log}")
             time.sleep(TICK_S)
 
     def lose(self, node: str) -> None:
@@ -173,7 +173,7 @@ class Cluster:
             with suppress(psutil.Error):
                 is_ours = process.environ().get("SLURM_CONF") == self.environment["SLURM_CONF"]
                 if not is_ours and "slurmstepd" in " ".join(process.cmdline()):
-                    is_ours = any(file.path.startswith(f"{self.folder}/") for file in process.open_files())
+                    is_ours = any(file.path.startswith(f"{self.directory}/") for file in process.open_files())
                 if is_ours:
                     yield process
 
@@ -203,8 +203,8 @@ def _free_ports(count: int) -> list[int]:
 @contextmanager
 def running(slurmd_timeout_s: int = 300) -> Iterator[Cluster]:
     """Run a cluster that considers a node lost after ``slurmd_timeout_s`` without a response."""
-    with TemporaryDirectory(prefix="slurm-") as folder:  # Socket paths must be short.
-        cluster = Cluster(Path(folder), slurmd_timeout_s)
+    with TemporaryDirectory(prefix="slurm-") as directory:  # Socket paths must be short.
+        cluster = Cluster(Path(directory), slurmd_timeout_s)
         try:
             cluster.start()
             yield cluster

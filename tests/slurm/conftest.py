@@ -31,23 +31,25 @@ def cluster() -> Iterator[Cluster]:
 class Job:
     """A submitted Slurm job and its output."""
 
-    def __init__(self, cluster: Cluster, folder: Path, *words: str, **variables: str) -> None:
-        self._cluster, self.folder = cluster, folder
+    def __init__(self, cluster: Cluster, directory: Path, *words: str, **variables: str) -> None:
+        self._cluster, self.directory = cluster, directory
         paths = {"PYTHONPATH": str(REPOSITORY), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-        self.id = cluster.run("sbatch", "--parsable", *words, cwd=folder, **paths, **variables)
+        self.id = cluster.run("sbatch", "--parsable", *words, cwd=directory, **paths, **variables)
 
     @property
     def log(self) -> str:
-        return "".join(path.read_text(errors="replace") for path in self.folder.glob("*.log"))
+        return "".join(path.read_text(errors="replace") for path in self.directory.glob("*.log"))
 
-    def said(self, pattern: str) -> list[str]:
+    def log_matches(self, pattern: str) -> list[str]:
         """Return the matches of ``pattern`` at the start of the job's log lines."""
         return re.findall(f"^{pattern}", self.log, re.MULTILINE)
 
     def until(self, condition: Callable[[], object], what: str, within_s: float = DEADLINE_S) -> None:
-        give_up_at = time.monotonic() + within_s
+        deadline = time.monotonic() + within_s
         while not condition():
-            assert time.monotonic() < give_up_at, f"not in time: {what}\n{self.shown('all')}\n{self.log}"
+            assert time.monotonic() < deadline, (
+                f"timed out waiting for: {what}\n{self.shown('all')}\n{self.log}"
+            )
             time.sleep(TICK_S)
 
     def shown(self, field: str) -> str:
@@ -63,7 +65,7 @@ class Job:
         """Signal all processes of the job's steps, as Slurm does before the time limit."""
         self._cluster.run("scancel", f"--signal={name}", self.id)
 
-    def start_again(self) -> None:
+    def wait_for_requeue(self) -> None:
         """Wait until the job is requeued, then shorten Slurm's two-minute restart delay.
 
         A few seconds must remain: a node rejects a job that was revoked there in the same second.
@@ -92,18 +94,18 @@ Submit = Callable[..., Job]
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     """Return a directory with a copy of the Slurm example."""
     return Path(shutil.copytree(EXAMPLE, tmp_path / "job"))
 
 
 @pytest.fixture
-def submit(cluster: Cluster, folder: Path) -> Iterator[Submit]:
+def submit(cluster: Cluster, directory: Path) -> Iterator[Submit]:
     """Yield ``submit(*sbatch_arguments, **environment)``. Teardown cancels the jobs."""
     jobs = []
 
     def start(*words: str, **variables: str) -> Job:
-        jobs.append(Job(cluster, folder, *words, **variables))
+        jobs.append(Job(cluster, directory, *words, **variables))
         return jobs[-1]
 
     yield start

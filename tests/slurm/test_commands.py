@@ -25,6 +25,6 @@ def test_node_list_without_brackets_is_split(jobs):
 
 def test_usage_error_is_not_resubmitted(jobs):
     runner = core.RunnerCore(core.Options(1, RestartPolicy(10, 3600, 10, 600)))
-    runner.step(core.Seen([]), 0)
+    runner.step(core.Polled([]), 0)
     runner.step(core.Submitted(0, 7), 0)
-    assert runner.step(core.Seen(jobs), 10)[-1] == core.End(2)
+    assert runner.step(core.Polled(jobs), 10)[-1] == core.Exit(2)

@@ -22,10 +22,10 @@ print(os.environ["RANK"], "of", os.environ["WORLD_SIZE"], flush=True)
 while not os.path.exists("finished"):
     time.sleep(0.1)
 """
-WITHOUT_END = ("train.sbatch", "--steps=1000000")
+ENDLESS_JOB = ("train.sbatch", "--steps=1000000")
 
 
-def trains(job: Job, replicas: int) -> None:
+def wait_until_training(job: Job, replicas: int) -> None:
     """Wait for new log output that shows this many replicas training together."""
     before = len(job.log)
     job.until(lambda: f", {replicas} replicas" in job.log[before:], f"{replicas} replicas train")
@@ -33,139 +33,141 @@ def trains(job: Job, replicas: int) -> None:
 
 def stopped(job: Job, replicas: int) -> tuple[str, list[int]]:
     """Wait until the replicas stop, and return their common last step and each one's lost steps."""
-    job.until(lambda: len(job.said(ENDS)) == replicas, f"{replicas} replicas end")
-    _, steps, lost, weights = zip(*job.said(ENDS), strict=True)
+    job.until(lambda: len(job.log_matches(ENDS)) == replicas, f"{replicas} replicas end")
+    _, steps, lost, weights = zip(*job.log_matches(ENDS), strict=True)
     assert len({*steps}) == len({*weights}) == 1, "all have stopped after the same step"
     return steps[0], [int(count) for count in lost]
 
 
 def test_preemption_signal_stops_all_replicas_at_one_step_and_the_job_resumes(submit: Submit) -> None:
-    job = submit(*WITHOUT_END)
-    trains(job, 3)
+    job = submit(*ENDLESS_JOB)
+    wait_until_training(job, 3)
     job.signal("USR1")
     step, lost = stopped(job, 3)
-    assert max(lost) <= 1, "one attempt of the last step, at most"
-    job.start_again()
-    job.until(lambda: len(job.said(BEGINS)) > 3, "one begins again")
-    assert job.said(BEGINS)[3] == step
+    assert max(lost) <= 1, "at most one step is lost"
+    job.wait_for_requeue()
+    job.until(lambda: len(job.log_matches(BEGINS)) > 3, "a replica restarts")
+    assert job.log_matches(BEGINS)[3] == step
     assert job.shown("Restarts") == "1"
 
 
 def test_other_replicas_continue_when_a_worker_or_its_agent_dies(submit: Submit) -> None:
-    job = submit(*WITHOUT_END)
-    trains(job, 3)
+    job = submit(*ENDLESS_JOB)
+    wait_until_training(job, 3)
     job.process(1, "-u train.py").kill()
-    job.until(lambda: len(job.said("replica 1 begins")) == 2, "the worker is there again")
-    trains(job, 3)
+    job.until(lambda: len(job.log_matches("replica 1 begins")) == 2, "the worker restarts")
+    wait_until_training(job, 3)
     job.process(2, "procguard-run").kill()
-    trains(job, 2)
+    wait_until_training(job, 2)
     job.signal("USR1")
     _, lost = stopped(job, 2)
-    assert max(lost) <= 3, "each death, and the stop, costs an attempt at most"
-    job.until(lambda: job.shown("Restarts") == "1", "it is queued again, with three nodes")
+    assert max(lost) <= 3, "each failure and the stop lose at most one step"
+    job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
 def test_job_stops_before_its_time_limit_without_a_signal(submit: Submit) -> None:
-    job = submit("--nodes=1", "--time=1", "--signal=CONT@1", *WITHOUT_END, PET_STOP_BEFORE_END="55")
+    job = submit("--nodes=1", "--time=1", "--signal=CONT@1", *ENDLESS_JOB, PET_STOP_BEFORE_END="55")
     stopped(job, 1)
-    job.until(lambda: job.shown("Restarts") == "1", "it is queued again")
+    job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
 def test_each_task_of_a_node_may_be_a_replica(submit: Submit) -> None:
     job = submit("--nodes=1", "--ntasks-per-node=2", "train.sbatch", "--steps=200")
-    job.until(lambda: job.shown("JobState") == "COMPLETED", "it ends")
-    assert {replica for replica, *_ in job.said(ENDS)} == {"0", "1"}
+    job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends")
+    assert {replica for replica, *_ in job.log_matches(ENDS)} == {"0", "1"}
 
 
 def test_a_job_that_completes_training_exits_with_0(submit: Submit) -> None:
     job = submit("--nodes=1", "train.sbatch", "--steps=200")
-    job.until(lambda: job.shown("JobState") == "COMPLETED", "it ends")
+    job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends")
     assert job.shown("ExitCode") == "0:0"
-    assert {step for _, step, _, _ in job.said(ENDS)} == {"200"}
+    assert {step for _, step, _, _ in job.log_matches(ENDS)} == {"200"}
 
 
-def test_permanent_failure_is_not_requeued(submit: Submit, folder: Path) -> None:
-    (folder / "train.py").write_text("raise SystemExit(93)", encoding="utf-8")
+def test_permanent_failure_is_not_requeued(submit: Submit, directory: Path) -> None:
+    (directory / "train.py").write_text("raise SystemExit(93)", encoding="utf-8")
     job = submit("train.sbatch")
     job.until(lambda: job.shown("JobState") == "FAILED", "it fails")
     assert (job.shown("ExitCode"), job.shown("Restarts")) == ("93:0", "0")
 
 
-def test_elastic_group_continues_without_a_lost_node(submit: Submit, folder: Path) -> None:
-    (folder / "train.py").write_text(GROUP, encoding="utf-8")
+def test_elastic_group_continues_without_a_lost_node(submit: Submit, directory: Path) -> None:
+    (directory / "train.py").write_text(GROUP, encoding="utf-8")
     step = "srun --kill-on-bad-exit=0 --wait=0 procguard-run --from-slurm --nnodes 2:3 train.py"
     job = submit("--nodes=3", "--ntasks-per-node=1", "--output=group.log", f"--wrap={step}")
-    job.until(lambda: len(job.said(r"\d of 3$")) == 3, "three nodes are together")
+    job.until(lambda: len(job.log_matches(r"\d of 3$")) == 3, "three nodes are together")
     job.process(2, "procguard-run").kill()
-    job.until(lambda: len(job.said(r"\d of 2$")) == 2, "two go on")
-    (folder / "finished").touch()
-    job.until(lambda: job.shown("JobState") == "FAILED", "it ends")
+    job.until(lambda: len(job.log_matches(r"\d of 2$")) == 2, "two nodes continue")
+    (directory / "finished").touch()
+    job.until(lambda: job.shown("JobState") == "FAILED", "the job ends")
     assert job.shown("ExitCode") == "137:0", "the highest of all tasks"
 
 
-def test_stale_finished_marker_is_removed_when_training_starts(folder: Path) -> None:
-    finished = folder / "finished"
+def test_stale_finished_marker_is_removed_when_training_starts(directory: Path) -> None:
+    finished = directory / "finished"
     finished.touch()
     with Lighthouse("--port=0") as lighthouse:
         address = lighthouse.listening().address
         variables = {**os.environ, "PYTHONPATH": str(REPOSITORY), "PROCGUARD_LIGHTHOUSE": address}
         command = [sys.executable, "train.py", "--steps=1000000"]
-        with subprocess.Popen(command, cwd=folder, env=variables, stdout=subprocess.DEVNULL) as training:
+        with subprocess.Popen(command, cwd=directory, env=variables, stdout=subprocess.DEVNULL) as training:
             try:
-                until(lambda: not finished.exists(), "it knows that it has not finished")
+                until(lambda: not finished.exists(), "the stale marker is removed")
             finally:
                 training.kill()
 
 
 @pytest.mark.chaos
 def test_slurm_signal_before_the_time_limit_stops_and_requeues_the_job(submit: Submit) -> None:
-    job = submit("--time=2", "--signal=USR1@30", *WITHOUT_END, PET_STOP_BEFORE_END="0")
-    trains(job, 3)
-    job.until(lambda: job.said(ENDS), "Slurm sends the signal", within_s=150)
+    job = submit("--time=2", "--signal=USR1@30", *ENDLESS_JOB, PET_STOP_BEFORE_END="0")
+    wait_until_training(job, 3)
+    job.until(lambda: job.log_matches(ENDS), "Slurm sends the signal", within_s=150)
     stopped(job, 3)
-    job.until(lambda: job.shown("Restarts") == "1", "it is queued again")
+    job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
 @pytest.mark.chaos
 def test_a_killed_slurmstepd_affects_only_its_own_node(submit: Submit) -> None:
-    job = submit(*WITHOUT_END)
-    trains(job, 3)
+    job = submit(*ENDLESS_JOB)
+    wait_until_training(job, 3)
     agent, worker = job.process(2, "procguard-run"), job.process(2, "-u train.py")
     stepd = agent.parent()
     assert stepd is not None and "slurmstepd" in " ".join(stepd.cmdline())
     stepd.kill()
-    trains(job, 2)
-    job.until(lambda: not agent.is_running() and not worker.is_running(), "nothing of it runs on")
+    wait_until_training(job, 2)
+    job.until(lambda: not agent.is_running() and not worker.is_running(), "the node's processes have exited")
     job.signal("USR1")
     _, lost = stopped(job, 2)
     assert max(lost) <= 2
-    job.until(lambda: job.shown("Restarts") == "1", "it is queued again, though srun waits", within_s=200)
+    job.until(lambda: job.shown("Restarts") == "1", "the job is requeued despite srun", within_s=200)
 
 
 @pytest.mark.chaos
 @pytest.mark.skipif(bool(missing()), reason=missing())
-def test_job_survives_a_lost_node_and_is_requeued_if_the_first_node_is_lost(folder: Path) -> None:
+def test_job_survives_a_lost_node_and_is_requeued_if_the_first_node_is_lost(directory: Path) -> None:
     with running(slurmd_timeout_s=10) as own:
-        job = Job(own, folder, *WITHOUT_END)
-        trains(job, 3)
+        job = Job(own, directory, *ENDLESS_JOB)
+        wait_until_training(job, 3)
         own.lose(NODES[2])
-        job.until(lambda: job.shown("NumNodes") == "2", "Slurm knows", within_s=120)
-        trains(job, 2)
+        job.until(lambda: job.shown("NumNodes") == "2", "Slurm detects the loss", within_s=120)
+        wait_until_training(job, 2)
         own.lose(NODES[0])
-        job.until(lambda: job.shown("Restarts") == "1", "it is queued again", within_s=300)
+        job.until(lambda: job.shown("Restarts") == "1", "the job is requeued", within_s=300)
 
 
 @pytest.mark.chaos
 def test_replicas_option_starts_the_lighthouse_and_heals_a_killed_worker(
-    submit: Submit, folder: Path
+    submit: Submit, directory: Path
 ) -> None:
     command = "srun procguard-run --from-slurm --replicas 3 train.py --steps=1000000"
-    (folder / "replicas.sbatch").write_text(f"#!/bin/bash\n#SBATCH --nodes=3 --output=%x-%j.log\n{command}\n")
+    (directory / "replicas.sbatch").write_text(
+        f"#!/bin/bash\n#SBATCH --nodes=3 --output=%x-%j.log\n{command}\n"
+    )
     job = submit("replicas.sbatch")
-    trains(job, 3)
+    wait_until_training(job, 3)
     job.process(1, "-u train.py").kill()
-    job.until(lambda: len(job.said(r"\[replica 1\] replica 1 begins")) == 2, "the worker restarts")
-    trains(job, 3)
+    job.until(lambda: len(job.log_matches(r"\[replica 1\] replica 1 begins")) == 2, "the worker restarts")
+    wait_until_training(job, 3)
     job.signal("USR1")
-    job.until(lambda: len(job.said(f".*{ENDS}")) >= 3, "all replicas stop")
-    assert len({(step, weights) for _, step, _, weights in job.said(f".*{ENDS}")[:3]}) == 1
+    job.until(lambda: len(job.log_matches(f".*{ENDS}")) >= 3, "all replicas stop")
+    assert len({(step, weights) for _, step, _, weights in job.log_matches(f".*{ENDS}")[:3]}) == 1

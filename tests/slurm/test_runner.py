@@ -45,7 +45,7 @@ def start(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
             "--lighthouse=lighthouse:29510",
             *options,
         ]
-        with (tmp_path / "said").open("w") as said:
+        with (tmp_path / "log").open("w") as log:
             running = subprocess.Popen(
                 [
                     sys.executable,
@@ -57,7 +57,7 @@ def start(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
                 ],
                 cwd=tmp_path,
                 env={**cluster.environment, "PYTHONPATH": str(REPOSITORY)},
-                stderr=said,
+                stderr=log,
             )
         started.append(running)
         return running
@@ -70,27 +70,27 @@ def start(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
 
 
 def until(there: Callable[[], bool]) -> None:
-    give_up_at = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + DEADLINE_S
     while not there():
-        assert time.monotonic() < give_up_at
+        assert time.monotonic() < deadline
         time.sleep(0.05)
 
 
 def test_runner_keeps_replicas_running_until_training_completes(start: Start, tmp_path: Path) -> None:
-    said = tmp_path / "said"
+    log = tmp_path / "log"
     first = start()
     until((tmp_path / "runs-0").exists)
     until((tmp_path / "runs-1").exists)
     first.send_signal(signal.SIGTERM)
     assert first.wait(DEADLINE_S) == 143
-    assert "restart in 0 s: FAILED, exit code 137" in said.read_text()
-    assert "The jobs are still running. Rerun this command to resume monitoring" in said.read_text()
+    assert "restart in 0 s: FAILED, exit code 137" in log.read_text()
+    assert "The jobs are still running. Rerun this command to resume monitoring" in log.read_text()
     second = start()
-    until(lambda: "exit code 93" in said.read_text())
-    assert "Replica 0 is already running" in said.read_text()
+    until(lambda: "exit code 93" in log.read_text())
+    assert "Replica 0 is already running" in log.read_text()
     (tmp_path / "finished").touch()
     assert second.wait(DEADLINE_S) == 0
-    assert "succeeded: training is complete" in said.read_text()
+    assert "succeeded: training is complete" in log.read_text()
 
 
 def test_cancel_on_exit_cancels_the_jobs(start: Start, cluster: Cluster, tmp_path: Path) -> None:

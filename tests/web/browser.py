@@ -42,23 +42,23 @@ def chromium() -> Iterator[Any]:
 def page(browser: Any, **settings: Any) -> Iterator[Any]:
     """Yield a page in a new browser context.
 
-    ``page.complaints`` collects console errors and warnings, uncaught errors, and requests to other hosts.
+    ``page.problems`` collects console errors and warnings, uncaught errors, and requests to other hosts.
     """
     context = browser.new_context(**{"viewport": {"width": 1440, "height": 900}, **settings})
     fresh = context.new_page()
     fresh.set_default_timeout(DEADLINE_MS)
-    fresh.complaints = complaints = []
+    fresh.problems = problems = []
 
     def hear(message: Any) -> None:
         if message.type in ("error", "warning"):
-            complaints.append(f"{message.type}: {message.text}")
+            problems.append(f"{message.type}: {message.text}")
 
     def look(request: Any) -> None:
         if urlsplit(request.url).hostname not in ("127.0.0.1", None):
-            complaints.append(f"request to another host: {request.url}")
+            problems.append(f"request to another host: {request.url}")
 
     fresh.on("console", hear)
-    fresh.on("pageerror", lambda error: complaints.append(f"uncaught: {error}"))
+    fresh.on("pageerror", lambda error: problems.append(f"uncaught: {error}"))
     fresh.on("request", look)
     try:
         yield fresh

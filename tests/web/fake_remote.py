@@ -25,7 +25,7 @@ class FakeRemote:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self.known: dict[str, Registration] = {}
-        self.heard: list[Heartbeat] = []
+        self.heartbeats: list[Heartbeat] = []
         self.commands: dict[str, list[RemoteCommand]] = {}
         self.logs: dict[tuple[str, str], bytes] = {}
         self._callbacks: list[Callable[[str], None]] = []
@@ -53,7 +53,7 @@ class FakeRemote:
 
     def heartbeat(self, worker_id: str, heartbeat: Heartbeat) -> HeartbeatAnswer:
         self._registered(worker_id)
-        self.heard.append(heartbeat)
+        self.heartbeats.append(heartbeat)
         return self.answer(worker_id, heartbeat.received)
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:

@@ -32,10 +32,10 @@ class FakePageGuard(FakeCommands):
     def __init__(self, *workers: Mapping[str, Any]) -> None:
         super().__init__(*workers)
         self.written: dict[tuple[str, str], bytes] = {}
-        self.looks_count = 0
+        self.status_calls = 0
 
     def status(self) -> GuardSnapshot:
-        self.looks_count += 1
+        self.status_calls += 1
         return super().status()
 
     def read_log(self, id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
@@ -63,7 +63,7 @@ def fake_site(
         server.close()
 
 
-class LivelyGuard(FakePageGuard):
+class SimulatedGuard(FakePageGuard):
     """A fake guard whose workers respond to commands and occasionally fail."""
 
     def __init__(self, count: int) -> None:
@@ -145,7 +145,7 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=5000)
     parser.add_argument("--workers", type=int, default=20)
     arguments = parser.parse_args()
-    guard = LivelyGuard(arguments.workers)
+    guard = SimulatedGuard(arguments.workers)
     with fake_site(guard, port=arguments.port) as (url, _):
         print(f"{url}/  (Ctrl-C ends it)", flush=True)
         guard.live()

@@ -40,21 +40,21 @@ for batch in range(10 ** 6):
     time.sleep(0.7)
 """
 SHARDS = "import time\nfor shard in range(8):\n    print('shard', shard, flush=True)\n    time.sleep(1)"
-STORY_S = 100
+RUN_S = 100
 """The run time before the screenshots, which show about the last two minutes."""
 DEADLINE_S = 60
 
 
 @contextmanager
-def running(host: str, *command: str, folder: Path, **environ: str) -> Iterator[None]:
+def running(host: str, *command: str, directory: Path, **environ: str) -> Iterator[None]:
     """Run a program in a UTS namespace with the host name ``host``."""
     named = ["unshare", "--uts", "--user", "--map-root-user", "sh", "-c", 'hostname "$0" && exec "$@"']
     if os.geteuid() == 0:
         del named[2:4]
-    folder.mkdir(exist_ok=True)
+    directory.mkdir(exist_ok=True)
     variables = {**os.environ, "PYTHONPATH": str(REPOSITORY), "OPENBLAS_NUM_THREADS": "1", **environ}
-    with (folder / "said.log").open("wb") as said:
-        process = subprocess.Popen([*named, host, *command], cwd=folder, env=variables, stderr=said)
+    with (directory / "stderr.log").open("wb") as log:
+        process = subprocess.Popen([*named, host, *command], cwd=directory, env=variables, stderr=log)
         try:
             yield
         finally:
@@ -67,7 +67,7 @@ def python(code: str) -> list[str]:
 
 
 @contextmanager
-def cluster(folder: Path) -> Iterator[str]:
+def cluster(directory: Path) -> Iterator[str]:
     """Start a training job on three simulated machines, and yield the URL of its dashboard."""
     port, lighthouse = free_ports(), f"127.0.0.1:{free_ports()}"
     url = f"http://127.0.0.1:{port}"
@@ -85,21 +85,23 @@ def cluster(folder: Path) -> Iterator[str]:
         "recovery": {"stop_all_on_failure": False},
         "web": {"enabled": True, "port": port, "lighthouse": lighthouse},
     }
-    file = folder / "cluster.yaml"
+    file = directory / "cluster.yaml"
     file.write_text(yaml.safe_dump(settings))
     module = (sys.executable, "-m")
     names = {"PROCGUARD_LIGHTHOUSE": lighthouse}
     with ExitStack() as machines:
         port_flag = f"--port={lighthouse.rpartition(':')[2]}"
-        lighthouse_command = (*module, "procguard.lighthouse.cli", port_flag, f"--state-dir={folder}")
-        machines.enter_context(running("node-1", *lighthouse_command, folder=folder / "lighthouse"))
+        lighthouse_command = (*module, "procguard.lighthouse.cli", port_flag, f"--state-dir={directory}")
+        machines.enter_context(running("node-1", *lighthouse_command, directory=directory / "lighthouse"))
         guard = (*module, "procguard.main", "--config", str(file))
-        machines.enter_context(running("node-1", *guard, folder=folder / "guard", **names))
+        machines.enter_context(running("node-1", *guard, directory=directory / "guard", **names))
         wait(lambda: httpx.get(f"{url}/readyz").is_success)
         for k in (2, 3):
             options = ("--worker-id", f"train-{k}", "--manager-url", url, "--command", " ".join(TRAIN))
             launcher = (*module, "procguard.worker_launcher", *options, "--env", f"REPLICA_GROUP_ID={k}")
-            machines.enter_context(running(f"node-{k}", *launcher, folder=folder / f"node-{k}", **names))
+            machines.enter_context(
+                running(f"node-{k}", *launcher, directory=directory / f"node-{k}", **names)
+            )
         yield url
 
 
@@ -129,7 +131,7 @@ def take(page: Any, name: str) -> None:
     print(f"{file.relative_to(REPOSITORY)}: {file.stat().st_size >> 10} KiB")
 
 
-def tell(url: str, browser: Any) -> None:
+def run_scenario(url: str, browser: Any) -> None:
     """Run the failure scenario and take the screenshots."""
     begun = time.monotonic()
     wide = {"viewport": {"width": 1440, "height": 720}, "device_scale_factor": 1.5}
@@ -147,7 +149,7 @@ def tell(url: str, browser: Any) -> None:
         wait(lambda: all(worker(url, f"train-{k}")["state"] == "running" for k in range(4)))
         page.wait_for_timeout(40_000)
         os.kill(worker(url, "train-2")["pid"], signal.SIGKILL)
-        page.wait_for_timeout(max(0, STORY_S - (time.monotonic() - begun)) * 1000)
+        page.wait_for_timeout(max(0, RUN_S - (time.monotonic() - begun)) * 1000)
         wait(lambda: worker(url, "evaluate")["state"] == "exhausted")
         page.wait_for_timeout(2000)
         opened["dashboard-dark"].locator(".timeline .failure button").filter(has_text="train-2").click()
@@ -165,11 +167,11 @@ def main(arguments: Sequence[str]) -> None:
         sys.exit(reason)
     IMAGES.mkdir(exist_ok=True)
     with (
-        tempfile.TemporaryDirectory() as folder,
-        cluster(Path(folder)) as url,
+        tempfile.TemporaryDirectory() as directory,
+        cluster(Path(directory)) as url,
         browsers.chromium() as browser,
     ):
-        tell(url, browser)
+        run_scenario(url, browser)
 
 
 if __name__ == "__main__":

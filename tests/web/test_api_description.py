@@ -59,7 +59,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         assert guard.kill(signal.SIGTERM) == 0
 
 
-def hold(case: schemathesis.Case, url: str, is_known: bool) -> None:
+def check_case(case: schemathesis.Case, url: str, is_known: bool) -> None:
     """Send the request and validate the response against the schema.
 
     Args:
@@ -78,7 +78,7 @@ def hold(case: schemathesis.Case, url: str, is_known: bool) -> None:
 @schema.parametrize()
 @few
 def test_each_route_answers_as_described(case: schemathesis.Case, url: str, is_known: bool) -> None:
-    hold(case, url, is_known)
+    check_case(case, url, is_known)
 
 
 @pytest.mark.chaos
@@ -88,4 +88,4 @@ def test_each_route_answers_as_described(case: schemathesis.Case, url: str, is_k
 def test_each_route_answers_as_described_with_many_examples(
     case: schemathesis.Case, url: str, is_known: bool
 ) -> None:
-    hold(case, url, is_known)
+    check_case(case, url, is_known)

@@ -19,4 +19,4 @@ def test_the_api_docs_execute_a_route_without_external_requests() -> None:
         seen.get_by_placeholder("worker_id").fill("w0")
         seen.get_by_text("Execute", exact=True).click()
         seen.get_by_text('"changed": true').first.wait_for()
-        assert seen.complaints == []
+        assert seen.problems == []

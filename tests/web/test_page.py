@@ -23,15 +23,15 @@ from tests.lighthouse.running import Lighthouse, free_ports
 from tests.lighthouse.scenario import SETTINGS
 from tests.lighthouse.trainer import Trainer
 from tests.web import browser as browsers
-from tests.web.fake_site import FakePageGuard, LivelyGuard, fake_site
+from tests.web.fake_site import FakePageGuard, SimulatedGuard, fake_site
 
 pytestmark = pytest.mark.skipif(bool(browsers.missing()), reason=browsers.missing())
 
-APART = {"stop_all_on_failure": False}
+NO_STOP_ALL = {"stop_all_on_failure": False}
 IDLE = {"zombie_detection": False}
 CHANGES_COUNT = 6
 BUSY_SHARE_MAX = 0.5
-SPEAKS = python(
+PRINTS_ONCE = python(
     """
 import sys, time
 print("\\033[2mready\\033[0m", flush=True)
@@ -39,7 +39,7 @@ print("about to fail", file=sys.stderr, flush=True)
 time.sleep(10 ** 6)
 """
 )
-TALKS = python(
+PRINTS_FOREVER = python(
     """
 import sys, time
 print("<b>bold</b> is no tag \\033[31mred\\033[0m\\033]0;title\\007", flush=True)
@@ -55,8 +55,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Guard, str]
     """Yield a guard with three workers, and its URL."""
     port = free_ports()
     many = {"max_restarts": 100}
-    workers = [worker("a", TALKS, **many), worker("b", SPEAKS, **many), worker("c", SPEAKS, **many)]
-    sections = {"recovery": APART, "monitoring": IDLE, "web": {"enabled": True, "port": port}}
+    workers = [
+        worker("a", PRINTS_FOREVER, **many),
+        worker("b", PRINTS_ONCE, **many),
+        worker("c", PRINTS_ONCE, **many),
+    ]
+    sections = {"recovery": NO_STOP_ALL, "monitoring": IDLE, "web": {"enabled": True, "port": port}}
     with Guard(tmp_path_factory.mktemp("site"), workers, **sections) as guard:
         guard.start()
         guard.until_running("a", "b", "c")
@@ -70,7 +74,7 @@ def page(browser: Any, site: tuple[Guard, str]) -> Iterator[Any]:
         opened.goto(site[1])
         opened.get_by_role("heading", level=1).filter(has_text="3 of 3 workers running").wait_for()
         yield opened
-        assert opened.complaints == []
+        assert opened.problems == []
 
 
 def row(page: Any, name: str) -> Any:
@@ -99,7 +103,7 @@ def test_restart_and_kill_by_click(page: Any, site: tuple[Guard, str]) -> None:
     assert between != before
     row(page, "b").get_by_role("button", name="Kill b").click()
     page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
-    assert guard.until_running("b")["b"] == between, "asked, and not told"
+    assert guard.until_running("b")["b"] == between, "a canceled kill has no effect"
     row(page, "b").get_by_role("button", name="Kill b").click()
     page.get_by_role("dialog").get_by_role("button", name="Kill b").click()
     row(page, "b").get_by_text("killed").first.wait_for()
@@ -197,7 +201,7 @@ def test_the_dashboard_is_accessible(browser: Any, site: tuple[Guard, str], widt
                 for one in serious
             )
             assert page.evaluate("document.documentElement.scrollWidth") <= width
-        assert page.complaints == []
+        assert page.problems == []
 
 
 def test_dashboard_recovers_from_an_aborted_module_download(browser: Any, site: tuple[Guard, str]) -> None:
@@ -205,7 +209,7 @@ def test_dashboard_recovers_from_an_aborted_module_download(browser: Any, site: 
         page.route("**/static/store.js", lambda route: route.abort(), times=1)
         page.goto(site[1])
         row(page, "a").wait_for()
-        assert ["ERR_FAILED" in text for text in page.complaints] == [True]
+        assert ["ERR_FAILED" in text for text in page.problems] == [True]
 
 
 def test_the_state_column_fits_on_a_laptop_screen(browser: Any) -> None:
@@ -223,7 +227,7 @@ def test_the_state_column_fits_on_a_laptop_screen(browser: Any) -> None:
         page.goto(url)
         page.get_by_role("columnheader", name="Heartbeat").wait_for()
         age, host = (row(page, "w0").locator(cell).bounding_box() for cell in (".state-line .age", ".host"))
-        assert age["x"] + age["width"] < host["x"] + 8, "where the host's name begins"
+        assert age["x"] + age["width"] < host["x"] + 8, "the state does not overlap the host column"
 
 
 def test_the_dashboard_reports_a_lost_connection_and_reconnects(browser: Any, tmp_path: Path) -> None:
@@ -243,8 +247,8 @@ def test_the_dashboard_reports_a_lost_connection_and_reconnects(browser: Any, tm
             assert page.get_by_role("alert").count() == 0
             row(page, "a").filter(has_text=str(pid)).wait_for()
             page.locator(".timeline").get_by_text("adopted").first.wait_for()
-            refused = [text for text in page.complaints if "ERR_" not in text]
-            assert refused == [], "while nobody listens the browser says so itself"
+            refused = [text for text in page.problems if "ERR_" not in text]
+            assert refused == [], "only connection errors are expected"
 
 
 def test_a_standalone_lighthouse_shows_its_replicas_and_evicts_one(browser: Any, tmp_path: Path) -> None:
@@ -265,13 +269,13 @@ def test_a_standalone_lighthouse_shows_its_replicas_and_evicts_one(browser: Any,
             page.get_by_role("dialog").get_by_role("button", name="Kill a").click()
             page.locator(".timeline .failure").filter(has_text="a failed").wait_for()
             row(page, "a").filter(has_text="failed").wait_for()
-            assert page.complaints == []
+            assert page.problems == []
 
 
 @pytest.mark.chaos  # a slow machine may exceed the limit on the CPU share
 def test_500_workers_that_change_all_the_time_leave_the_browser_idle(browser: Any) -> None:
     """This measures the CPU time of the page's thread, which gets less CPU on a loaded machine."""
-    guard = LivelyGuard(500)
+    guard = SimulatedGuard(500)
     with fake_site(guard) as (url, _), browsers.page(browser) as page:
         page.goto(url)
         page.get_by_role("heading", level=1).filter(has_text="500 of 500 workers running").wait_for()
@@ -292,4 +296,4 @@ def test_500_workers_that_change_all_the_time_leave_the_browser_idle(browser: An
         last.scroll_into_view_if_needed()
         last.get_by_text(f"{600 + CHANGES_COUNT - 1} MiB").wait_for()
         assert (busy_s() - before_s) / (time.monotonic() - begun) < BUSY_SHARE_MAX
-        assert page.complaints == []
+        assert page.problems == []

@@ -66,7 +66,7 @@ def test_plots_conditions_and_stack_of_a_stalled_job(browser, width, scheme):
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         found = Axe().run(page).response["violations"]
         assert [one["id"] for one in found if one["impact"] in ("serious", "critical")] == []
-        assert page.complaints == []
+        assert page.problems == []
 
 
 def test_a_real_job_with_a_hung_replica_is_shown_as_stalled(browser, tmp_path):
@@ -91,4 +91,4 @@ def test_a_real_job_with_a_hung_replica_is_shown_as_stalled(browser, tmp_path):
         assert "goodput 100.0" not in page.locator(".jobs").inner_text()
         (tmp_path / "hang-b").unlink()
         page.locator(".jobs").filter(has_text="training for").wait_for()
-        assert page.complaints == []
+        assert page.problems == []

@@ -72,7 +72,7 @@ def test_a_log_is_still_followed_after_a_multiline_message(call: Call) -> None:
         log.lines = document.body.appendChild(document.createElement("div"));
         Object.assign(log.lines.style, { width: "100px", height: "60px", overflow: "auto" });
         log.add("a line that has begun");
-        log.say(all[0]);
+        log.addNote(all[0]);
         log.add("another one\\n");
         const found = [log.isAtEnd, log.lines.lastChild.textContent];
         log.lines.remove();
@@ -118,8 +118,8 @@ def test_adopting_a_worker_does_not_count_as_recovery_from_an_old_failure(call: 
 
 def test_a_failure_keeps_its_incident_when_the_replica_is_forgotten(call: Call) -> None:
     def incident(replica_id: str) -> dict[str, Any]:
-        told = {"key": f"i/{replica_id}", "at": AT + 0.3, "cause": {"words": "killed by SIGKILL"}}
-        return {**told, "job": "j", "replica_id": replica_id, "departure": False}
+        fields = {"key": f"i/{replica_id}", "at": AT + 0.3, "cause": {"words": "killed by SIGKILL"}}
+        return {**fields, "job": "j", "replica_id": replica_id, "departure": False}
 
     other = {"id": "b", "rank": {"job": "j", "member": {"replica_id": "1"}}}
     entries = call(
@@ -165,15 +165,15 @@ def test_workers_that_need_attention_are_sorted_first(call: Call) -> None:
 def test_a_short_wait_for_a_quorum_is_not_shown(call: Call) -> None:
     job = {"job_id": "j", "members": [{"step": 7}], "waiting": {"reason": "members_missing"}}
     on = {**job, "members": [{"step": 8}]}
-    looks = (
+    expression = (
         "((waits) => all.map(([job, now]) => waits.of([job], now)[0].waiting !== null))(new it.LongWaits())"
     )
     seen = [[job, 0], [job, 2], [job, 4], [on, 5], [on, 9]]
-    assert call("jobs.js", looks, *seen) == [False, False, True, False, True]
+    assert call("jobs.js", expression, *seen) == [False, False, True, False, True]
 
 
 def test_the_headline_ignores_a_brief_failure(call: Call) -> None:
     good, bad = {"tone": "good", "parts": ["2 run"]}, {"tone": "bad", "parts": [{"bad": "a failed"}]}
-    said = "((calm) => all.map((one) => calm.of(one).tone))(new it.CalmHeadline(() => {}))"
-    assert call("summary.js", said, good, bad, good) == ["good", "good", "good"]
-    assert call("summary.js", said, bad, good, bad) == ["bad", "good", "good"]
+    expression = "((calm) => all.map((one) => calm.of(one).tone))(new it.DebouncedHeadline(() => {}))"
+    assert call("summary.js", expression, good, bad, good) == ["good", "good", "good"]
+    assert call("summary.js", expression, bad, good, bad) == ["bad", "good", "good"]

@@ -80,18 +80,18 @@ class MockCommunicationAdapter(CommunicationAdapter):
     ) -> CommandAnswer:
         if getattr(self._in_callback, "now", False):
             raise UsageError("a heartbeat callback cannot send commands; use another thread")
-        given = json.loads(encode_arguments(command, arguments))
+        decoded = json.loads(encode_arguments(command, arguments))
         with self._lock:
             if not self._open:
                 return CommandAnswer(False, error="the adapter is closed")
             if worker_id not in self._registered:
                 return CommandAnswer(False, error=f"no worker {worker_id!r} is registered")
-            self.sent.append(Sent(worker_id, command, given))
+            self.sent.append(Sent(worker_id, command, decoded))
             callback = self._callbacks.get(worker_id)
         if callback is None:
             return CommandAnswer(True)
         try:
-            return CommandAnswer(True, json.loads(json.dumps(callback(command, given))))
+            return CommandAnswer(True, json.loads(json.dumps(callback(command, decoded))))
         except Exception as error:  # noqa: BLE001 - returned to the command's sender
             return CommandAnswer(False, error=f"{type(error).__name__}: {error}")
 

@@ -34,14 +34,15 @@ def make_adapter(config: GuardConfig) -> CommunicationAdapter:
     found = adapter_class(communication)
     arguments = _arguments(communication)
     if communication.adapter_type in BUILT_IN:
-        taken = inspect.signature(found).parameters
-        return found(**arguments, **{name: what for name, what in _beside(config).items() if name in taken})
+        accepted = inspect.signature(found).parameters
+        shared = {name: value for name, value in _shared_settings(config).items() if name in accepted}
+        return found(**arguments, **shared)
     try:
         return found(**arguments)
     except Exception as error:  # custom code may raise anything
         raise ConfigError(
-            f"{_named(communication)} could not be instantiated: {type(error).__name__}: {error}; check "
-            "communication.adapter_config and the constructor"
+            f"{_setting_text(communication)} could not be instantiated: {type(error).__name__}: {error}; "
+            "check communication.adapter_config and the constructor"
         ) from error
 
 
@@ -51,19 +52,19 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
     Raises:
         ConfigError: the class is missing, is not an adapter, or does not accept ``adapter_config``.
     """
-    named = _named(communication)
+    setting = _setting_text(communication)
     module_name, _, class_name = BUILT_IN.get(
         communication.adapter_type, communication.adapter_type
     ).partition(":")
-    module = _imported(module_name, named)
+    module = _import_module(module_name, setting)
     found = getattr(module, class_name, None)
     if found is None:
         raise ConfigError(
-            f"{named}: module {module_name} has no attribute {class_name}; check the class name"
+            f"{setting}: module {module_name} has no attribute {class_name}; check the class name"
         )
     if not (isinstance(found, type) and issubclass(found, CommunicationAdapter)):
         raise ConfigError(
-            f"{named} is not a CommunicationAdapter; subclass procguard.adapters.CommunicationAdapter"
+            f"{setting} is not a CommunicationAdapter; subclass procguard.adapters.CommunicationAdapter"
         )
     missing = sorted(found.__abstractmethods__)
     base = CommunicationAdapter
@@ -71,19 +72,19 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
         missing.insert(0, "send_command")
     if missing:
         raise ConfigError(
-            f"{named} must implement {', '.join(missing)}; see procguard.adapters.CommunicationAdapter"
+            f"{setting} must implement {', '.join(missing)}; see procguard.adapters.CommunicationAdapter"
         )
     try:
         inspect.signature(found).bind(**_arguments(communication))
     except TypeError as error:
         raise ConfigError(
-            f"{named} does not accept communication.adapter_config: {error}; the keys must match the "
+            f"{setting} does not accept communication.adapter_config: {error}; the keys must match the "
             "constructor's keyword arguments"
         ) from None
     return found
 
 
-def _beside(config: GuardConfig) -> dict[str, Any]:
+def _shared_settings(config: GuardConfig) -> dict[str, Any]:
     """Return settings from other sections. Each built-in adapter receives those that it accepts."""
     return {
         "heartbeat_interval_s": config.monitoring.interval,
@@ -92,29 +93,29 @@ def _beside(config: GuardConfig) -> dict[str, Any]:
     }
 
 
-def _named(communication: CommunicationConfig) -> str:
+def _setting_text(communication: CommunicationConfig) -> str:
     return f"communication.adapter_type = {communication.adapter_type!r}"
 
 
-def _imported(module_name: str, named: str) -> Any:
+def _import_module(module_name: str, setting: str) -> Any:
     try:
-        here = os.getcwd()
+        cwd = os.getcwd()
     except FileNotFoundError:  # removed while the guard was running
-        here = ""
-    added = here not in sys.path and "" not in sys.path
+        cwd = ""
+    added = cwd not in sys.path and "" not in sys.path
     if added:
-        sys.path.append(here)
+        sys.path.append(cwd)
     try:
         return import_module(module_name)
     except ModuleNotFoundError as error:
         raise ConfigError(
-            f"{named}: no module {error.name!r} in {here} or on sys.path; install it, or set PYTHONPATH"
+            f"{setting}: no module {error.name!r} in {cwd} or on sys.path; install it, or set PYTHONPATH"
         ) from None
     except Exception as error:  # a custom module may raise anything
-        raise ConfigError(f"{named}: import failed: {type(error).__name__}: {error}") from error
+        raise ConfigError(f"{setting}: import failed: {type(error).__name__}: {error}") from error
     finally:
         if added:
-            sys.path.remove(here)
+            sys.path.remove(cwd)
 
 
 def _arguments(communication: CommunicationConfig) -> dict[str, Any]:

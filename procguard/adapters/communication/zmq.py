@@ -46,7 +46,7 @@ LOST = "the connection to the workers was lost; see the guard's log for the caus
 _log = logging.getLogger(__name__)
 
 
-class _Waiting:
+class _PendingCommand:
     """A command that is waiting for its response."""
 
     def __init__(self) -> None:
@@ -95,13 +95,13 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         self._transport: LighthouseTransport | None = None
         self._thread: threading.Thread | None = None
         self._closing = False
-        self._ended = threading.Event()
+        self._exit_event = threading.Event()
         """Tells the current thread to exit after it has lost its transport. Each thread gets a new event."""
         self._assumed_alive: set[str] = set()
         """Workers that were connected when the transport was lost, and have not been started again since."""
         self._address = ""
         self._outbox: deque[_Outgoing] = deque()
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _PendingCommand] = {}
         # Start at a random number, because answers to a previous guard's commands may still arrive.
         self._numbers = count(int.from_bytes(os.urandom(6), "big"))
         self._legacy_workers: set[str] = set()
@@ -117,24 +117,24 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 transport = self._open_transport(self._host, self._port_base)
             except UsageError as error:
                 where = f"host {self._host!r}, port_base {self._port_base}"
-                remedy = (
+                hint = (
                     "possibly by another guard; stop it or choose another port_base (port_base + 1 is also "
                     "used)"
                 )
-                raise UsageError(f"communication.adapter_config: {where}: {error}; {remedy}") from None
+                raise UsageError(f"communication.adapter_config: {where}: {error}; {hint}") from None
             self._connections = WorkerConnections(
                 time.time_ns() // 1_000_000, transport.notice_port, self._settings
             )
             for worker_id in self._registered:
                 self._connections.register(worker_id)
-            self._ended.set()  # stop any previous thread that lost its transport
-            self._ended = threading.Event()
+            self._exit_event.set()  # stop any previous thread that lost its transport
+            self._exit_event = threading.Event()
             self._assumed_alive.clear()
             self._transport, self._closing = transport, False
             self._address = self._address_of(transport.port)
             self._thread = threading.Thread(
                 target=self._run,
-                args=(transport, self._connections, self._ended),
+                args=(transport, self._connections, self._exit_event),
                 name="procguard-workers",
                 daemon=True,
             )
@@ -144,7 +144,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         with self._lock:
             transport, thread = self._transport, self._thread
             self._closing = True
-            self._ended.set()
+            self._exit_event.set()
             if transport is not None:
                 transport.wake()
         if thread is not None and thread is not threading.current_thread():
@@ -178,10 +178,10 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         if threading.current_thread() is self._thread:
             raise UsageError("a heartbeat callback cannot send commands; use another thread")
         encoded = _encoded(command, arguments)
-        waiting, number = _Waiting(), next(self._numbers)
+        waiting, number = _PendingCommand(), next(self._numbers)
         with self._lock:
-            if (refusal := self._refusal(worker_id)) or self._transport is None:
-                return CommandAnswer(False, error=refusal)
+            if (rejection := self._rejection_reason(worker_id)) or self._transport is None:
+                return CommandAnswer(False, error=rejection)
             self._waiting[number] = waiting
             self._outbox.append(_Outgoing(worker_id, Command(number, command, encoded)))
             self._transport.wake()
@@ -219,7 +219,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
     def environment(self, worker_id: str) -> dict[str, str]:
         return {"PROCGUARD_GUARD": self.address, "PROCGUARD_WORKER_ID": worker_id}
 
-    def _refusal(self, worker_id: str) -> str:
+    def _rejection_reason(self, worker_id: str) -> str:
         """Return why a command cannot be sent, or an empty string if it can."""
         if self._closing:
             return "the adapter is closed"
@@ -238,7 +238,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
     # --- the transport thread -----------------------------------------------------------------------
 
     def _run(
-        self, transport: LighthouseTransport, connections: WorkerConnections, ended: threading.Event
+        self, transport: LighthouseTransport, connections: WorkerConnections, exit_event: threading.Event
     ) -> None:
         connected: list[str] = []
         try:
@@ -259,7 +259,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 waiting.done.set()
             self._outbox.clear()
         transport.close()
-        while connected and not ended.wait(WAIT_S_MAX):
+        while connected and not exit_event.wait(WAIT_S_MAX):
             with self._lock:
                 assumed_alive = sorted(self._assumed_alive)
             for worker_id in assumed_alive:
@@ -283,7 +283,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 peer = connections.peer_of(outgoing.worker_id)
             if peer is None or not transport.send(peer, GUARD.encode(outgoing.command)):
                 error = f"worker {outgoing.worker_id!r} is no longer connected"
-                self._answered(outgoing.command.number, CommandAnswer(False, error=error))
+                self._complete(outgoing.command.number, CommandAnswer(False, error=error))
 
     def _receive(self, transport: LighthouseTransport, connections: WorkerConnections, frame: Frame) -> None:
         try:
@@ -292,29 +292,29 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             self._warn(f"a frame was dropped: {error}")
             return
         reply: FromGuard | None = None
-        beats = None
+        sender_id = None
         with self._lock:
             if isinstance(message, Heartbeat):
                 known = connections.heartbeat(frame.peer, message)
-                beats, reply = (known, None) if isinstance(known, str) else (None, known)
+                sender_id, reply = (known, None) if isinstance(known, str) else (None, known)
             elif isinstance(message, Hello):
                 reply = connections.hello(frame.peer, message)
-                beats = message.replica_id if isinstance(reply, Welcome) else None
+                sender_id = message.replica_id if isinstance(reply, Welcome) else None
         if isinstance(message, Hello) and is_legacy(frame.payload):
             # The worker keeps repeating its Hello, which still counts as a heartbeat.
             reply = reject_legacy("worker", message)
-            if beats is not None and beats not in self._legacy_workers:
-                self._legacy_workers.add(beats)
+            if sender_id is not None and sender_id not in self._legacy_workers:
+                self._legacy_workers.add(sender_id)
                 _log.warning("%s", reply.text)
         if reply is not None:
             level = message.capability_level if isinstance(message, Hello) else 0
             transport.send(frame.peer, GUARD.encode(reply, level))
-        if beats is not None:
-            self._report_heartbeats(beats)
+        if sender_id is not None:
+            self._report_heartbeats(sender_id)
         if isinstance(message, Answer):
-            self._answered(message.number, _decoded(message))
+            self._complete(message.number, _decoded(message))
 
-    def _answered(self, number: int, answer: CommandAnswer) -> None:
+    def _complete(self, number: int, answer: CommandAnswer) -> None:
         with self._lock:
             waiting = self._waiting.get(number)
         if waiting is not None and not waiting.done.is_set():

@@ -18,11 +18,11 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 
 from procguard.adapters.torch.trainer_manager import is_there
 
-OURS = "procguard"
+MANAGER_KEY = "procguard"
 """The checkpoint key of the Manager's state."""
 
 
-class WholeFiles(TorchCheckpointIO):
+class AtomicCheckpointIO(TorchCheckpointIO):
     """Writes each checkpoint under a temporary name, and renames it when it is complete."""
 
     def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
@@ -40,13 +40,13 @@ class WholeFiles(TorchCheckpointIO):
 
 def is_written(path: Any, state: dict[str, int]) -> bool:
     """Return whether the checkpoint at ``path`` was saved with this Manager state."""
-    return is_there(Path(path)) and _state_in(str(path), os.stat(path).st_mtime_ns) == state
+    return is_there(Path(path)) and _read_manager_state(str(path), os.stat(path).st_mtime_ns) == state
 
 
 @lru_cache(maxsize=16)
-def _state_in(path: str, written_at: int) -> Any:
+def _read_manager_state(path: str, written_at: int) -> Any:
     """Return the Manager state in a checkpoint without reading its weights. ``written_at`` keys the cache."""
     try:
-        return torch.load(path, "cpu", mmap=True, weights_only=False).get(OURS)
+        return torch.load(path, "cpu", mmap=True, weights_only=False).get(MANAGER_KEY)
     except Exception:  # noqa: BLE001  # an unreadable or just replaced file counts as not written
         return None

@@ -26,7 +26,7 @@ from lightning.pytorch.strategies import ParallelStrategy, SingleDeviceStrategy
 from lightning.pytorch.trainer import call
 from torch import Tensor
 
-from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles
+from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, AtomicCheckpointIO
 from procguard.client.checkpoint.shards import local
 
 STEPPED = "batches_that_stepped"
@@ -79,13 +79,13 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
     @property
     def checkpoint_io(self) -> Any:
         if self._checkpoint_io is None:
-            self._checkpoint_io = WholeFiles()
+            self._checkpoint_io = AtomicCheckpointIO()
         return super().checkpoint_io
 
     @checkpoint_io.setter
     def checkpoint_io(self, plugin: Any) -> None:
         if getattr(plugin, "checkpoint_io", plugin) is None:  # usually an AsyncCheckpointIO
-            plugin.checkpoint_io = WholeFiles()
+            plugin.checkpoint_io = AtomicCheckpointIO()
         self._checkpoint_io = plugin
 
 
@@ -135,7 +135,7 @@ class TrainingLoops:
             for counters in self._at_step[EPOCHS].values():
                 counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
 
-    def begin_step_again(self) -> None:
+    def rewind_step(self) -> None:
         """Rewind the ``zero_grad`` counter after a failed step, so that it stays equal on all replicas."""
         optimizer = self._epoch.automatic_optimization.optim_progress.optimizer
         optimizer.zero_grad.load_state_dict(self._at_step[OPTIMIZER]["optimizer"]["zero_grad"])
@@ -151,7 +151,9 @@ class TrainingLoops:
     def validation_metrics(self) -> set[str]:
         """Return the names that validations have logged, including those before this replica healed."""
         for each in self._epoch.val_loop._results.values():
-            self._validation_metrics.update(_named(each.meta, on_step) for on_step in (None, True, False))
+            self._validation_metrics.update(
+                _metric_name(each.meta, on_step) for on_step in (None, True, False)
+            )
         return self._validation_metrics
 
     def monitors_training(self, reader: Any, is_plateau: bool) -> bool:
@@ -170,21 +172,21 @@ class TrainingLoops:
         """Return the counters as they were when the step began."""
         return self._at_step
 
-    def load_state_dict(self, theirs: dict[str, Any]) -> None:
+    def load_state_dict(self, peer: dict[str, Any]) -> None:
         """Load the counters of a replica in the same step, and add the local progress within this step."""
         counted = self._counters()
         for name, progress in self._progress.items():
-            progress.load_state_dict(_sum(theirs[name], counted[name], self._at_step[name]))
+            progress.load_state_dict(_rebase_counters(peer[name], counted[name], self._at_step[name]))
         self._epoch._batches_that_stepped = (
-            theirs[STEPPED] + self._epoch._batches_that_stepped - self._at_step[STEPPED]
+            peer[STEPPED] + self._epoch._batches_that_stepped - self._at_step[STEPPED]
         )
-        self._at_step = theirs
+        self._at_step = peer
 
     def healing_state(self) -> dict[str, Any]:
         """Return the replicated checkpoint entries, the metrics, and the counters from ``state_dict``."""
         state: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
         return {name: part for name, part in state.items() if name not in NOT_HEALED} | {
-            OURS: self.state_dict(),
+            MANAGER_KEY: self.state_dict(),
             METRICS: dict(self._trainer._logger_connector._callback_metrics),
             VALIDATED: sorted(self.validation_metrics()),
         }
@@ -205,10 +207,10 @@ class TrainingLoops:
         """Load the result of ``resuming_state`` or ``healing_state`` before the first epoch."""
         self._at_step = self._counters()
         self.load(state)
-        epochs = state[OURS][EPOCHS]["total"]
-        self._resumed = state[OURS] if epochs["started"] > epochs["processed"] else None
+        epochs = state[MANAGER_KEY][EPOCHS]["total"]
+        self._resumed = state[MANAGER_KEY] if epochs["started"] > epochs["processed"] else None
 
-    def leave_signals_alone(self) -> None:
+    def remove_sigterm_handler(self) -> None:
         """Undo Lightning's SIGTERM handler, which would exit without waiting for the other ranks."""
         self._trainer._signal_connector.teardown()
 
@@ -221,7 +223,7 @@ class TrainingLoops:
             call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
             self.load(state)  # reload, because the peer's state already includes the hooks' changes
 
-    def start_batch_again(self, batch: Any, ahead: int) -> None:
+    def call_batch_start_hooks(self, batch: Any, ahead: int) -> None:
         """Call the ``on_train_batch_start`` hooks for the batch at index ``batch_idx - ahead``."""
         arguments = "on_train_batch_start", batch, self._epoch.batch_idx - ahead
         call._call_callback_hooks(self._trainer, *arguments)
@@ -235,8 +237,8 @@ class TrainingLoops:
             state = state | {"state_dict": live}
         trainer, connector = self._trainer, self._trainer._checkpoint_connector
         for callback in trainer.checkpoint_callbacks:  # all replicas use the same directory
-            if "dirpath" in (theirs := state["callbacks"].get(callback.state_key, {})):
-                callback.dirpath = theirs["dirpath"]
+            if "dirpath" in (peer := state["callbacks"].get(callback.state_key, {})):
+                callback.dirpath = peer["dirpath"]
             callback._last_global_step_saved = state["global_step"]  # prevents a second save mid-step
         connector._loaded_checkpoint = state
         connector.restore_datamodule()
@@ -253,7 +255,7 @@ class TrainingLoops:
         connector._loaded_checkpoint = {}
         trainer._logger_connector._callback_metrics.update(state[METRICS])
         self._validation_metrics = set(state.get(VALIDATED, ()))
-        self.load_state_dict(state[OURS])
+        self.load_state_dict(state[MANAGER_KEY])
 
     def patch_callbacks(
         self,
@@ -299,14 +301,14 @@ class TrainingLoops:
         """Return the training loaders of the current epoch."""
         return [*self._fit._combined_loader.flattened]
 
-    def do_not_read_ahead(self) -> None:
+    def disable_prefetching(self) -> None:
         """Disable the prefetching with which Lightning finds the last batch of a loader without a length.
 
-        The next batch is known only after the current step, so ``tell_last`` marks the last one instead.
+        The next batch is known only after the current step, so ``set_last_batch`` marks the last one instead.
         """
         self._fit._data_fetcher.prefetch_batches = 0
 
-    def tell_last(self, is_last: bool) -> None:
+    def set_last_batch(self, is_last: bool) -> None:
         """Set whether the batch just fetched ends the data's epoch. Lightning's epoch may end earlier."""
         fetcher, progress, trainer = self._fit._data_fetcher, self._epoch.batch_progress, self._fit.trainer
         if fetcher.length is not None:  # the length is limit_train_batches
@@ -336,7 +338,7 @@ class TrainingLoops:
         return Closure(loop._make_step_fn(arguments), loop._make_backward_fn(optimizer))()
 
     def _counters(self) -> dict[str, Any]:
-        found = {name: _numbers(progress) for name, progress in self._progress.items()}
+        found = {name: _fast_state_dict(progress) for name, progress in self._progress.items()}
         return found | {STEPPED: self._epoch._batches_that_stepped}
 
 
@@ -354,7 +356,7 @@ class SharedMetrics(ExperimentWriter):
         super().save()
 
 
-def share_folder(trainer: Any) -> None:
+def share_log_directory(trainer: Any) -> None:
     """Let this replica share a log directory without deleting or rejecting the files of other replicas."""
     from lightning.pytorch.cli import SaveConfigCallback
 
@@ -402,27 +404,27 @@ def _progress(loop: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
 def _logged(results: Any, metric: str) -> list[Any]:
     """Return the metadata of the results logged as ``metric``. With several loaders, names have a suffix."""
     logged = [each.meta for each in results.values()]
-    return [each for each in logged if metric in map(partial(_named, each), (None, True, False))]
+    return [each for each in logged if metric in map(partial(_metric_name, each), (None, True, False))]
 
 
-def _named(meta: Any, on_step: bool | None) -> str:
+def _metric_name(meta: Any, on_step: bool | None) -> str:
     suffix = f"/dataloader_idx_{meta.dataloader_idx}" if meta.add_dataloader_idx else ""
     name: str = meta.name if on_step is None else meta.forked_name(on_step)
     return name if meta.dataloader_idx is None else name + suffix
 
 
-def _numbers(progress: Any) -> dict[str, Any]:
+def _fast_state_dict(progress: Any) -> dict[str, Any]:
     """Return ``progress.state_dict()`` about four times faster, because this runs in every step."""
     return {
-        name: _numbers(value) if isinstance(value, _BaseProgress) else value
+        name: _fast_state_dict(value) if isinstance(value, _BaseProgress) else value
         for name, value in vars(progress).items()
     }
 
 
-def _sum(theirs: Any, ours: Any, ours_before: Any) -> Any:
-    """Return the peer's counters plus the increase of the local counters since ``ours_before``."""
-    if isinstance(ours, dict):
-        return {name: _sum(theirs[name], ours[name], ours_before[name]) for name in ours}
-    if isinstance(ours, bool):
-        return theirs if ours == ours_before else ours
-    return theirs + ours - ours_before
+def _rebase_counters(peer: Any, current: Any, at_step_start: Any) -> Any:
+    """Return the peer's counters plus the increase of the local counters since ``at_step_start``."""
+    if isinstance(current, dict):
+        return {name: _rebase_counters(peer[name], current[name], at_step_start[name]) for name in current}
+    if isinstance(current, bool):
+        return peer if current == at_step_start else current
+    return peer + current - at_step_start

@@ -18,14 +18,20 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from procguard.adapters.lightning.checkpoint_file import OURS, is_written
-from procguard.adapters.lightning.internals import METRICS, TRAINED, VALIDATED, TrainingLoops, share_folder
+from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, is_written
+from procguard.adapters.lightning.internals import (
+    METRICS,
+    TRAINED,
+    VALIDATED,
+    TrainingLoops,
+    share_log_directory,
+)
 from procguard.adapters.lightning.job_metrics import average_metrics
 from procguard.adapters.lightning.log_directories import LogDirectories
 from procguard.adapters.lightning.ranks import ReplicaStrategy
-from procguard.adapters.lightning.refusals import COUNTED_IN_BATCHES, refuse_what_cannot_work
 from procguard.adapters.lightning.step_count import count_steps
 from procguard.adapters.lightning.train_loader import TrainLoader
+from procguard.adapters.lightning.unsupported_options import COUNTED_IN_BATCHES, reject_unsupported_options
 from procguard.adapters.torch import TrainingManager
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.generator_order import generator_seed
@@ -59,7 +65,7 @@ ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "lr_schedulers")]
 _log = logging.getLogger(__name__)
 
 
-class _StepVoided(Exception):
+class _StepNotCommitted(Exception):
     """The step did not commit. Raised from the closure, before the optimizer has changed anything."""
 
 
@@ -124,7 +130,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._loaders: list[TrainLoader] = []
         self._batch: Any = None
         """During a retry, the batch that replaces the one Lightning passes to ``training_step``."""
-        self._is_repeating = False
+        self._is_retrying = False
         """Whether the current step failed to commit and is being retried."""
         self._has_healed = False
         """Whether a peer's state was loaded after the hooks of the current batch."""
@@ -144,7 +150,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         super().setup_environment()
         trainer = self._trainer
         self._log_directories = LogDirectories([] if self._replica.rank else trainer.loggers)
-        share_folder(trainer)
+        share_log_directory(trainer)
         if not trainer.training:
             return
         if not self.lightning_module.automatic_optimization:
@@ -152,9 +158,9 @@ class ProcGuardStrategy(ReplicaStrategy):
                 "ProcGuardStrategy requires automatic_optimization=True to retry uncommitted steps; for "
                 "manual optimization, see docs/guides/custom-loop.md"
             )
-        refuse_what_cannot_work(trainer)
-        parts = trainer.accumulate_grad_batches
-        reject_accumulation(self._replica.global_batch_size, "accumulate_grad_batches", parts)
+        reject_unsupported_options(trainer)
+        accumulation_steps = trainer.accumulate_grad_batches
+        reject_accumulation(self._replica.global_batch_size, "accumulate_grad_batches", accumulation_steps)
         self._loops, self._counted_steps, self._is_in_epochs = TrainingLoops(trainer), None, False
         self._manager = self._replica.join(
             self._heal, self._healing_state, self.root_device, ["callbacks", METRICS, VALIDATED, LOGGERS]
@@ -187,14 +193,16 @@ class ProcGuardStrategy(ReplicaStrategy):
         settings, arguments = TrainerSettings.read(), self._replica.arguments
         if self._replicas or settings.num_replica_groups:
             return self._replicas or self.manager.expected_replicas
-        least: int = arguments["min_replica_size"]
-        if self._counted_steps is None and not is_alone(settings, arguments.get("lighthouse_addr"), least):
+        min_replicas: int = arguments["min_replica_size"]
+        if self._counted_steps is None and not is_alone(
+            settings, arguments.get("lighthouse_addr"), min_replicas
+        ):
             _log.warning(
                 "estimated_stepping_batches assumes %d replica(s). With more, training ends before the "
                 "schedule does; pass replicas or global_batch_size to ProcGuardStrategy",
-                least,
+                min_replicas,
             )
-        return least
+        return min_replicas
 
     def wrap_model(self, model: Any) -> Any:
         self._replica.synchronize(model)
@@ -203,10 +211,10 @@ class ProcGuardStrategy(ReplicaStrategy):
     def on_train_start(self) -> None:
         """Load the newest state from a checkpoint or a peer, before the first epoch's hooks."""
         self._loops.patch_callbacks(self._stop_all, self._is_taken, partial(average_metrics, self.manager))
-        self._continue_data()
+        self._restore_data_position()
         if self.manager.has_checkpoints:
             if self.manager.stops_on_sigterm:
-                self._loops.leave_signals_alone()
+                self._loops.remove_sigterm_handler()
             ranks, loader = tuple(range(self._replica.ranks)), self._loaders[0].loader
             trained = ModelState(self.lightning_module, self.optimizers[0], ranks)
             rest = StateFns(self._resume, lambda: self._loops.resuming_state() | self._logger_state())
@@ -222,15 +230,15 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._is_in_epochs = True
         self._trainer.should_stop |= self._trainer.global_step >= self._last_step
 
-    def _continue_data(self) -> None:
+    def _restore_data_position(self) -> None:
         saved, self._resumed = self._resumed, None
         if saved is None and not self._loops.epochs_done:
             return
-        if saved is None or OURS not in saved:  # earlier fit() or another strategy: start an epoch
+        if saved is None or MANAGER_KEY not in saved:  # earlier fit() or another strategy: start an epoch
             order = self._loaders[0].loader.sampler.order
             batches = -(-self._loops.epochs_done * order.dataset_size // order.share_size)
-            saved = {OURS: {"step": self._trainer.global_step, "batches_committed": batches}}
-        resume(self.manager, saved[OURS])
+            saved = {MANAGER_KEY: {"step": self._trainer.global_step, "batches_committed": batches}}
+        resume(self.manager, saved[MANAGER_KEY])
         for each, position in zip(self._loaders, saved.get(DATA) or repeat({}), strict=False):
             each.loader.load_state_dict(position)
 
@@ -252,10 +260,10 @@ class ProcGuardStrategy(ReplicaStrategy):
     def process_dataloader(self, dataloader: Any) -> Any:
         if not self._trainer.training:
             return dataloader  # every replica validates on the full data, so the results agree
-        parts = self._trainer.accumulate_grad_batches
+        accumulation_steps = self._trainer.accumulate_grad_batches
         has_generator = isinstance(dataloader, DataLoader) and generator_seed(dataloader) is not None
         seed = self._seed or (None if has_generator else 0)
-        elastic = self._replica.loader(self.manager, dataloader, seed, parts)
+        elastic = self._replica.loader(self.manager, dataloader, seed, accumulation_steps)
         if elastic.is_streaming and self._trainer.reload_dataloaders_every_n_epochs:
             raise UsageError(
                 "reloading an IterableDataset loses its position; set reload_dataloaders_every_n_epochs=0"
@@ -264,7 +272,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     def _begin_epoch(self) -> None:
         self._loaders = self._loops.loaders()  # the Trainer may have reloaded them
-        self._loops.do_not_read_ahead()
+        self._loops.disable_prefetching()
         if self._has_global_batch and len(self._loaders) > 1:
             raise UsageError(
                 f"global_batch_size requires one training data loader (got {len(self._loaders)}); combine "
@@ -272,7 +280,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             )
 
     def _before_batch(self) -> None:
-        if not self._is_repeating and not self.manager.is_in_step():
+        if not self._is_retrying and not self.manager.is_in_step():
             self._loops.begin_step()
 
     def _after_batch(self) -> None:
@@ -281,7 +289,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         epochs = min(each.epochs_after_step for each in self._loaders)
         is_last_of_step = self._has_global_batch or self._has_all_batches
         ends_epoch = epochs > self._loops.epochs_done or self._ends_schedule
-        self._loops.tell_last(is_last_of_step and ends_epoch)
+        self._loops.set_last_batch(is_last_of_step and ends_epoch)
 
     @property
     def _ends_schedule(self) -> bool:
@@ -328,16 +336,16 @@ class ProcGuardStrategy(ReplicaStrategy):
                 try:
                     vote = partial(self._vote, closure, optimizer)
                     return super().optimizer_step(optimizer, vote, model, **kwargs)
-                except _StepVoided:
+                except _StepNotCommitted:
                     self.manager.exit_if_stopped()
                     if self.manager.should_stop():  # another quorum may never form
                         self._trainer.should_stop = True
                         raise StopIteration from None  # ends Lightning's loops
-                    self._is_repeating = True
-                    self._loops.begin_step_again()
-                    self._batch = self._begin_again(optimizer)
+                    self._is_retrying = True
+                    self._loops.rewind_step()
+                    self._batch = self._retry_step(optimizer)
         finally:
-            self._batch, self._is_repeating = None, False
+            self._batch, self._is_retrying = None, False
 
     def _vote(self, closure: Callable[[], Any], optimizer: Any) -> Any:
         loss, self._batch = closure(), None
@@ -348,10 +356,10 @@ class ProcGuardStrategy(ReplicaStrategy):
                 "training_step returned None, but the other replicas need its gradients; return a loss for "
                 "every batch"
             )
-        self._refuse_own_metrics()
+        self._reject_replica_local_metrics()
         self._writer.flush()
         if not self.manager.should_commit():
-            raise _StepVoided
+            raise _StepNotCommitted
         self.model.step_counted()
         self._log_directories.has_logged = True
         self._trainer.should_stop |= self._ends_schedule
@@ -371,22 +379,22 @@ class ProcGuardStrategy(ReplicaStrategy):
         if self._manager is not None:
             self._loops.has_validated = True
 
-    def _refuse_own_metrics(self) -> None:
+    def _reject_replica_local_metrics(self) -> None:
         """Reject plateau schedulers and early stopping if replicas could reach different decisions."""
         plateaus = [each for each in self.lr_scheduler_configs if each.reduce_on_plateau]
         for each in (*plateaus, *self._trainer.early_stopping_callbacks):
             is_plateau = each in plateaus
-            who = "ReduceLROnPlateau" if is_plateau else "EarlyStopping"
+            component = "ReduceLROnPlateau" if is_plateau else "EarlyStopping"
             if self._loops.validates_by_time:
                 raise UsageError(
-                    f"{who} does not support a time-based val_check_interval, because replicas would "
+                    f"{component} does not support a time-based val_check_interval, because replicas would "
                     "validate at different steps; specify a number of batches: "
                     f"Trainer({COUNTED_IN_BATCHES['val_check_interval']})"
                 )
             if self._loops.monitors_training(each, is_plateau):
                 raise UsageError(
-                    f"{who} monitors {each.monitor!r}, a training metric that differs between replicas. "
-                    "Monitor a metric that validation_step logs"
+                    f"{component} monitors {each.monitor!r}, a training metric that differs between "
+                    "replicas. Monitor a metric that validation_step logs"
                 )
 
     def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
@@ -398,14 +406,14 @@ class ProcGuardStrategy(ReplicaStrategy):
             )
         return super().all_gather(tensor, *args, **kwargs)
 
-    def _begin_again(self, optimizer: Any) -> Any:
+    def _retry_step(self, optimizer: Any) -> Any:
         """Restart the step, and return the batch for Lightning's closure."""
         self._writer.flush()
         self._batch, ahead = None, self._trainer.accumulate_grad_batches
         while True:
             batch, ahead = self._loops.fetch(), ahead - 1
             if self._has_healed:  # the hooks ran for an earlier step
-                self._loops.start_batch_again(batch, ahead)
+                self._loops.call_batch_start_hooks(batch, ahead)
             if self._has_global_batch or self._has_all_batches:
                 self._has_healed = False
                 return batch
@@ -439,7 +447,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             if not self.is_global_zero:
                 warn_of_nothing_saved(filepath)
             return
-        checkpoint[OURS] = self._manager.state_dict()
+        checkpoint[MANAGER_KEY] = self._manager.state_dict()
         checkpoint[DATA] = [each.loader.state_dict() for each in self._loaders]
         self._writer.save(
             filepath, partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)

@@ -106,8 +106,8 @@ class LighthouseBackend(RendezvousHandler):
         _log.info(
             "Round %d of run %s: node %d of %d", joined.number, self.get_run_id(), joined.group_rank, nodes
         )
-        meet_at = RendezvousStoreInfo(joined.master_addr, joined.master_port)
-        return RendezvousInfo(RoundStore(self._rendezvous, nodes), joined.group_rank, nodes, meet_at)
+        store_info = RendezvousStoreInfo(joined.master_addr, joined.master_port)
+        return RendezvousInfo(RoundStore(self._rendezvous, nodes), joined.group_rank, nodes, store_info)
 
     def num_nodes_waiting(self) -> int:
         """Return 1 if the round was canceled, which makes the agent restart its workers, or else 0."""

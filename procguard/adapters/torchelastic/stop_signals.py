@@ -30,13 +30,13 @@ def on_stop_signal(call: Callable[[], None]) -> None:
         return
     reader, writer = socket.socketpair()
     writer.setblocking(False)
-    _keep_from_children()
+    _disable_wakeup_fd_after_fork()
     signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
     threading.Thread(target=_wait, args=(reader, writer, call), name="procguard-signals", daemon=True).start()
 
 
 @cache
-def _keep_from_children() -> None:
+def _disable_wakeup_fd_after_fork() -> None:
     """Disable the wakeup descriptor in forked children. Registered only once.
 
     Otherwise, a signal to a forked worker (``start_method="fork"``) would look like a stop of this node.

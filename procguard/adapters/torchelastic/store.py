@@ -56,7 +56,7 @@ class RoundStore(Store):
         if keys[0].startswith(ROLE):
             self._role = json.loads(contents[0])
         try:
-            self._ask(StoreOperation.SET, keys, contents)
+            self._request(StoreOperation.SET, keys, contents)
         except RoundOver as over:
             _log.info("Skipped writing %s: %s", keys[0], over)
 
@@ -65,17 +65,17 @@ class RoundStore(Store):
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         try:
-            return list(self._ask(StoreOperation.GET, keys)[0])
+            return list(self._request(StoreOperation.GET, keys)[0])
         except RoundOver as over:
             _log.info("The round was canceled before its workers started: %s", over)
-            return [self._stand_in(key, over) for key in keys]
+            return [self._placeholder(key, over) for key in keys]
 
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
             self._rendezvous.finished(for_good=True)
             return 0  # never the node count, because the lighthouse tracks the barrier
         try:
-            return self._ask(StoreOperation.ADD, [key], amount=amount)[1]
+            return self._request(StoreOperation.ADD, [key], amount=amount)[1]
         except RoundOver as over:
             raise DistStoreError(str(over)) from None
 
@@ -85,7 +85,7 @@ class RoundStore(Store):
             self._await_success()
             return
         try:
-            self._ask(StoreOperation.GET, keys, timeout_s=timeout_s)
+            self._request(StoreOperation.GET, keys, timeout_s=timeout_s)
         except RoundOver as over:
             raise DistStoreError(str(over)) from None
 
@@ -100,7 +100,7 @@ class RoundStore(Store):
         except LighthouseUnreachable as error:
             raise SystemExit(str(error)) from None
 
-    def _ask(
+    def _request(
         self,
         operation: StoreOperation,
         keys: list[str],
@@ -116,7 +116,7 @@ class RoundStore(Store):
         except TimeoutError as error:
             raise DistStoreError(str(error)) from None
 
-    def _stand_in(self, key: str, over: RoundOver) -> bytes:
+    def _placeholder(self, key: str, over: RoundOver) -> bytes:
         """Return a placeholder that keeps torch's agent running, assuming that all nodes match this one."""
         _, _, rank = key.rpartition("/")
         workers = self._role["local_world_size"]

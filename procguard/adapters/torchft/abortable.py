@@ -104,32 +104,32 @@ class AbortableGroup:
         quorum, task = self._quorum, Task()
         quorum.register(task)
         if not task.future.done():
-            _start("connect", _settle, quorum, task, partial(call, *arguments))
+            _start("connect", _complete_task, quorum, task, partial(call, *arguments))
         result: T = task.future.result()
         return result
 
     def _reconfigure(self, original: Callable[[Any], Any], opts: Any) -> Any:
         with self._lock:
             self._quorum, self._running = TorchQuorum(Place(opts.uuid, 0, ()), 0.0), set()
-        self._check_ended(opts.uuid)
+        self._raise_if_aborted(opts.uuid)
         _configuring.aborting = self
         try:
             work = original(opts)
         finally:
             _configuring.aborting = None
-        self._check_ended(opts.uuid)  # an abort in the meantime may have found no backend yet
+        self._raise_if_aborted(opts.uuid)  # an abort in the meantime may have found no backend yet
         return work
 
-    def _check_ended(self, quorum_id: int) -> None:
+    def _raise_if_aborted(self, quorum_id: int) -> None:
         if quorum_id <= self._ended:
             self.abort(quorum_id)
         if self._quorum.error is not None:
             raise fresh(self._quorum.error)
 
-    def _allreduce(self, original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    def _allreduce(self, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
         """Count and start an all-reduce, the collective that torchft's Manager trains with."""
         self.begun += 1
-        return original(*arguments, **named)
+        return original(*arguments, **kwargs)
 
     def _errored(self, original: Callable[[], Any]) -> Any:
         """Return the group's error or the abort's. torchft's Manager checks this before it commits.
@@ -138,12 +138,12 @@ class AbortableGroup:
         """
         return original() or self._quorum.error
 
-    def _run(self, name: str, original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    def _run(self, name: str, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
         """Start a collective on private copies of its outputs, and return an abortable ``Work``."""
         tensors = () if name in WITHOUT_TENSORS else arguments[:1]
-        if not _are_ours(tensors):
-            return original(*arguments, **named)
-        private = tree_map_only(torch.Tensor, _twin if name in IN_PLACE else torch.empty_like, tensors)
+        if not _are_cpu_tensors(tensors):
+            return original(*arguments, **kwargs)
+        private = tree_map_only(torch.Tensor, _clone if name in IN_PLACE else torch.empty_like, tensors)
         task = Task()
         with self._lock:
             quorum, running = self._quorum, self._running
@@ -155,13 +155,13 @@ class AbortableGroup:
             return list(tree_leaves(tensors))
 
         def ended(future: Any) -> None:
-            _settle(quorum, task, future.wait, deliver)
+            _complete_task(quorum, task, future.wait, deliver)
             running.discard(task)
 
         try:
             if quorum.error is not None:
                 raise fresh(quorum.error)
-            inner = original(*private, *arguments[len(tensors) :], **named)
+            inner = original(*private, *arguments[len(tensors) :], **kwargs)
             quorum.register(task)
             work = AbortableWork(task.future, tensors, inner)
             inner.get_future().add_done_callback(ended)
@@ -239,10 +239,10 @@ class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
         return list(tree_leaves(self._outputs))
 
 
-def create_store_client(original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+def create_store_client(original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
     """Wrap torchft's ``create_store_client`` so that it is abortable during reconfiguration."""
     aborting = getattr(_configuring, "aborting", None)
-    call = partial(original, **named)
+    call = partial(original, **kwargs)
     return call(*arguments) if aborting is None else aborting.run_abortably(call, *arguments)
 
 
@@ -259,14 +259,14 @@ def _innermost(pg: Any) -> Any:
 def _abort(group: Any, error: Exception) -> None:
     """Unblock the group's waiters, so that it can be reconfigured."""
     if hasattr(group, "_future_pipe"):
-        _end_process(group, error)
+        _kill_subprocess(group, error)
     elif not hasattr(group, "_comm"):
         group.abort()
     elif hasattr(group._comm, "abort"):  # torchcomms: the group's abort would destroy the communicator
         group._comm.abort()
 
 
-def _end_process(group: Any, error: Exception) -> None:
+def _kill_subprocess(group: Any, error: Exception) -> None:
     """Kill a group's subprocess, since the group's ``abort`` does nothing. The next quorum starts another.
 
     The pipes are shut down too. While the subprocess starts, this process also holds their other ends, and
@@ -286,12 +286,12 @@ def _end_process(group: Any, error: Exception) -> None:
         waiting.future.set_exception(error)
 
 
-def _are_ours(tensors: Any) -> bool:
+def _are_cpu_tensors(tensors: Any) -> bool:
     """Return whether all are CPU tensors. On other devices, the final copy would need stream ordering."""
     return all(isinstance(leaf, torch.Tensor) and leaf.device.type == "cpu" for leaf in tree_leaves(tensors))
 
 
-def _twin(tensor: torch.Tensor) -> torch.Tensor:
+def _clone(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().clone()
 
 
@@ -299,7 +299,7 @@ def _copy(output: torch.Tensor, private: torch.Tensor) -> torch.Tensor:
     return output.detach().copy_(private)
 
 
-def _settle(
+def _complete_task(
     quorum: TorchQuorum, task: Task, wait: Callable[[], Any], deliver: Callable[[Any], Any] = lambda x: x
 ) -> None:
     """Give a task the outcome of ``wait``, unless its quorum was aborted first."""

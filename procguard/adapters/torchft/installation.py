@@ -64,13 +64,15 @@ def _torchft() -> tuple[Any, Any, Any]:
 
 
 def _replace_classes(compiled: Any) -> None:
-    ours = import_module("procguard.adapters.torchft")
-    theirs = {id(getattr(compiled, name)): name for name in ours.__all__ if hasattr(compiled, name)}
+    replacements = import_module("procguard.adapters.torchft")
+    original_names = {
+        id(getattr(compiled, name)): name for name in replacements.__all__ if hasattr(compiled, name)
+    }
     modules = [module for name, module in sys.modules.items() if name.partition(".")[0] == "torchft"]
     for module in modules:
         for name, value in list(vars(module).items()):
-            if id(value) in theirs:
-                setattr(module, name, getattr(ours, theirs[id(value)]))
+            if id(value) in original_names:
+                setattr(module, name, getattr(replacements, original_names[id(value)]))
 
 
 def _wrap_manager(manager: Any, groups: Any) -> None:
@@ -78,19 +80,19 @@ def _wrap_manager(manager: Any, groups: Any) -> None:
     from procguard.adapters.torchft.manager_client import ManagerClient
 
     groups.create_store_client = functools.partial(create_store_client, groups.create_store_client)
-    begin: Callable[..., None] = manager.__init__
-    end: Callable[..., None] = manager.shutdown
+    original_init: Callable[..., None] = manager.__init__
+    original_shutdown: Callable[..., None] = manager.shutdown
 
-    @functools.wraps(begin)
-    def __init__(self: Any, *arguments: Any, **named: Any) -> None:
-        begin(self, *arguments, **named)
+    @functools.wraps(original_init)
+    def __init__(self: Any, *arguments: Any, **kwargs: Any) -> None:
+        original_init(self, *arguments, **kwargs)
         if isinstance(self._client, ManagerClient):
             self._client.take_seat(self._group_rank, make_abortable(self._pg, groups.ProcessGroupGloo))
 
-    @functools.wraps(end)
-    def shutdown(self: Any, *arguments: Any, **named: Any) -> None:
+    @functools.wraps(original_shutdown)
+    def shutdown(self: Any, *arguments: Any, **kwargs: Any) -> None:
         try:
-            end(self, *arguments, **named)
+            original_shutdown(self, *arguments, **kwargs)
         finally:
             if isinstance(self._client, ManagerClient):
                 self._client.shutdown()
@@ -101,18 +103,20 @@ def _wrap_manager(manager: Any, groups: Any) -> None:
 def _set_variables(environ: MutableMapping[str, str]) -> None:
     """Copy ProcGuard's settings to torchft's unset variables, rounding timeouts up to whole seconds."""
     found = TrainerSettings.read(environ)
-    spans = {
+    timeouts = {
         "TORCHFT_TIMEOUT_SEC": found.timeout,
         "TORCHFT_QUORUM_TIMEOUT_SEC": found.quorum_timeout,
         "TORCHFT_CONNECT_TIMEOUT_SEC": found.connect_timeout,
     }
-    said: dict[str, object] = {name: math.ceil(span.total_seconds()) for name, span in spans.items() if span}
+    defaults: dict[str, object] = {
+        name: math.ceil(span.total_seconds()) for name, span in timeouts.items() if span
+    }
     if found.lighthouse is not None:
-        said["TORCHFT_LIGHTHOUSE"] = f"http://{found.lighthouse}"
+        defaults["TORCHFT_LIGHTHOUSE"] = f"http://{found.lighthouse}"
     if found.quorum_retries is not None:
-        said["TORCHFT_QUORUM_RETRIES"] = found.quorum_retries
+        defaults["TORCHFT_QUORUM_RETRIES"] = found.quorum_retries
     if found.manager_port is not None:
-        said["TORCHFT_MANAGER_PORT"] = found.manager_port
-    for name, value in said.items():
+        defaults["TORCHFT_MANAGER_PORT"] = found.manager_port
+    for name, value in defaults.items():
         if not environ.get(name, "").strip():
             environ[name] = str(value)

@@ -71,7 +71,7 @@ class LighthouseServer:
             host, port = parse_bind(bind)
             options = _options(min_replicas, join_timeout_ms, heartbeat_timeout_ms)
             transport = ZmqLighthouseTransport(host, port)
-        self._address = f"http://{Address(_reached_at(host), transport.port)}"
+        self._address = f"http://{Address(_advertised_host(host), transport.port)}"
         if not ipaddress.ip_address(host).is_loopback:
             _log.warning(
                 "LighthouseServer(bind=%r) listens on a non-loopback address without "
@@ -146,7 +146,7 @@ def _check(name: str, value: object) -> int:
     return value
 
 
-def _reached_at(host: str) -> str:
+def _advertised_host(host: str) -> str:
     """Return the host that clients should use to reach this bind address."""
     if not ipaddress.ip_address(host).is_unspecified:
         return host

@@ -27,7 +27,7 @@ from procguard.adapters.torchft.messages import (
 )
 from procguard.adapters.torchft.rank_member import (
     Abortable,
-    QuorumAsk,
+    QuorumRequest,
     RankMember,
     join_rank,
     last_known_member,
@@ -59,7 +59,7 @@ class ManagerClient:
         self._connect_timeout_s = seconds("connect_timeout", connect_timeout)
         self._lock = threading.Lock()
         self._group: GroupDescription | None = None
-        self._taken: set[int] = set()
+        self._joined_ranks: set[int] = set()
         with as_torchft_raises():
             self._addr = text("addr", addr)
             if last_known_member(addr) is None:
@@ -109,7 +109,7 @@ class ManagerClient:
         """
         wait_s = seconds("timeout", timeout)
         with as_torchft_raises():
-            asks = QuorumAsk(
+            request = QuorumRequest(
                 count("step", step),
                 text("checkpoint_metadata", checkpoint_metadata),
                 text("reconfigure_handle", reconfigure_handle),
@@ -117,7 +117,7 @@ class ManagerClient:
                 count("commit_failures", commit_failures),
                 bool(init_sync),
             )
-            return self._member(group_rank).quorum(asks, wait_s)
+            return self._member(group_rank).quorum(request, wait_s)
 
     def _checkpoint_metadata(self, rank: int, timeout: timedelta) -> str:
         """Return the checkpoint address that a rank reported in its last quorum.
@@ -137,7 +137,7 @@ class ManagerClient:
             if member is not None:
                 metadata = member.ranks[rank].checkpoint_metadata if rank < len(member.ranks) else None
             else:
-                metadata = self._ask(GetCheckpoint(rank), CheckpointAddress, wait_s).metadata
+                metadata = self._request(GetCheckpoint(rank), CheckpointAddress, wait_s).metadata
             if metadata is None:
                 raise UsageError(
                     f"rank {rank} of the replica group at {self._addr} has not joined a quorum yet"
@@ -169,7 +169,7 @@ class ManagerClient:
 
     def shutdown(self) -> None:
         """Deregister the ranks that joined through this client. Not part of torchft's API."""
-        group, taken = self._group, tuple(self._taken)
+        group, taken = self._group, tuple(self._joined_ranks)
         if group is not None:
             leave_ranks(group.run, *taken)
 
@@ -180,14 +180,14 @@ class ManagerClient:
                 f"group_rank {group_rank} is out of range; it must be less than the ManagerServer's "
                 f"world_size ({group.world_size})"
             )
-        self._taken.add(group_rank)
+        self._joined_ranks.add(group_rank)
         return join_rank(group, group_rank, self._connect_timeout_s, become_member)
 
     def _get_group(self) -> GroupDescription:
         with self._lock:
             if self._group is None:
                 try:
-                    self._group = self._ask(
+                    self._group = self._request(
                         GetGroup(MANAGER_VERSION), GroupDescription, self._connect_timeout_s
                     )
                 except TimeoutError as error:
@@ -198,14 +198,14 @@ class ManagerClient:
                     ) from error
             return self._group
 
-    def _ask(self, message: FromClient, kind: type[A], timeout_s: float) -> A:
+    def _request(self, message: FromClient, kind: type[A], timeout_s: float) -> A:
         """Send a request on a temporary connection, since a client makes only one or two."""
         address, _, name = (self._addr.partition("://")[2] or self._addr).partition("/")
         transport = _connected(endpoint_of(address, name))
         try:
-            give_up_at = time.monotonic() + timeout_s
+            deadline = time.monotonic() + timeout_s
             while True:
-                left_s = give_up_at - time.monotonic()
+                left_s = deadline - time.monotonic()
                 if left_s <= 0:
                     transport.reconnect()  # drop unsent frames, so that close does not linger
                     raise TimeoutError(f"the manager at {self._addr} did not respond within {timeout_s:g} s")

@@ -79,11 +79,11 @@ class ManagerServer:
                 raise UsageError(f"world_size is {world_size!r}; expected a positive integer")
             endpoint = endpoint_of(lighthouse_addr, parse_name(replica_id))
             host, port = parse_bind(bind)
-            place = ZmqRankServer(hostname, endpoint.keys, bind=host, port=port)
-            self._address = f"http://{place.address}"
+            server = ZmqRankServer(hostname, endpoint.keys, bind=host, port=port)
+            self._address = f"http://{server.address}"
             if endpoint.keys:  # the other ranks need the replica's name to find its key
                 self._address += f"/{replica_id}"
-            described = GroupDescription(
+            group = GroupDescription(
                 lighthouse=str(endpoint.address),
                 replica_id=replica_id,
                 run=secrets.token_hex(RUN_BYTES),
@@ -92,11 +92,11 @@ class ManagerServer:
                 store_address=store_addr,
             )
             try:
-                join_rank(described, 0, connect_s, become_member)
+                join_rank(group, 0, connect_s, become_member)
             except BaseException:
-                place.close()
+                server.close()
                 raise
-        running = _ServerThread(place, described)
+        running = _ServerThread(server, group)
         self._end = weakref.finalize(self, running.end)
         self._end.atexit = False  # the listener reports an exit without shutdown()
 
@@ -116,9 +116,9 @@ class ManagerServer:
 class _ServerThread:
     """Serves the socket. It is separate so that the server object can be garbage collected."""
 
-    def __init__(self, place: ZmqRankServer, described: GroupDescription) -> None:
-        self._place = place
-        self._group = described
+    def __init__(self, server: ZmqRankServer, group: GroupDescription) -> None:
+        self._server = server
+        self._group = group
         self._wakeup = Wakeup()
         self._ending = False
         self._thread = threading.Thread(target=self._run, name="procguard-torchft-manager", daemon=True)
@@ -126,20 +126,20 @@ class _ServerThread:
 
     def _run(self) -> None:
         poller = select.poll()
-        poller.register(self._place.fileno(), select.POLLIN)
+        poller.register(self._server.fileno(), select.POLLIN)
         poller.register(self._wakeup, select.POLLIN)
         while not self._ending:
-            for peer, frame in self._place.drain(DRAIN_MAX):
+            for peer, frame in self._server.drain(DRAIN_MAX):
                 try:
                     answer = self._answer(MANAGER.decode(frame))
                 except ProtocolError as error:
                     _log.warning("Dropped a message for the manager of %s: %s", self._group.replica_id, error)
                     continue
                 if answer is not None:
-                    self._place.send(peer, MANAGER.encode(answer))
-            if not self._place.has_input():
+                    self._server.send(peer, MANAGER.encode(answer))
+            if not self._server.has_input():
                 poller.poll()
-        self._place.close()
+        self._server.close()
         self._wakeup.close()
 
     def _answer(self, message: ManagerMessage) -> FromServer | None:

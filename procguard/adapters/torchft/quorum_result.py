@@ -29,18 +29,20 @@ def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool)
     sources = [primary] if init_sync and newest[0] == 0 else up_to_date
     behind = [rank for rank in range(len(members)) if rank not in sources]
     source_of = {rank: sources[(nth + group_rank) % len(sources)] for nth, rank in enumerate(behind)}
-    me = next(rank for rank, member in enumerate(members) if member.replica_id == replica_id)
-    source = source_of.get(me)
+    own_rank = next(rank for rank, member in enumerate(members) if member.replica_id == replica_id)
+    source = source_of.get(own_rank)
     return QuorumResult(
         quorum_id=quorum.quorum_id.packed,
-        replica_rank=me,
+        replica_rank=own_rank,
         replica_world_size=len(members),
         recover_src_manager_address=members[source].address if source is not None else "",
         recover_src_replica_rank=source,
-        recover_dst_replica_ranks=[rank for rank, from_whom in source_of.items() if from_whom == me],
+        recover_dst_replica_ranks=[
+            rank for rank, source_rank in source_of.items() if source_rank == own_rank
+        ],
         store_address=store_of(members[primary]),
         max_step=newest[0],
-        max_replica_rank=up_to_date.index(me) if me in up_to_date else None,
+        max_replica_rank=up_to_date.index(own_rank) if own_rank in up_to_date else None,
         max_world_size=len(up_to_date),
         heal=source is not None,
         commit_failures=max(member.commit_failures for member in members),

@@ -51,7 +51,7 @@ class Abortable(Protocol):
         ...
 
 
-class QuorumAsk(NamedTuple):
+class QuorumRequest(NamedTuple):
     """The arguments of a rank's quorum request."""
 
     step: int
@@ -62,7 +62,7 @@ class QuorumAsk(NamedTuple):
     init_sync: bool
 
 
-class _Entered(NamedTuple):
+class _EnteredQuorum(NamedTuple):
     """The last quorum that a rank entered."""
 
     quorum: Quorum
@@ -95,10 +95,10 @@ class RankMember:
         self._group_rank = group_rank
         self._machine = StepMachine(StepOptions(), group.replica_id, group_rank, group.world_size)
         self._lock = threading.Lock()
-        self._rounds = Rounds()
+        self._rounds = RoundCounter()
         self._origin = StateOrigin()
         self._collectives: Abortable | None = None
-        self._entered: _Entered | None = None
+        self._entered: _EnteredQuorum | None = None
         self._abort = FencedAbort(group.replica_id, self, None, lambda: self._origin.step, self._call_later)
         self._membership: Membership | None = None
         self._membership = join(group, group_rank, connect_timeout_s, self._abort)
@@ -117,7 +117,7 @@ class RankMember:
         """The last quorum that this rank entered, or None."""
         return self._entered.quorum if self._entered is not None else None
 
-    def quorum(self, asks: QuorumAsk, timeout_s: float) -> QuorumResult:
+    def quorum(self, request: QuorumRequest, timeout_s: float) -> QuorumResult:
         """Join the next quorum with all ranks of the group, or reuse the standing quorum.
 
         Raises:
@@ -130,57 +130,59 @@ class RankMember:
             begun = self._collectives.begun if self._collectives is not None else 0
             if machine.round is not None and last is not None:
                 machine.round.has_reduced = begun > last.begun
-            if asks.commit_failures or asks.step != self._origin.step:
+            if request.commit_failures or request.step != self._origin.step:
                 machine.state_replaced()
-            terms = Terms(settings=asks._replace(step=0, checkpoint_metadata=""))
-            is_valid = membership.may_go_on() and self._abort.goes_on(asks.step)
-            this = machine.next_round(terms, timedelta(seconds=timeout_s), is_valid=is_valid)
-            if this.quorum is not None:
+            terms = Terms(settings=request._replace(step=0, checkpoint_metadata=""))
+            is_valid = membership.may_go_on() and self._abort.goes_on(request.step)
+            current_round = machine.next_round(terms, timedelta(seconds=timeout_s), is_valid=is_valid)
+            if current_round.quorum is not None:
                 self._rounds.for_quorum()
                 self._rounds.formed()
-            quorum = this.quorum = this.quorum or self._form(this, asks)
-            machine.begin(this, self._clock())
-            membership.update_status(step=asks.step, phase=Phase.COMPUTE)
+            quorum = current_round.quorum = current_round.quorum or self._form(current_round, request)
+            machine.begin(current_round, self._clock())
+            membership.update_status(step=request.step, phase=Phase.COMPUTE)
             if last is not None and is_same_formation(quorum, last.quorum):
-                result = replace(last.result, max_step=asks.step)
+                result = replace(last.result, max_step=request.step)
             else:
-                result = result_of(quorum, self._group.replica_id, self._group_rank, asks.init_sync)
-            self._entered = _Entered(quorum, result, begun, self._clock())
-            self._origin.enter(quorum, asks.step, result)
+                result = result_of(quorum, self._group.replica_id, self._group_rank, request.init_sync)
+            self._entered = _EnteredQuorum(quorum, result, begun, self._clock())
+            self._origin.enter(quorum, request.step, result)
             return result
 
-    def _form(self, this: Round, asks: QuorumAsk) -> Quorum:
+    def _form(self, current_round: Round, request: QuorumRequest) -> Quorum:
         """Request a quorum. If a member fails before it is used, the state machine may request another."""
-        give_up_at = self._clock() + this.timeout.total_seconds()
+        deadline = self._clock() + current_round.timeout.total_seconds()
         self._abort.begin_round()
-        self._member().update_status(step=asks.step, phase=Phase.QUORUM)
-        while (left_s := give_up_at - self._clock()) > 0:
-            quorum = self._request(this, asks, left_s)
+        self._member().update_status(step=request.step, phase=Phase.QUORUM)
+        while (left_s := deadline - self._clock()) > 0:
+            quorum = self._request(current_round, request, left_s)
             if self._abort.install(quorum):
                 return quorum
-            if not self._machine.replaces(this, quorum):
+            if not self._machine.replaces(current_round, quorum):
                 self.abort(quorum.quorum_id.packed)
                 return quorum
         raise QuorumTimeout("every quorum lost a member before it could be used")
 
-    def _request(self, this: Round, asks: QuorumAsk, timeout_s: float) -> Quorum:
+    def _request(self, current_round: Round, request: QuorumRequest, timeout_s: float) -> Quorum:
         membership, group, last = self._member(), self._group, self._entered
         is_quick = last is not None and self._clock() - last.at <= STANDING_STEP_MAX_S
         participant = Participant(
             replica_id=group.replica_id,
             incarnation=membership.incarnation,
             round=self._rounds.for_quorum(),
-            step=asks.step,
-            committed_in=self._origin.committed_in(asks.step),
+            step=request.step,
+            committed_in=self._origin.committed_in(request.step),
             world_size=group.world_size,
             address=group.address,
-            shrink_only=asks.shrink_only,
-            commit_failures=asks.commit_failures + this.broken,
+            shrink_only=request.shrink_only,
+            commit_failures=request.commit_failures + current_round.broken,
             data=packed(group.store_address),
-            ranks=(Rank(asks.handle, asks.checkpoint_metadata),),
+            ranks=(Rank(request.handle, request.checkpoint_metadata),),
             can_stand=membership.can_stand and is_quick,
         )
-        quorum = membership.quorum(participant, timeout_s, goes_on=this.reuses and not this.broken)
+        quorum = membership.quorum(
+            participant, timeout_s, goes_on=current_round.reuses and not current_round.broken
+        )
         self._rounds.formed()
         if last is None or quorum is not last.quorum:
             check_restart(quorum)
@@ -196,19 +198,19 @@ class RankMember:
         with self._lock:
             membership = self._member()
             try:
-                verdict = membership.vote(self._rounds.for_vote(), commits, timeout_s)
+                committed = membership.vote(self._rounds.for_vote(), commits, timeout_s)
             except VotesMissing as error:
                 group = self._group
                 raise TimeoutError(  # no rank has exited, so the late one may still vote
                     f"not all {group.world_size} ranks of replica {group.replica_id} voted on step {step} "
                     f"within {timeout_s:g} s"
                 ) from error
-            self._rounds.judged()
+            self._rounds.decided()
             if self._machine.round is not None:
-                self._machine.finish(self._machine.round, verdict, self._clock())
-            self._origin.judge(step, commits, verdict)
+                self._machine.finish(self._machine.round, committed, self._clock())
+            self._origin.record_vote(step, commits, committed)
             membership.update_status(step=self._origin.step)
-            return verdict
+            return committed
 
     def leave(self) -> None:
         """Leave gracefully. Idempotent."""
@@ -227,7 +229,7 @@ class RankMember:
             self._membership.call_later(delay_s, call)
 
 
-class Rounds:
+class RoundCounter:
     """Numbers a rank's rounds, each with at most one quorum and one commit decision.
 
     Ranks that receive the same calls get the same numbers. A failed call does not consume a round, so it can
@@ -236,10 +238,10 @@ class Rounds:
 
     def __init__(self) -> None:
         self._number = 0
-        self._formed = self._judged = True
+        self._formed = self._decided = True
 
     def for_quorum(self) -> int:
-        if self._formed or self._judged:
+        if self._formed or self._decided:
             self._next()
         return self._number
 
@@ -247,16 +249,16 @@ class Rounds:
         self._formed = True
 
     def for_vote(self) -> int:
-        if self._judged:
+        if self._decided:
             self._next()
         return self._number
 
-    def judged(self) -> None:
-        self._judged = True
+    def decided(self) -> None:
+        self._decided = True
 
     def _next(self) -> None:
         self._number += 1
-        self._formed = self._judged = False
+        self._formed = self._decided = False
 
 
 class StateOrigin:
@@ -286,11 +288,11 @@ class StateOrigin:
         source = result.recover_src_replica_rank
         self._fetched = None if source is None else state_of(quorum.participants[source])
 
-    def judge(self, step: int, commits: bool, verdict: bool) -> None:
+    def record_vote(self, step: int, commits: bool, committed: bool) -> None:
         """Record this rank's vote and the group's commit decision for ``step``."""
         if commits and self._fetched is not None:
             self._adopt()
-        if verdict:
+        if committed:
             self.step, self._committed_in = step + 1, self._quorum_id
 
     def _adopt(self) -> None:

@@ -35,7 +35,7 @@ class CallbackState:
         ]
         self._initial: dict[int, dict[str, Any]] = {}
         self._has_trained, self._began_at = False, time.time()
-        self._boards = [each for each in callbacks if _names_its_run_by_time(each)]
+        self._boards = [each for each in callbacks if _has_timestamped_log_dir(each)]
         for each in self._boards:
             each.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())
 
@@ -77,7 +77,7 @@ def _has_state_dict(callback: Any) -> bool:
     return all(callable(getattr(callback, name, None)) for name in ("state_dict", "load_state_dict"))
 
 
-def _names_its_run_by_time(callback: Any) -> bool:
+def _has_timestamped_log_dir(callback: Any) -> bool:
     if not isinstance(callback, TensorBoardCallback):
         return False
     return callback.tb_writer is None and vars(callback).get("logging_dir", "") is None

@@ -11,7 +11,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 
-class ToldBefore(Exception):
+class SkipEpochEnd(Exception):
     """Skips Trainer's final ``on_epoch_end``, which already ran or will run when training resumes."""
 
 
@@ -81,4 +81,4 @@ class Epochs(TrainerCallback):
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
         is_interrupted = is_interrupted and state.global_step % self._steps != 0
         if self._has_ended or (is_interrupted and manager.has_checkpoints):  # the resumed run ends the epoch
-            raise ToldBefore
+            raise SkipEpochEnd

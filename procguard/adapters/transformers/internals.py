@@ -19,12 +19,12 @@ from procguard.adapters.torch import ElasticLoader, TrainingManager
 from procguard.adapters.torch.checkpoint_directory import staged
 from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter
 from procguard.adapters.torch.trainer_replica import TrainerReplica
-from procguard.adapters.transformers.epochs import Epochs, ToldBefore
+from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
 
 COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
 """The Trainer attributes that hold the steps from which it averages its losses."""
-OWN = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
+LOCAL_FIELDS = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
 """``TrainerState`` fields that are local to each replica or are rebuilt for each checkpoint."""
 
 
@@ -43,7 +43,7 @@ class BaseTrainer(Trainer):
     _epochs: Epochs
     control: Any
     _total_loss_scalar: float
-    _own_folder: str | None = None
+    _staging_dir: str | None = None
 
     def count_items(self, batches: list[Any], device: Any) -> Any:
         return self._get_num_items_in_batch(batches, device)
@@ -94,7 +94,7 @@ class BaseTrainer(Trainer):
         kwargs["train_dataloader"] = DataLoader([], generator=Generator())
         try:
             super()._run_epoch(*args, **kwargs)
-        except ToldBefore:
+        except SkipEpochEnd:
             pass
         except Stopped:
             self.control.should_training_stop = True
@@ -105,37 +105,39 @@ class BaseTrainer(Trainer):
         if self._manager is None:
             super()._save_checkpoint(model, trial)
             return
-        folder = Path(self._get_output_dir(trial))
+        output_dir = Path(self._get_output_dir(trial))
         if self.state.best_global_step:
-            best = folder / f"checkpoint-{self.state.best_global_step}"
+            best = output_dir / f"checkpoint-{self.state.best_global_step}"
             is_being_written = self.state.best_global_step == self.state.global_step
             if is_being_written or self._writer.agree(best.exists()):
                 self.state.best_model_checkpoint = str(best)
-        place = folder / f"checkpoint-{self.state.global_step}"
-        self._writer.save(place, partial(self._write, model, trial, place))
+        checkpoint_path = output_dir / f"checkpoint-{self.state.global_step}"
+        self._writer.save(checkpoint_path, partial(self._write, model, trial, checkpoint_path))
 
-    def _write(self, model: Any, trial: Any, place: Path) -> None:
-        best, leads = self.state.best_model_checkpoint, self._replica.rank == 0
-        with staged(self.manager, self._loader, place, all_ranks=self._writer.all_ranks) as directory:
-            self._own_folder = str(directory.parent)
+    def _write(self, model: Any, trial: Any, checkpoint_path: Path) -> None:
+        best, is_first_rank = self.state.best_model_checkpoint, self._replica.rank == 0
+        with staged(
+            self.manager, self._loader, checkpoint_path, all_ranks=self._writer.all_ranks
+        ) as directory:
+            self._staging_dir = str(directory.parent)
             try:
                 super()._save_checkpoint(model, trial)
             finally:
-                self._own_folder = None
+                self._staging_dir = None
             self.state.best_model_checkpoint = best  # Trainer may have set it to the staging directory
-            if leads:
+            if is_first_rank:
                 self.state.save_to_json(str(directory / TRAINER_STATE_NAME))
-        if leads:
-            rotate_checkpoints(str(place.parent), self.args.save_total_limit, best, use_mtime=True)
+        if is_first_rank:
+            rotate_checkpoints(str(checkpoint_path.parent), self.args.save_total_limit, best, use_mtime=True)
         if self.args.push_to_hub:
-            self._push_from_checkpoint(str(place))
+            self._push_from_checkpoint(str(checkpoint_path))
 
     def _get_output_dir(self, trial: Any) -> str:
-        return self._own_folder or super()._get_output_dir(trial)
+        return self._staging_dir or super()._get_output_dir(trial)
 
     def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
         """Push only from the final directory, because the upload reads it in the background."""
-        if self._own_folder is None:
+        if self._staging_dir is None:
             super()._push_from_checkpoint(checkpoint_folder)
 
     def _finalize_training(self, *args: Any) -> Any:
@@ -162,16 +164,16 @@ class BaseTrainer(Trainer):
             super()._load_best_model()
 
 
-def progress_of(trainer: Any) -> str:
+def dump_progress(trainer: Any) -> str:
     """Return the ``TrainerState`` and the callbacks' states as JSON, the format that Transformers uses."""
-    names = [each.name for each in fields(trainer.state) if each.name not in OWN]
+    names = [each.name for each in fields(trainer.state) if each.name not in LOCAL_FIELDS]
     state = {name: getattr(trainer.state, name) for name in names}
     callbacks = [callback.state()["attributes"] for callback in _stateful(trainer)]
-    return json.dumps([state, callbacks], default=_plain)
+    return json.dumps([state, callbacks], default=_to_json_value)
 
 
-def take_over(trainer: Any, progress: str) -> None:
-    """Load the result of ``progress_of`` from a replica that has the same callbacks."""
+def load_progress(trainer: Any, progress: str) -> None:
+    """Load the result of ``dump_progress`` from a replica that has the same callbacks."""
     state, callbacks = json.loads(progress)
     missed_steps = state["global_step"] - trainer.state.global_step
     for name in COUNTED_FROM:
@@ -186,7 +188,7 @@ def take_over(trainer: Any, progress: str) -> None:
         vars(callback).update(attributes)
 
 
-def _plain(logged: Any) -> Any:
+def _to_json_value(logged: Any) -> Any:
     """Convert a tensor or NumPy scalar for JSON."""
     return logged.tolist()
 

@@ -7,7 +7,7 @@ from typing import Any
 from procguard.errors import UsageError
 
 
-def refuse_what_cannot_work(trainer: Any) -> None:
+def reject_unsupported_options(trainer: Any) -> None:
     """Raise ``UsageError`` if the trainer's arguments request an unsupported feature."""
     args = trainer.args
     refused = (

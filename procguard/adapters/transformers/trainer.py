@@ -36,10 +36,10 @@ from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import (
     BaseTrainer,
     Stopped,
-    progress_of,
-    take_over,
+    dump_progress,
+    load_progress,
 )
-from procguard.adapters.transformers.refusals import refuse_what_cannot_work
+from procguard.adapters.transformers.refusals import reject_unsupported_options
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.weights import Weights
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
@@ -54,7 +54,7 @@ EPOCHS = "state of the epoch"
 TRAINED = ("model", "optimizer")
 ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "schedule")]
 FROM_ARGUMENTS = ("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps")
-NOT_ONCE = (
+BAD_OVERRIDE_ERROR = (
     "training_step is overridden and does not call super() once for each batch, so gradients would not be "
     "averaged. Override it in a Trainer subclass and list ProcGuardTrainer first: class Mine(Trainer), "
     "class Both(ProcGuardTrainer, Mine)"
@@ -127,7 +127,7 @@ class ProcGuardTrainer(BaseTrainer):
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Run ``Trainer.train``. ``max_steps`` counts committed steps."""
-        refuse_what_cannot_work(self)
+        reject_unsupported_options(self)
         replica, parts = self._replica, self.args.gradient_accumulation_steps
         reject_accumulation(replica.global_batch_size, "gradient_accumulation_steps", parts)
         replica.connect_ranks(self.args.device)
@@ -183,16 +183,16 @@ class ProcGuardTrainer(BaseTrainer):
         if self._loader.is_streaming and max_steps <= 0:
             raise UsageError("the length of a stream is unknown; set max_steps in TrainingArguments")
         size = max_steps * step_size if self._loader.is_streaming else order.dataset_size
-        steps_an_epoch = -(-size // step_size)
+        steps_per_epoch = -(-size // step_size)
         if max_steps <= 0:
             if self._replicas is None and replica.global_batch_size is None:
                 raise UsageError(
                     "the epoch length depends on the number of replicas; pass replicas=N, or set max_steps "
                     "in TrainingArguments"
                 )
-            max_steps = round(args.num_train_epochs * steps_an_epoch)
+            max_steps = round(args.num_train_epochs * steps_per_epoch)
         self.pop_callback(Epochs)
-        self._epochs = Epochs(self, steps_an_epoch)
+        self._epochs = Epochs(self, steps_per_epoch)
         self.callback_handler.callbacks.insert(0, self._epochs)
         self.manager.require_alike(f"trainer: {max_steps} steps")
         counted = replica.global_batch_size or order.share_size
@@ -232,7 +232,7 @@ class ProcGuardTrainer(BaseTrainer):
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Start a step and load its batches. With a fixed global batch, Trainer receives only the first."""
         if self._upcoming:
-            raise UsageError(NOT_ONCE)
+            raise UsageError(BAD_OVERRIDE_ERROR)
         self._writer.flush()
         self._batches = self._loader.micro_batches()
         self._upcoming = self._batches.peek()
@@ -278,7 +278,7 @@ class ProcGuardTrainer(BaseTrainer):
                 # May be a subclass's override.
                 losses.append(self.training_step(model, self._upcoming[0], count))
                 if len(self._upcoming) != left - 1:
-                    raise UsageError(NOT_ONCE)
+                    raise UsageError(BAD_OVERRIDE_ERROR)
         finally:
             self._is_nested = False
         if self._replica.global_batch_size is None:
@@ -291,7 +291,7 @@ class ProcGuardTrainer(BaseTrainer):
 
     def _forward_and_backward(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
         if not self._upcoming:
-            raise UsageError(NOT_ONCE)
+            raise UsageError(BAD_OVERRIDE_ERROR)
         del self._upcoming[0]
         self._loader.take()
         self.current_gradient_accumulation_steps = len(self._batches)
@@ -319,7 +319,7 @@ class ProcGuardTrainer(BaseTrainer):
     def _healing_state(self, without: Collection[str] = ()) -> dict[str, Any]:
         parts = {name: part.state_dict() for name, part in self._parts().items() if name not in without}
         return parts | {
-            PROGRESS: progress_of(self),
+            PROGRESS: dump_progress(self),
             TOTALS: self._totals.state_dict(),
             EPOCHS: self._epochs.state(),
         }
@@ -330,7 +330,7 @@ class ProcGuardTrainer(BaseTrainer):
             if name in state:
                 part.load_state_dict(state[name])
         own = {name: getattr(self.state, name) for name in FROM_ARGUMENTS}
-        take_over(self, state[PROGRESS])
+        load_progress(self, state[PROGRESS])
         if TOTALS in state:
             self._totals.load_state_dict(state[TOTALS])
         for name, value in own.items():
@@ -346,7 +346,7 @@ class ProcGuardTrainer(BaseTrainer):
     def _load(self, state: dict[str, Any]) -> None:
         for name, part in self._parts().items():
             part.load_state_dict(state[name])
-        take_over(self, state[PROGRESS])
+        load_progress(self, state[PROGRESS])
         self._totals.load_state_dict(state[TOTALS])
 
     def _parts(self) -> dict[str, Any]:

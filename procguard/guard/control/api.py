@@ -93,7 +93,7 @@ class GuardApi(Protocol):
         ...
 
 
-READING = ("status", "log_paths", "tasks", "events", "failures", "failure")
+READ_ONLY_VERBS = ("status", "log_paths", "tasks", "events", "failures", "failure")
 """Read-only commands."""
 VERBS: Mapping[str, tuple[str, ...]] = {
     "status": (),
@@ -121,13 +121,13 @@ def perform(guard: GuardApi, request: Request) -> Any:
     verb, given = request
     if verb not in VERBS:
         raise UsageError(f"unknown command {verb[:40]!r}; this guard supports {', '.join(VERBS)}")
-    arguments = {name: _checked(verb, name, given) for name in VERBS[verb]}
+    arguments = {name: _parse_argument(verb, name, given) for name in VERBS[verb]}
     if unknown := sorted(given.keys() - arguments.keys()):
         raise UsageError(f"{verb}: unknown argument {unknown[0][:40]!r}")
     if "id" in arguments:
-        _known([arguments["id"]], guard)
+        _resolve_ids([arguments["id"]], guard)
     if "ids" in arguments:
-        arguments["ids"] = _known(arguments["ids"], guard)
+        arguments["ids"] = _resolve_ids(arguments["ids"], guard)
     result = getattr(guard, verb)(**arguments)
     return asdict(result) if isinstance(result, GuardSnapshot) else result
 
@@ -135,7 +135,7 @@ def perform(guard: GuardApi, request: Request) -> Any:
 class _Argument(NamedTuple):
     wanted: str
     """A description of the valid values, for error messages."""
-    fits: Callable[[Any], bool]
+    is_valid: Callable[[Any], bool]
     default: Any = ...
     """``...`` marks a required argument."""
     read: Callable[[Any], Any] = lambda value: value
@@ -172,28 +172,28 @@ _ARGUMENTS = {
 }
 
 
-def _checked(verb: str, name: str, given: Mapping[str, Any]) -> Any:
+def _parse_argument(verb: str, name: str, given: Mapping[str, Any]) -> Any:
     argument = _ARGUMENTS[name]
     value = given.get(name, argument.default)
-    if value is ... or not argument.fits(value):
+    if value is ... or not argument.is_valid(value):
         raise UsageError(f"{verb}: {name} must be {argument.wanted}")
     return argument.read(value)
 
 
-def _known(ids: Sequence[str] | None, guard: GuardApi) -> list[str]:
+def _resolve_ids(ids: Sequence[str] | None, guard: GuardApi) -> list[str]:
     """Validate worker IDs and remove duplicates, preserving order. None selects all workers."""
-    there = list(guard.worker_ids())
+    known_ids = list(guard.worker_ids())
     if ids is None:
-        return there
-    if unknown := [name for name in ids if name not in set(there)]:
-        raise UsageError("; ".join(unknown_worker(name, there) for name in unknown[:NAMES_SHOWN_MAX]))
+        return known_ids
+    if unknown := [name for name in ids if name not in set(known_ids)]:
+        raise UsageError("; ".join(unknown_worker(name, known_ids) for name in unknown[:NAMES_SHOWN_MAX]))
     return list(dict.fromkeys(ids))
 
 
-def unknown_worker(name: str, there: Sequence[str]) -> str:
-    if not there:
+def unknown_worker(name: str, known_ids: Sequence[str]) -> str:
+    if not known_ids:
         return f"no worker {name[:80]!r}: this guard has none"
-    if near := difflib.get_close_matches(name, there, 3, 0.5):
+    if near := difflib.get_close_matches(name, known_ids, 3, 0.5):
         return f"no worker {name[:80]!r}; did you mean {' or '.join(near)}?"
-    more = f" and {len(there) - NAMES_SHOWN_MAX} more" if len(there) > NAMES_SHOWN_MAX else ""
-    return f"no worker {name[:80]!r}; known workers: {', '.join(there[:NAMES_SHOWN_MAX])}{more}"
+    more = f" and {len(known_ids) - NAMES_SHOWN_MAX} more" if len(known_ids) > NAMES_SHOWN_MAX else ""
+    return f"no worker {name[:80]!r}; known workers: {', '.join(known_ids[:NAMES_SHOWN_MAX])}{more}"

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from procguard.errors import GuardError, GuardUnreachable, ProtocolError
-from procguard.guard.control.api import READING
+from procguard.guard.control.api import READ_ONLY_VERBS
 from procguard.guard.control.protocol import ANSWER_BYTES_MAX, lines, read_answer, request_line
 from procguard.guard.control.socket_file import UNKNOWN_PID, Peer, peer_of
 
 TIMEOUT_S = 5.0
-CROWD_PAUSE_S = 0.01
+BACKLOG_RETRY_S = 0.01
 """Delay between connection attempts while the listen backlog is full."""
 
 
@@ -56,7 +56,7 @@ class ControlClient:
                 answer = self._exchange(line)
             except ConnectionError:
                 self.close()
-                if not kept or verb not in READING:
+                if not kept or verb not in READ_ONLY_VERBS:
                     raise
                 answer = self._exchange(line)
             return read_answer(answer)
@@ -67,7 +67,7 @@ class ControlClient:
             ) from None
         except OSError as error:
             self.close()
-            raise self._explained(error) from None
+            raise self._to_guard_error(error) from None
 
     def close(self) -> None:
         if self._connection:
@@ -102,7 +102,7 @@ class ControlClient:
                 except BlockingIOError:  # the guard's listen backlog is full
                     if time.monotonic() > until:
                         raise TimeoutError from None
-                    time.sleep(CROWD_PAUSE_S)
+                    time.sleep(BACKLOG_RETRY_S)
             self._check(peer_of(connection))
         except BaseException:
             connection.close()
@@ -118,7 +118,7 @@ class ControlClient:
             )
         self.guard_pid = guard.pid
 
-    def _explained(self, error: OSError) -> GuardError:
+    def _to_guard_error(self, error: OSError) -> GuardError:
         if isinstance(error, TimeoutError):
             who = f"The guard with pid {self.guard_pid}" if self.guard_pid else "The guard"
             return GuardUnreachable(

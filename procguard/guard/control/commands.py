@@ -33,7 +33,7 @@ from procguard.process.log_offsets import LogPart
 from procguard.system.signals import signal_name
 
 OUTDATED_TEXT = "configuration is outdated; run `procguard reload` to restart it with the current one"
-_STEP_WORDS = {
+_STEP_LABELS = {
     Step.CHECKPOINT: "save",
     Step.STOP: "stop",
     Step.RESTART: "restart",
@@ -105,7 +105,7 @@ class GuardCommands:
             health=health,
             reasons=(
                 *self._left_out(record),
-                *self._awaited(config, status, record),
+                *self._awaited_dependencies(config, status, record),
                 *(self._failed_dependencies(config) if status.pid is not None else []),
                 *([OUTDATED_TEXT] if status.outdated else []),
                 *self._workers.get_reasons(worker_id),
@@ -139,7 +139,9 @@ class GuardCommands:
             return [f"gave up: {record.left_out}"]
         return [record.left_out] if record.left_out else []
 
-    def _awaited(self, config: WorkerConfig, status: WorkerStatus, record: WorkerRecord) -> list[str]:
+    def _awaited_dependencies(
+        self, config: WorkerConfig, status: WorkerStatus, record: WorkerRecord
+    ) -> list[str]:
         """Describe the dependencies that block a worker's pending start."""
         if status.pid is not None or record.start_due is None or status.next_start_at is not None:
             return []
@@ -167,7 +169,10 @@ class GuardCommands:
             max_attempts=self._recovery.settings.max_recovery_attempts,
             started_at=journal.started_at,
             steps=tuple(
-                [StepSnapshot(_STEP_WORDS[step], state_of(index)) for index, step in enumerate(journal.steps)]
+                [
+                    StepSnapshot(_STEP_LABELS[step], state_of(index))
+                    for index, step in enumerate(journal.steps)
+                ]
             ),
             text=journal.trouble,
         )
@@ -183,26 +188,26 @@ class GuardCommands:
         return list(self._workers.statuses())
 
     def start(self, ids: Sequence[str]) -> Mapping[str, bool]:
-        self._told("start", ids)
+        self._log_command("start", ids)
         return self._recovery.start(ids)
 
     def stop(self, ids: Sequence[str], force: bool) -> Mapping[str, bool]:
-        self._told("stop", ids)
+        self._log_command("stop", ids)
         return self._recovery.stop(ids, force)
 
     def restart(self, ids: Sequence[str]) -> Mapping[str, bool]:
-        self._told("restart", ids)
+        self._log_command("restart", ids)
         return self._recovery.restart(ids)
 
     def kill(self, ids: Sequence[str], signal: int) -> Mapping[str, bool]:
-        self._told(f"send {signal_name(signal)} to", ids)
+        self._log_command(f"send {signal_name(signal)} to", ids)
         return {worker_id: self._workers.kill_worker(worker_id, signal) for worker_id in ids}
 
     def reload(self) -> Mapping[str, Any]:
         self._event_log.add("operator", "an operator says: reload")
         return self._reload()
 
-    def _told(self, verb: str, ids: Sequence[str]) -> None:
+    def _log_command(self, verb: str, ids: Sequence[str]) -> None:
         for worker_id in ids:
             self._event_log.add("operator", f"an operator says: {verb} {worker_id}", worker_id)
 
@@ -216,8 +221,8 @@ class GuardCommands:
 
     def tasks(self) -> Mapping[str, Any]:
         by_worker = self._tasks_by_worker()
-        there = dict.fromkeys([*self._workers.statuses(), *by_worker])
-        return {"workers": {w: by_worker.get(w, []) for w in there}, "queue": self._state.task_queue()}
+        worker_ids = dict.fromkeys([*self._workers.statuses(), *by_worker])
+        return {"workers": {w: by_worker.get(w, []) for w in worker_ids}, "queue": self._state.task_queue()}
 
     def failures(self, count: int) -> Sequence[Mapping[str, Any]]:
         return self._reports.listed(count)

@@ -31,26 +31,26 @@ class Entry(NamedTuple):
     started_at: float
 
 
-def register(entry: Entry, folders: Sequence[Path]) -> Path | None:
+def register(entry: Entry, directories: Sequence[Path]) -> Path | None:
     """Write the entry to the first usable directory. Returns its path, or None."""
-    for folder in folders:
-        path = folder / (short_name(Path(entry.state_file)) + SUFFIX)
-        if make_private(folder):
+    for directory in directories:
+        path = directory / (short_name(Path(entry.state_file)) + SUFFIX)
+        if make_private(directory):
             with contextlib.suppress(OSError):  # the file system is full or read-only
                 replace_file(path, json.dumps(entry._asdict()).encode())
                 return path
     return None
 
 
-def running(folders: Sequence[Path]) -> list[Entry]:
+def running(directories: Sequence[Path]) -> list[Entry]:
     """Return the guards that are listening, without duplicates, oldest first."""
-    found = {entry.socket: entry for _, entry in _entries(folders) if _listens(entry)}
+    found = {entry.socket: entry for _, entry in _entries(directories) if _listens(entry)}
     return sorted(found.values(), key=lambda entry: entry.started_at)
 
 
-def forget_dead(folders: Sequence[Path]) -> None:
+def remove_stale_entries(directories: Sequence[Path]) -> None:
     """Remove the entries of guards that no longer run."""
-    for path, entry in _entries(folders):
+    for path, entry in _entries(directories):
         if not _listens(entry):
             with contextlib.suppress(OSError):
                 path.unlink(missing_ok=True)
@@ -63,11 +63,11 @@ def _listens(entry: Entry) -> bool:
         return True
 
 
-def _entries(folders: Sequence[Path]) -> Iterator[tuple[Path, Entry]]:
-    for folder in folders:
-        if not is_private(folder):
+def _entries(directories: Sequence[Path]) -> Iterator[tuple[Path, Entry]]:
+    for directory in directories:
+        if not is_private(directory):
             continue
-        for path in sorted(folder.glob(f"guard-*{SUFFIX}"))[:ENTRIES_READ_MAX]:
+        for path in sorted(directory.glob(f"guard-*{SUFFIX}"))[:ENTRIES_READ_MAX]:
             if entry := _read(path):
                 yield path, entry
 

@@ -29,14 +29,14 @@ from procguard.guard.control.protocol import (
     refusal_line,
     result_line,
 )
-from procguard.guard.control.registry import Entry, forget_dead, register
+from procguard.guard.control.registry import Entry, register, remove_stale_entries
 from procguard.guard.control.socket_file import claim, open_listener
 from procguard.system.after_fork import own
 
 CONNECTIONS_MAX = 64
-PATIENCE_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 """A client that neither sends nor reads for this long is disconnected."""
-PACE_S = 0.005
+REQUEST_INTERVAL_S = 0.005
 """Minimum interval between requests across all clients, so that a flood cannot starve worker monitoring."""
 ACCEPT_PAUSE_S = 0.5
 """Delay after ``accept`` fails, for example when file descriptors run out."""
@@ -53,7 +53,7 @@ class ControlServer:
     Args:
         guard: executes the commands; called from several threads.
         state_file: the guard's state file, locked by the caller. The socket goes next to it if possible.
-        folders: ``env.guard_folders()``: the registry directories and fallback socket locations.
+        directories: ``env.guard_folders()``: the registry directories and fallback socket locations.
         config: the guard's configuration file, by which clients can select this guard.
         started_at: Unix seconds; now if None.
     """
@@ -63,13 +63,13 @@ class ControlServer:
         guard: GuardApi,
         state_file: Path,
         *,
-        folders: Sequence[Path] = (),
+        directories: Sequence[Path] = (),
         config: Path | None = None,
         started_at: float | None = None,
     ) -> None:
         self._guard = guard
         self._state_file = Path(os.path.realpath(state_file))
-        self._folders = tuple(folders)
+        self._directories = tuple(directories)
         self._config = Path(os.path.realpath(config)) if config else None
         self._started_at = time.time() if started_at is None else started_at
         self._listener: socket.socket | None = None
@@ -92,8 +92,8 @@ class ControlServer:
 
     def start(self) -> None:
         """Start listening. Raises ``StateError`` if the socket is in use or cannot be created."""
-        forget_dead(self._folders)
-        listener, self._path = open_listener(self._state_file, self._folders)
+        remove_stale_entries(self._directories)
+        listener, self._path = open_listener(self._state_file, self._directories)
         self._listen_to(listener)
         self._register()
         self._thread.start()
@@ -103,12 +103,12 @@ class ControlServer:
         if self._listener is None or self._closing.is_set():
             return
         self._closing.set()
-        _hang_up(self._listener)
+        _shut_down(self._listener)
         self._thread.join(CLOSE_S)
         self._listener.close()
         with self._lock:
             for connection in self._connections:
-                _hang_up(connection)
+                _shut_down(connection)
         if self._file and _identity(self.path) == self._file:
             _remove(self.path)
         if self._entry:
@@ -128,7 +128,7 @@ class ControlServer:
         while not self._closing.is_set():
             self._accept()
             if time.monotonic() >= upkeep_at and not self._closing.is_set():
-                self._keep_up()
+                self._recreate_missing_files()
                 upkeep_at = time.monotonic() + UPKEEP_S
 
     def _accept(self) -> None:
@@ -147,8 +147,8 @@ class ControlServer:
                 logger.warning("Cannot accept a connection on the control socket: %s", error)
                 self._closing.wait(ACCEPT_PAUSE_S)
             return
-        connection.settimeout(PATIENCE_S)
-        refusal = "" if self._make_room(connection) else f"is busy with {CONNECTIONS_MAX} requests"
+        connection.settimeout(IDLE_TIMEOUT_S)
+        refusal = "" if self._admit(connection) else f"is busy with {CONNECTIONS_MAX} requests"
         if not refusal:
             try:
                 threading.Thread(
@@ -161,7 +161,7 @@ class ControlServer:
             connection.sendall(refusal_line(f"the guard {refusal}; try again later", False))
         self._drop(connection)
 
-    def _make_room(self, connection: socket.socket) -> bool:
+    def _admit(self, connection: socket.socket) -> bool:
         """Admit a connection, evicting an idle one if necessary. Returns False if all are busy."""
         with self._lock:
             if len(self._connections) >= CONNECTIONS_MAX:
@@ -170,7 +170,7 @@ class ControlServer:
                 longest = next(iter(self._waiting))
                 del self._waiting[longest]
                 self._connections.discard(longest)
-                _hang_up(longest)  # its thread closes it
+                _shut_down(longest)  # its thread closes it
             self._connections.add(connection)
             self._waiting[connection] = None
             return True
@@ -179,7 +179,7 @@ class ControlServer:
         with self._lock:
             self._connections.discard(connection)
             self._waiting.pop(connection, None)
-        _hang_up(connection)
+        _shut_down(connection)
         connection.close()
 
     def _serve(self, connection: socket.socket) -> None:
@@ -191,7 +191,7 @@ class ControlServer:
                         return
                     del self._waiting[connection]
                 with self._pace:
-                    time.sleep(PACE_S)
+                    time.sleep(REQUEST_INTERVAL_S)
                 result = answer(self._guard, line)
                 with self._lock:
                     self._waiting[connection] = None
@@ -214,16 +214,16 @@ class ControlServer:
     def _register(self) -> None:
         config = str(self._config) if self._config else None
         entry = Entry(os.getpid(), str(self.path), str(self._state_file), config, self._started_at)
-        self._entry = register(entry, self._folders)
-        if self._folders and self._entry is None:
+        self._entry = register(entry, self._directories)
+        if self._directories and self._entry is None:
             logger.warning(
                 "Cannot register this guard (none of %s is a private directory); pass --socket %s to "
                 "subcommands",
-                ", ".join(map(str, self._folders)),
+                ", ".join(map(str, self._directories)),
                 self.path,
             )
 
-    def _keep_up(self) -> None:
+    def _recreate_missing_files(self) -> None:
         """Recreate a missing socket file or entry, and touch the entry so that cleaners skip it."""
         if self._entry is not None:
             try:
@@ -255,7 +255,7 @@ def answer(guard: GuardApi, line: bytes) -> bytes:
         )
 
 
-def _hang_up(connection: socket.socket) -> None:
+def _shut_down(connection: socket.socket) -> None:
     """Shut down the socket in both directions, even if its descriptor is shared, and wake blocked threads."""
     with suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)

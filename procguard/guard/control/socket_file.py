@@ -33,7 +33,7 @@ BACKLOG = 128
 LOCK_S = 2.0
 UNKNOWN_PID = 0
 
-_ELSEWHERE = {
+_UNSUPPORTED_LOCATION_ERRNOS = {
     *(errno.EOPNOTSUPP, errno.ENOSYS, errno.EPERM, errno.EACCES, errno.EROFS, errno.EINVAL, errno.ENOSPC),
     errno.ENAMETOOLONG,
 }
@@ -59,12 +59,12 @@ def short_name(path: Path) -> str:
     return "guard-" + hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
 
 
-def socket_places(state_file: Path, folders: Sequence[Path]) -> list[Path]:
+def socket_places(state_file: Path, directories: Sequence[Path]) -> list[Path]:
     """Return the candidate socket paths for a state file, in order of preference."""
     whole = Path(os.path.realpath(state_file))
     places = [
         whole.with_name(whole.name + ".sock"),
-        *(folder / f"{short_name(whole)}.sock" for folder in folders),
+        *(directory / f"{short_name(whole)}.sock" for directory in directories),
     ]
     return [place for place in places if len(os.fsencode(place)) <= PATH_BYTES_MAX]
 
@@ -88,44 +88,44 @@ def listener_pid(path: Path) -> int | None:
             return None
 
 
-def is_private(folder: Path) -> bool:
+def is_private(directory: Path) -> bool:
     """Return whether this is a directory (not a symlink) that only the current user can access."""
     try:
-        status = os.lstat(folder)
+        status = os.lstat(directory)
     except OSError:
         return False
     return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
 
 
-def make_private(folder: Path) -> bool:
+def make_private(directory: Path) -> bool:
     """Create the directory if it is missing, and return whether it is private."""
     with contextlib.suppress(OSError):
-        folder.mkdir(mode=0o700)
-    return is_private(folder)
+        directory.mkdir(mode=0o700)
+    return is_private(directory)
 
 
-def open_listener(state_file: Path, folders: Sequence[Path]) -> tuple[socket.socket, Path]:
+def open_listener(state_file: Path, directories: Sequence[Path]) -> tuple[socket.socket, Path]:
     """Return a nonblocking listening socket at the first usable location, and its path (mode 0600).
 
     Raises:
         StateError: another guard is already listening, or no location supports a socket.
     """
-    refusals = []
-    for place in socket_places(state_file, folders):
-        if place.parent in folders and not make_private(place.parent):
-            refusals.append(
+    problems = []
+    for place in socket_places(state_file, directories):
+        if place.parent in directories and not make_private(place.parent):
+            problems.append(
                 f"{place.parent}: not a private directory (it must have mode 0700 and must not be a symlink)"
             )
             continue
         try:
             return claim(place), place
         except OSError as error:
-            if error.errno not in _ELSEWHERE:
+            if error.errno not in _UNSUPPORTED_LOCATION_ERRNOS:
                 raise StateError(f"cannot listen at {place}: {error.strerror}") from None
-            refusals.append(f"{place}: {error.strerror}")
-    said = "; ".join(refusals) or f"every path is longer than {PATH_BYTES_MAX} bytes"
+            problems.append(f"{place}: {error.strerror}")
+    reasons = "; ".join(problems) or f"every path is longer than {PATH_BYTES_MAX} bytes"
     raise StateError(
-        f"cannot create the control socket: {said}. Use a shorter state_file path on a local disk, or set "
+        f"cannot create the control socket: {reasons}. Use a shorter state_file path on a local disk, or set "
         "PROCGUARD_RUNTIME_DIR to a directory that you own"
     )
 

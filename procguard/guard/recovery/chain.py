@@ -99,7 +99,7 @@ class Chain:
                 rules,
                 started_at=self._clock.unix_now(),
                 saves=saves,
-                ready=self._hooks.knows_ready and not finished,  # waiting would delay real failures
+                ready=self._hooks.reports_readiness and not finished,  # waiting would delay real failures
                 context=context,
                 finished=finished,
             )
@@ -143,15 +143,15 @@ class Chain:
                 continue
             if error := self._perform[journal.step](journal):
                 # After a readiness failure, stop the workers first. Any other step is simply retried.
-                self._next_attempt(error, from_the_stop=journal.step is Step.READY)
+                self._next_attempt(error, from_stop_step=journal.step is Step.READY)
             elif self._clock.now() > self._deadline:
-                self._next_attempt(self._too_long("took longer than"), from_the_stop=False)
+                self._next_attempt(self._timeout_text("took longer than"), from_stop_step=False)
 
     # --- steps: each returns an error message, or marks itself complete and returns ""
 
     def _save(self, journal: Journal) -> str:
         self._hooks.before_stop(journal.stop, self._deadline)
-        self._tick_off()
+        self._complete_step()
         return ""
 
     def _stop(self, journal: Journal) -> str:
@@ -190,14 +190,14 @@ class Chain:
         if errors and (journal.stop_all or not self._is_last_attempt(journal)):
             return "; ".join(f"{worker_id} {error}" for worker_id, error in sorted(errors.items()))
         if not self._clock.closing.is_set() and not self._must_stop_again(journal):
-            self._tick_off_restart(errors)
+            self._complete_restart_step(errors)
         return ""
 
     def _await_ready(self, journal: Journal) -> str:
-        starts_ended = True
+        may_restart_finished = True
         while True:
-            if starts_ended:
-                starts_ended = self._start_ended(journal)
+            if may_restart_finished:
+                may_restart_finished = self._restart_finished_workers(journal)
             self._desired.start_queue.advance()  # the restarted workers may need these to form a quorum
             awaited = self._restarted(journal)
             if not awaited or self._hooks.ready(awaited, self._deadline):
@@ -205,11 +205,11 @@ class Chain:
             if self._clock.closing.is_set() or self._must_stop_again(journal):
                 return ""
             if self._clock.now() >= self._deadline:
-                return self._too_long("the workers were not ready within")
-        self._tick_off()
+                return self._timeout_text("the workers were not ready within")
+        self._complete_step()
         return ""
 
-    def _start_ended(self, journal: Journal) -> bool:
+    def _restart_finished_workers(self, journal: Journal) -> bool:
         """Restart ``restart: always`` workers that exited cleanly, since a quorum may be waiting for them.
 
         No other worker is stopped. Returns False if a start failed, which the next recovery then handles.
@@ -245,7 +245,7 @@ class Chain:
 
     def _resume(self, journal: Journal) -> str:
         self._hooks.after_restart(self._restarted(journal), self._deadline)
-        self._tick_off()
+        self._complete_step()
         return ""
 
     # --- step helpers
@@ -281,7 +281,7 @@ class Chain:
         for worker_id, why in self._journal().left_out:
             _log.warning("Worker %s will not be restarted: %s", worker_id, why)
 
-    def _tick_off_restart(self, errors: Mapping[str, str]) -> None:
+    def _complete_restart_step(self, errors: Mapping[str, str]) -> None:
         """Complete the restart step. Workers that failed to start in the last attempt are left out."""
         now = self._clock.now()
 
@@ -329,18 +329,18 @@ class Chain:
     def _restarted(self, journal: Journal) -> tuple[str, ...]:
         """Return the restarted workers, except those that are now stopped, finished or unreachable."""
         gone = (WorkerState.UNREACHABLE, WorkerState.FINISHED)
-        there = {w for w, view in self._workers.views().items() if view.to_run and view.state not in gone}
-        return tuple([worker_id for worker_id in journal.start if worker_id in there])
+        active = {w for w, view in self._workers.views().items() if view.to_run and view.state not in gone}
+        return tuple([worker_id for worker_id in journal.start if worker_id in active])
 
     # --- attempts
 
-    def _next_attempt(self, error: str, *, from_the_stop: bool) -> None:
+    def _next_attempt(self, error: str, *, from_stop_step: bool) -> None:
         journal = self._journal()
         if journal.step is None:
             return
         if not self._is_last_attempt(journal):
             _log.warning("Recovery attempt %d failed: %s", journal.attempt, error)
-            self._set_journal(plan.next_attempt(journal, error, from_the_stop=from_the_stop))
+            self._set_journal(plan.next_attempt(journal, error, from_stop_step=from_stop_step))
             jitter = self._clock.jitter()
             self._clock.sleep(backoff_delay(journal.attempt, ATTEMPT_DELAY_S, ATTEMPT_DELAY_MAX_S, jitter))
         elif journal.stop_all:
@@ -349,13 +349,13 @@ class Chain:
         else:
             _log.error("Final recovery attempt %d failed: %s", journal.attempt, error)
             if journal.step is Step.READY:
-                self._tick_off()
+                self._complete_step()
         self._deadline = self._clock.now() + self._settings.recovery_timeout
 
     def _is_last_attempt(self, journal: Journal) -> bool:
         return journal.attempt >= self._settings.max_recovery_attempts
 
-    def _too_long(self, what: str) -> str:
+    def _timeout_text(self, what: str) -> str:
         return f"{what} recovery_timeout ({self._settings.recovery_timeout:g} s)"
 
     # --- completion
@@ -376,14 +376,17 @@ class Chain:
     def _finish(self, journal: Journal) -> RecoveryOutcome:
         self._set_journal(None)
         kind = OutcomeKind.DEGRADED if journal.left_out else OutcomeKind.RECOVERED
-        away = self._workers.unreachable() & set(journal.start)
-        delays_s = self._delays(set(journal.start) - away)
+        unreachable = self._workers.unreachable() & set(journal.start)
+        delays_s = self._delays(set(journal.start) - unreachable)
         deferred = tuple(worker_id for worker_id in journal.stop if worker_id in self._deferred)
         outcome = self._outcome(kind, journal)._replace(delays_s=tuple(delays_s.items()), deferred=deferred)
-        started = ", ".join([w for w in journal.start if w not in away and w not in delays_s])
-        said = [f"{started} restarted"] if started else []
-        said += [*outcome.later, *[f"{w} restarts as soon as it can be reached" for w in sorted(away)]]
-        _log.info("Recovery %d is over: %s", journal.number, ", ".join(said) or "no workers restarted")
+        started = ", ".join([w for w in journal.start if w not in unreachable and w not in delays_s])
+        parts = [f"{started} restarted"] if started else []
+        parts += [
+            *outcome.later,
+            *[f"{w} restarts as soon as it can be reached" for w in sorted(unreachable)],
+        ]
+        _log.info("Recovery %d is over: %s", journal.number, ", ".join(parts) or "no workers restarted")
         return outcome
 
     def _delays(self, worker_ids: Collection[str]) -> dict[str, float]:
@@ -412,10 +415,10 @@ class Chain:
 
     def _journal(self) -> Journal:
         journal = self._state.document.recovery
-        assert journal is not None, "a chain without a journal"
+        assert journal is not None, "a recovery without a journal"
         return journal
 
-    def _tick_off(self) -> None:
+    def _complete_step(self) -> None:
         self._set_journal(plan.next_step(self._journal()))
 
     def _set_journal(self, journal: Journal | None) -> None:

@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 _ENDED = (WorkerState.FINISHED, WorkerState.FAILED)
 """Excludes ``STOPPED``, because the operator who stopped a worker may start it again."""
-_AT_REST = (WorkerState.STOPPED, *_ENDED)
+_INACTIVE = (WorkerState.STOPPED, *_ENDED)
 """States with no running process and no scheduled start."""
 
 
@@ -63,7 +63,7 @@ class DesiredState:
         self._starting = threading.RLock()
         """Held during each start, and while recording that a worker is stopped or has finished."""
         self.start_queue = StartQueue(workers, clock, self._start_if_wanted, self._skip, recovers=recovers)
-        self._ends = False
+        self._is_shutting_down = False
         """Whether this guard has begun to stop its workers for shutdown."""
 
     # --- operator requests
@@ -128,15 +128,17 @@ class DesiredState:
 
         Workers with unready dependencies stay in ``start_queue``. ``on_error`` receives their errors too.
         """
-        asked = tuple(worker_ids)
+        requested = tuple(worker_ids)
         errors: dict[str, str] = {}
-        if not asked:
+        if not requested:
             return errors
-        self.create_tasks(asked)
+        self.create_tasks(requested)
         states = self._workers.states()
-        self._assign_orphans([worker_id for worker_id in asked if states.get(worker_id) not in plan.LIVING])
+        self._assign_orphans(
+            [worker_id for worker_id in requested if states.get(worker_id) not in plan.LIVING]
+        )
         records, now = self._state.document.workers, self._clock.now()
-        due = {w: records[w].start_due or now if w in records else now for w in asked}
+        due = {w: records[w].start_due or now if w in records else now for w in requested}
 
         def failed(worker_id: str, error: str) -> None:
             _log.error("Worker %s %s", worker_id, error)
@@ -146,7 +148,7 @@ class DesiredState:
 
         self.start_queue.add(due, now + self._dependency_timeout_s, failed)
         self.start_queue.advance()
-        self.clear_start_due([w for w in asked if due[w] <= now and w not in self.start_queue])
+        self.clear_start_due([w for w in requested if due[w] <= now and w not in self.start_queue])
         return dict(errors)
 
     def create_tasks(self, worker_ids: Iterable[str]) -> None:
@@ -232,8 +234,8 @@ class DesiredState:
             return replace(record, left_out="", start_due=due)
 
         self._change(self._state.document.workers.keys(), change)
-        if self._workers.living_here():
-            self._ends = True
+        if self._workers.running_locally():
+            self._is_shutting_down = True
             self._state.update_anyway(lambda document: replace(document, ending=True))
 
     def closed(self) -> None:
@@ -241,7 +243,7 @@ class DesiredState:
 
         If a worker is unkillable, or this guard never adopted the workers, the next guard must stop them.
         """
-        if self._ends and not self._workers.living_here():
+        if self._is_shutting_down and not self._workers.running_locally():
             self._state.update_anyway(lambda document: replace(document, ending=False))
 
     # --- after the guard was killed
@@ -249,7 +251,7 @@ class DesiredState:
     def finish_end(self) -> None:
         """Finish the shutdown of a killed guard. Its remaining workers stop, and restart with the others."""
         if self._state.document.ending:
-            if left := sorted(self._workers.living_here()):
+            if left := sorted(self._workers.running_locally()):
                 _log.warning("The previous guard was killed while stopping %s", ", ".join(left))
                 self._workers.stop_in_order(left, StopReason.SHUTDOWN)
             self._state.update_anyway(lambda document: replace(document, ending=False))
@@ -387,7 +389,7 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
     if record.start_due is not None:
         return True
     if _had_finished(state, record) or (
-        state in _AT_REST and record.left_out.startswith(LEFT_OUT_DEPENDENCY)
+        state in _INACTIVE and record.left_out.startswith(LEFT_OUT_DEPENDENCY)
     ):
         return False
     if state not in _ENDED:
@@ -399,4 +401,4 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
 
 def _had_finished(state: WorkerState, record: WorkerRecord) -> bool:
     """Return whether the worker is recorded as finished, possibly by an earlier guard."""
-    return record.left_out == LEFT_OUT_FINISHED and state in _AT_REST
+    return record.left_out == LEFT_OUT_FINISHED and state in _INACTIVE

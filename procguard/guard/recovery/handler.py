@@ -131,7 +131,7 @@ class FailureHandler:
             self._clock,
             others_waiting=lambda: bool(self._waiting_threads),
         )
-        self._turn = threading.Lock()
+        self._recovery_lock = threading.Lock()
         """The recovery lock. Held while workers are recovered, started or restarted."""
         self._lock = threading.Lock()  # protects the following fields; held only briefly
         self._background: list[threading.Thread] = []
@@ -243,9 +243,9 @@ class FailureHandler:
     ) -> FailureReport:
         """Create a report, and either queue it or set its outcome immediately."""
         now_pids = self._workers.pids()
-        asked = _unique(worker_ids)
-        known = [worker_id for worker_id in asked if worker_id in now_pids]
-        if unknown := [worker_id for worker_id in asked if worker_id not in now_pids]:
+        requested = _unique(worker_ids)
+        known = [worker_id for worker_id in requested if worker_id in now_pids]
+        if unknown := [worker_id for worker_id in requested if worker_id not in now_pids]:
             error = (
                 f"failed_workers: {', '.join(map(repr, unknown))}: not registered with the process manager"
             )
@@ -254,7 +254,7 @@ class FailureHandler:
             _log.error("%s", error)
         report = FailureReport({w: pids.get(w, now_pids[w]) for w in known}, hung, finished)
         if self.gave_up or self._closing.is_set():
-            report.outcome = self._refusal()
+            report.outcome = self._rejected_outcome()
         elif not self.settings.enable_auto_recovery:
             what = "exited successfully" if finished else "failed"
             _log.warning("%s %s; enable_auto_recovery is off", ", ".join(known), what)
@@ -268,13 +268,13 @@ class FailureHandler:
         if report.outcome is None and in_hook():
             return RecoveryOutcome(OutcomeKind.JOINED, tuple(report.pids))
         if report.outcome is None:
-            with self._in_turn():
+            with self._locked():
                 if report.outcome is None:
                     self._recover()
         assert report.outcome is not None, "a report that no recovery has answered"
         return report.outcome
 
-    def _refusal(self) -> RecoveryOutcome:
+    def _rejected_outcome(self) -> RecoveryOutcome:
         if (gave_up := self.gave_up) is not None:
             return RecoveryOutcome(OutcomeKind.GAVE_UP, reason=gave_up.reason, exit_code=gave_up.exit_code)
         return RecoveryOutcome(OutcomeKind.INTERRUPTED)
@@ -301,7 +301,7 @@ class FailureHandler:
             if recovers:
                 self._failures.put(FailureReport({worker_id: None}))
 
-        with self._in_turn():
+        with self._locked():
             first(self._desired)
             self._desired.finish_end()  # unless ``first`` already did
             if self.gave_up is not None:
@@ -327,7 +327,7 @@ class FailureHandler:
             outcome = RecoveryOutcome(OutcomeKind.DISABLED, tuple(errors), left_out=left_out)
             self._publish(outcome)
         elif outcome and self.gave_up is not None:
-            outcome = self._refusal()
+            outcome = self._rejected_outcome()
         if self._state.unsaved:  # without auto_save, the file still holds the previous guard's state
             with suppress(StateError):  # already logged
                 self._state.save()
@@ -350,29 +350,31 @@ class FailureHandler:
         Raises:
             UsageError: A worker is not registered.
         """
-        asked = self._checked(worker_ids)
-        unkillable = self._desired.stop(asked, force)
-        return {worker_id: worker_id not in unkillable for worker_id in asked}
+        requested = self._checked(worker_ids)
+        unkillable = self._desired.stop(requested, force)
+        return {worker_id: worker_id not in unkillable for worker_id in requested}
 
     def restart(self, worker_ids: Iterable[str]) -> dict[str, bool]:
         """Restart workers. Returns and raises like :meth:`start`."""
         return self._start(self._checked(worker_ids), stop_first=True)
 
-    def _start(self, asked: list[str], *, stop_first: bool) -> dict[str, bool]:
-        self._refuse_at_the_end()  # check before saving, or the next guard would execute the request
-        self._desired.mark_wanted(asked)
+    def _start(self, requested: list[str], *, stop_first: bool) -> dict[str, bool]:
+        self._raise_if_closing()  # check before saving, or the next guard would execute the request
+        self._desired.mark_wanted(requested)
         errors: dict[str, str] = {}
 
         def prepare(desired: DesiredState) -> list[str]:
-            desired.reset_failures(asked)
-            return asked
+            desired.reset_failures(requested)
+            return requested
 
         def start(desired: DesiredState, unkillable: Collection[str]) -> None:
             errors.update(dict.fromkeys(unkillable, "could not be stopped"))
             if self.gave_up is None:
                 # A worker that a recovery has restarted or left out in the meantime stays as it is.
                 views = self._workers.views()
-                due = [w for w in asked if w in views and w not in errors and not views[w].failed_permanently]
+                due = [
+                    w for w in requested if w in views and w not in errors and not views[w].failed_permanently
+                ]
                 desired.start(due, errors.__setitem__)
 
         if stop_first:
@@ -382,9 +384,9 @@ class FailureHandler:
                 prepare(desired)
                 start(desired, ())
         views = self._workers.views()
-        failed = {*errors, *(w for w in asked if self.gave_up or w in self._desired.start_queue)}
-        failed.update(w for w in asked if w not in views or views[w].failed_permanently)
-        return {w: w not in failed and self._desired.is_wanted(w) for w in asked}
+        failed = {*errors, *(w for w in requested if self.gave_up or w in self._desired.start_queue)}
+        failed.update(w for w in requested if w not in views or views[w].failed_permanently)
+        return {w: w not in failed and self._desired.is_wanted(w) for w in requested}
 
     def replace_workers(
         self,
@@ -413,13 +415,13 @@ class FailureHandler:
         def finish() -> None:
             self._failures.replacing -= Counter(worker_ids)
             try:
-                self._refuse_at_the_end()
+                self._raise_if_closing()
                 started.set_result(start(desired, unkillable))
             except Exception as error:  # noqa: BLE001 - raised below, on the caller's thread
                 started.set_exception(error)
 
         queue.call_soon(finish)
-        with self._in_turn():
+        with self._locked():
             queue.run_calls()
             queue.watch(worker_ids)
         started.result()
@@ -462,7 +464,7 @@ class FailureHandler:
 
     def bring_back(self, *worker_ids: str) -> None:
         """Start or stop reconnected workers to match the desired state, after any running recovery."""
-        with self._in_turn():
+        with self._locked():
             with self._lock:
                 back, self._returned = {*worker_ids, *self._returned}, set()
             if self.gave_up is not None:  # all other workers were stopped when recovery failed
@@ -485,13 +487,13 @@ class FailureHandler:
             threads = tuple(self._background)
         for thread in threads:
             thread.join()
-        with self._in_turn():
+        with self._locked():
             self._desired.close()
 
     def stop_local_workers(self) -> None:
         """Stop this machine's workers for shutdown, dependents first. Call this after :meth:`close`."""
-        if living := self._workers.living_here():
-            self._workers.stop_in_order(living | self._workers.scheduled_here(), StopReason.SHUTDOWN)
+        if living := self._workers.running_locally():
+            self._workers.stop_in_order(living | self._workers.scheduled_locally(), StopReason.SHUTDOWN)
 
     def closed(self) -> None:
         """Record that shutdown has stopped the workers. Otherwise, the next guard stops any that remain."""
@@ -520,7 +522,7 @@ class FailureHandler:
         if self._closing.is_set() or self.gave_up is not None:
             self._failures.take()
             self._failures.take(finished=True)
-            self._failures.answer(self._refusal())
+            self._failures.answer(self._rejected_outcome())
         return last
 
     def _report_skipped(self, worker_id: str, dependency: str, reason: str) -> None:
@@ -546,13 +548,13 @@ class FailureHandler:
 
     def _checked(self, worker_ids: Iterable[str]) -> list[str]:
         """Return the unique worker IDs. Raises ``UsageError`` for an unknown worker."""
-        asked = _unique(worker_ids)
+        requested = _unique(worker_ids)
         known = self._workers.states()
-        for worker_id in asked:
+        for worker_id in requested:
             if worker_id not in known:
                 names = ", ".join(known) or "none"
                 raise UsageError(f"no worker {worker_id!r}; known workers: {names}")
-        return asked
+        return requested
 
     def _in_background(self, call: Callable[[], None]) -> None:
         """Run ``call`` on a new thread that ``close`` waits for. Does nothing after ``close``."""
@@ -564,21 +566,21 @@ class FailureHandler:
                 thread.start()
 
     @contextmanager
-    def _in_turn(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         if in_hook():
             raise UsageError(
                 "a recovery hook cannot wait for its own recovery; call this from another thread"
             )
         queue = self._desired.start_queue
         self._waiting_threads.add(threading.get_ident())
-        with self._turn:
+        with self._recovery_lock:
             self._waiting_threads.discard(threading.get_ident())
             yield
             queued = queue.take_added()
         # Wait for dependencies without the lock, so that other workers can recover in the meantime.
         while queued:
             self._clock.sleep(POLL_S)
-            with self._turn:
+            with self._recovery_lock:
                 if self._closing.is_set():
                     return
                 queue.advance()
@@ -588,11 +590,11 @@ class FailureHandler:
     @contextmanager
     def _in_turn_to_start(self) -> Iterator[None]:
         """Hold the recovery lock. Raises after ``close``, because a new worker would outlive shutdown."""
-        with self._in_turn():
-            self._refuse_at_the_end()
+        with self._locked():
+            self._raise_if_closing()
             yield
 
-    def _refuse_at_the_end(self) -> None:
+    def _raise_if_closing(self) -> None:
         if self._closing.is_set():
             raise GuardError("the guard is shutting down; try again after it restarts")
 

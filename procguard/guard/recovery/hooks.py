@@ -11,9 +11,9 @@ from procguard.guard.recovery.workers import Clock, EnvironmentOf
 
 _log = logging.getLogger(__name__)
 
-HOOK_PART = 0.5
+HOOK_TIME_FRACTION = 0.5
 """The fraction of the time until the deadline that a hook may use."""
-READY_SLICE_S = 1.0
+READY_CHECK_S = 1.0
 """Timeout of one readiness check, so that new failures are noticed between checks."""
 READY_GRACE_S = 5.0
 """How far an adapter may exceed that timeout before it is considered hung."""
@@ -38,7 +38,7 @@ class Hooks:
 
     Attributes:
         saves: whether there is a checkpoint adapter.
-        knows_ready: whether the communication adapter can report that workers are ready.
+        reports_readiness: whether the communication adapter can report that workers are ready.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Hooks:
         self._environments = [each for each in (getattr(adapter, "environment", None), environment) if each]
         self._clock = clock
         self.saves = checkpoint is not None
-        self.knows_ready = self._wait_ready is not None
+        self.reports_readiness = self._wait_ready is not None
 
     def environment(self, worker_id: str) -> dict[str, str]:
         """Return the environment variables for a worker's start. Adapter exceptions propagate."""
@@ -74,7 +74,7 @@ class Hooks:
             return True
         wait_ready = self._wait_ready
         asked_at = self._clock.now()
-        slice_s = min(READY_SLICE_S, max(0.0, deadline - asked_at))
+        slice_s = min(READY_CHECK_S, max(0.0, deadline - asked_at))
         try:
             ready = call_with_timeout(lambda: wait_ready(worker_ids, slice_s), slice_s + READY_GRACE_S)
         except Exception:  # noqa: BLE001 - third-party adapter code
@@ -87,7 +87,7 @@ class Hooks:
     def _call(
         self, name: str, hook: Callable[[Sequence[str]], object], worker_ids: Sequence[str], deadline: float
     ) -> None:
-        timeout_s = HOOK_PART * max(0.0, deadline - self._clock.now())
+        timeout_s = HOOK_TIME_FRACTION * max(0.0, deadline - self._clock.now())
         try:
             call_with_timeout(lambda: hook(worker_ids), timeout_s)
         except HookTimeout:

@@ -86,7 +86,7 @@ class WorkerView(NamedTuple):
         return self.state in LIVING
 
     @property
-    def trades_tasks(self) -> bool:
+    def can_move_tasks(self) -> bool:
         """Whether it may lose or gain tasks. An unreachable worker may still be processing its tasks."""
         return self.state is not WorkerState.UNREACHABLE
 
@@ -190,17 +190,17 @@ def with_failures(
 
     Workers that will receive a failed worker's tasks are stopped too, because tasks are passed at startup.
     """
-    assert not journal.restarts_decided, "a failure after the decision is the next chain's"
-    everyone = tuple(dict.fromkeys([*journal.failed, *failed]))
-    stop = set(everyone) | set(journal.stop)
-    healthy = {worker_id for worker_id, view in views.items() if view.to_run} - set(everyone)
+    assert not journal.restarts_decided, "a later failure belongs to the next recovery"
+    all_failed = tuple(dict.fromkeys([*journal.failed, *failed]))
+    stop = set(all_failed) | set(journal.stop)
+    healthy = {worker_id for worker_id, view in views.items() if view.to_run} - set(all_failed)
     if journal.stop_all:
         stop |= healthy
     elif journal.reassign:
-        takers = {w for w in healthy if views[w].takes_tasks and views[w].trades_tasks}
-        losers = [w for w in everyone if w not in views or views[w].trades_tasks]
+        takers = {w for w in healthy if views[w].takes_tasks and views[w].can_move_tasks}
+        losers = [w for w in all_failed if w not in views or views[w].can_move_tasks]
         stop |= {move.target for move in plan_moves(table, losers, takers) if move.target is not None}
-    return replace(journal, failed=everyone, stop=tuple(sorted(stop)))
+    return replace(journal, failed=all_failed, stop=tuple(sorted(stop)))
 
 
 def back_to_stop(
@@ -222,35 +222,37 @@ def decide_restarts(
 ) -> Decision:
     """Decide restarts and task moves once ``journal.stop`` has exited. ``unkillable`` ones are left out."""
     failed = [w for w in journal.failed if w in views and w not in journal.counted and w not in unkillable]
-    verdicts = {w: decide_restart(views[w].restarts, views[w].policy, now, chance()) for w in failed}
-    able = {
-        w for w in failed if verdicts[w].delay_s is not None and views[w].may_restart and _goes_on(views[w])
+    decisions = {w: decide_restart(views[w].restarts, views[w].policy, now, chance()) for w in failed}
+    restartable = {
+        w
+        for w in failed
+        if decisions[w].delay_s is not None and views[w].may_restart and _is_wanted(views[w])
     }
     others = set(journal.stop) - set(failed) - set(unkillable)
     healthy = {w for w in others if w in views and views[w].to_run}
-    takers = {w for w in healthy if views[w].takes_tasks and views[w].trades_tasks}
+    takers = {w for w in healthy if views[w].takes_tasks and views[w].can_move_tasks}
     moves: tuple[Move, ...] = ()
     if journal.reassign:
-        losers = {w for w in failed if views[w].trades_tasks}
-        able_takers = {w for w in able & losers if views[w].takes_tasks}
-        lose, gain = (losers, takers) if takers else (losers - able, able_takers)
+        losers = {w for w in failed if views[w].can_move_tasks}
+        restartable_takers = {w for w in restartable & losers if views[w].takes_tasks}
+        lose, gain = (losers, takers) if takers else (losers - restartable, restartable_takers)
         moves = plan_moves(table, lose, gain)
     losers = {move.source for move in moves}
     left_out = {w: "it could not be killed" for w in unkillable if w in journal.failed}
     left_out |= {
-        w: _why_out(views[w], verdicts[w], [m for m in moves if m.source == w])
+        w: _left_out_reason(views[w], decisions[w], [m for m in moves if m.source == w])
         for w in failed
-        if (w not in able or w in losers) and _goes_on(views[w])
+        if (w not in restartable or w in losers) and _is_wanted(views[w])
     }
-    limited = {w for w, verdict in verdicts.items() if verdict.delay_s is None and views[w].may_restart}
+    limited = {w for w, decision in decisions.items() if decision.delay_s is None and views[w].may_restart}
     exhausted = frozenset(limited & left_out.keys())
     due = {w: max(now, views[w].start_due or now) for w in healthy}
     restarts = {}
-    for worker_id, verdict in verdicts.items():
-        if verdict.delay_s is None:
-            restarts[worker_id] = verdict.restarts
-        elif worker_id in able - losers:
-            restarts[worker_id], due[worker_id] = verdict.restarts, now + verdict.delay_s
+    for worker_id, decision in decisions.items():
+        if decision.delay_s is None:
+            restarts[worker_id] = decision.restarts
+        elif worker_id in restartable - losers:
+            restarts[worker_id], due[worker_id] = decision.restarts, now + decision.delay_s
     stuck = [] if journal.reassign and takers else sorted(exhausted)
     return Decision(
         journal=replace(
@@ -275,9 +277,9 @@ def next_step(journal: Journal) -> Journal:
     return replace(journal, at=journal.at + 1)
 
 
-def next_attempt(journal: Journal, trouble: str, *, from_the_stop: bool) -> Journal:
+def next_attempt(journal: Journal, trouble: str, *, from_stop_step: bool) -> Journal:
     """Return the journal for the next attempt, which resumes at the current step or at the stop step."""
-    at = journal.steps.index(Step.STOP) if from_the_stop else journal.at
+    at = journal.steps.index(Step.STOP) if from_stop_step else journal.at
     return replace(journal, attempt=journal.attempt + 1, trouble=trouble, at=at)
 
 
@@ -331,22 +333,22 @@ def all_dependencies(worker_id: str, depends_on: Mapping[str, Collection[str]]) 
     return reached
 
 
-def _goes_on(view: WorkerView) -> bool:
+def _is_wanted(view: WorkerView) -> bool:
     """Return True unless an operator has stopped the worker."""
     return view.wanted is not False
 
 
-def _why_out(view: WorkerView, verdict: RestartDecision, moves: Collection[Move]) -> str:
+def _left_out_reason(view: WorkerView, decision: RestartDecision, moves: Collection[Move]) -> str:
     targets = sorted({move.target for move in moves if move.target is not None})
-    went = (
+    moves_text = (
         f"its tasks were reassigned to {', '.join(targets)}"
         if targets
         else "its tasks were returned to the queue"
     )
     if not view.may_restart:
         why = "configured with restart: never"
-    elif verdict.delay_s is None:
+    elif decision.delay_s is None:
         why = view.policy.limit_text
     else:
-        return went
-    return f"{why}; {went}" if moves else why
+        return moves_text
+    return f"{why}; {moves_text}" if moves else why

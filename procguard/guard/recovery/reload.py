@@ -113,7 +113,7 @@ class Reload:
             # Stop once more, because a recovery may have restarted a worker with its old settings.
             unkillable = self._apply_change(desired, change, configs)
             errors.update(dict.fromkeys(sorted(unkillable), "could not be stopped"))
-            self._tell_adapter(before, after)
+            self._update_adapter(before, after)
             desired.start([w for w in change.to_start if w not in unkillable], errors.__setitem__)
 
         self._recovery.replace_workers(prepare, StopReason.RELOAD, start)
@@ -121,9 +121,11 @@ class Reload:
         for worker_id in change.to_start:
             if worker_id in records and records[worker_id].left_out.startswith(LEFT_OUT_DEPENDENCY):
                 errors[worker_id] = f"was not started because {records[worker_id].left_out}"
-        did = {worker_id: what for what, ids in change._asdict().items() for worker_id in ids}
+        actions = {worker_id: what for what, ids in change._asdict().items() for worker_id in ids}
         return ReloadResult(
-            workers={w: did[w] for w in (*[worker.worker_id for worker in after.workers], *change.stopped)},
+            workers={
+                w: actions[w] for w in (*[worker.worker_id for worker in after.workers], *change.stopped)
+            },
             troubles=errors,
             needs_restart=tuple(keys_that_differ(fixed[0], fixed[1])),
         )
@@ -194,10 +196,10 @@ class Reload:
             known = [w for w in self._state.document.workers if self._is_known(w)]
             statuses = self._manager.statuses()
             starting = [w for w in self._configs if w in statuses and statuses[w].state not in LIVING]
-            heirs = {task_id: w for w in starting for task_id in self._configs[w].tasks}
-            forget_removed_workers(self._state, known, self._manager.state_dir, heirs)
+            new_owners = {task_id: w for w in starting for task_id in self._configs[w].tasks}
+            forget_removed_workers(self._state, known, self._manager.state_dir, new_owners)
 
-    def _tell_adapter(self, before: GuardConfig, after: GuardConfig) -> None:
+    def _update_adapter(self, before: GuardConfig, after: GuardConfig) -> None:
         known = {worker.worker_id for worker in before.workers}
         wanted = {worker.worker_id: replica_id_of(worker) for worker in after.workers}
         try:
@@ -211,7 +213,7 @@ class Reload:
 
 
 def forget_removed_workers(
-    state: StateManager, configured: Collection[str], state_dir: Path, heirs: Mapping[str, str]
+    state: StateManager, configured: Collection[str], state_dir: Path, new_owners: Mapping[str, str]
 ) -> list[str]:
     """Forget the workers that are no longer configured and have no processes, and return their IDs.
 
@@ -219,7 +221,7 @@ def forget_removed_workers(
 
     Args:
         state_dir: the directory of the process manager that ran them.
-        heirs: maps each task to the stopped worker whose settings now list it. That worker receives the
+        new_owners: maps each task to the stopped worker whose settings now list it. That worker receives the
             task immediately, because a recovery might start other workers first.
 
     Raises:
@@ -245,8 +247,8 @@ def forget_removed_workers(
     forgotten = [worker_id for worker_id in removed if worker_id not in living]
     for worker_id in forgotten:
         for task_id in state.tasks_of(worker_id):
-            if task_id in heirs:
-                state.assign_task(task_id, heirs[task_id])
+            if task_id in new_owners:
+                state.assign_task(task_id, new_owners[task_id])
         state.forget_worker(worker_id)
     return forgotten
 
@@ -255,11 +257,11 @@ def _living(worker_ids: Collection[str], state_dir: Path) -> set[str]:
     """Return the workers that have a live process, identified by its record or its process tag."""
     book = RecordBook(state_dir)
     keys = {book.key_of(worker_id): worker_id for worker_id in worker_ids}
-    carrying = {keys[key] for key in find_by_token(keys.keys())}
+    tagged = {keys[key] for key in find_by_token(keys.keys())}
     boot = proc.boot_id()
     recorded = set()
     for worker_id, record in book.read_all().items():
         stat = proc.find_stat(record.pid) if record.pid is not None and record.boot_id == boot else None
         if stat is not None and stat.start_ticks == record.start_ticks and not stat.ended:
             recorded.add(worker_id)
-    return carrying | (recorded & set(worker_ids))
+    return tagged | (recorded & set(worker_ids))

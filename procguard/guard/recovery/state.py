@@ -62,7 +62,7 @@ class StateManager:
         self._durable_due = False
         self.write_error = ""
         """Why the last write failed. Empty if it succeeded."""
-        self._lock_was_there = True
+        self._lock_existed = True
         self._auto_save = auto_save
         self._file = StateFile(state_file) if state_file is not None else None
         self.load()
@@ -90,14 +90,14 @@ class StateManager:
     def check_lock(self) -> None:
         """Log an error, once, if the lock file has been removed."""
         is_there = self._file is None or self._file.lock_exists
-        if self._lock_was_there and not is_there:
+        if self._lock_existed and not is_there:
             assert self.path is not None
             _log.error(
                 "%s: the guard's lock was removed, so it is unreachable and a second guard could start; "
                 "stop it with `kill %d` and restart it",
                 self.path.parent, os.getpid(),
             )  # fmt: skip
-        self._lock_was_there = is_there
+        self._lock_existed = is_there
 
     def load(self) -> bool:
         """Replace the in-memory state with the file's contents. Returns False if there is no valid file.
@@ -108,11 +108,11 @@ class StateManager:
         if self._file is None:
             return False
         with self._writing:
-            found = self._file.read(self._broken)
+            found = self._file.read(self._warn_of_corrupt_file)
             if found is None:
                 return False
             with self._lock:
-                self._document = self._of_this_boot(found)
+                self._document = self._reset_after_reboot(found)
                 self._saved_count = self._changes_count
         return True
 
@@ -121,8 +121,8 @@ class StateManager:
         with self._lock:
             self._changes_count += 1
             self._durable_due = True
-            mine = self._changes_count
-        self._write_up_to(mine, told=True)
+            change_number = self._changes_count
+        self._write_up_to(change_number, always_raise=True)
 
     def close(self) -> None:
         """Release the lock. If ``auto_save`` is off, save pending changes first."""
@@ -163,9 +163,9 @@ class StateManager:
             self._document = changed
             self._changes_count += 1
             self._durable_due |= durable
-            mine = self._changes_count
+            change_number = self._changes_count
         if self._auto_save and not later:
-            self._write_up_to(mine, told=False)
+            self._write_up_to(change_number, always_raise=False)
         return changed
 
     def update_anyway(
@@ -327,8 +327,8 @@ class StateManager:
 
         self.update(changed)
 
-    def _write_up_to(self, change: int, told: bool) -> None:
-        """Save the state up to at least this change. If ``told``, raise on repeated failures too."""
+    def _write_up_to(self, change: int, always_raise: bool) -> None:
+        """Save the state up to at least this change. If ``always_raise``, raise on repeated failures too."""
         if self._file is None:
             return
         with self._writing:
@@ -343,7 +343,7 @@ class StateManager:
                 self.write_error = str(error)
                 if first:
                     _log.error("%s; continuing with the state in memory and retrying", error)
-                if first or told:
+                if first or always_raise:
                     raise
                 return
             with self._lock:
@@ -361,15 +361,15 @@ class StateManager:
         assert self._file is not None
         self._file.write(content, durable)
 
-    def _broken(self, aside: Path, wrong: str) -> None:
+    def _warn_of_corrupt_file(self, new_path: Path, problem: str) -> None:
         _log.warning(
             "%s: invalid state file (%s); moved it to %s and starting with an empty state",
             self.path,
-            wrong,
-            aside,
+            problem,
+            new_path,
         )
 
-    def _of_this_boot(self, found: Document) -> Document:
+    def _reset_after_reboot(self, found: Document) -> Document:
         if found.boot_id == self._boot_id:
             return found
         workers = {

@@ -37,7 +37,7 @@ LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
 """Prefix of ``left_out`` for a worker that was not started. The dependency's ID follows."""
 LEFT_OUT_FINISHED = "it has finished"
 """The ``left_out`` value after a clean exit. If this guard is killed, the next one does not restart it."""
-REMEDY = "state_file must be a file in a writable directory with free space"
+WRITE_HINT = "state_file must be a file in a writable directory with free space"
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +128,7 @@ class StateFile:
             return
         try:
             with self._or_state_error("cannot be locked"):
-                self._lock = lock_file(self._beside("lock"))
+                self._lock = lock_file(self._sibling("lock"))
         except Locked as error:
             raise StateError(
                 f"{self.path}: in use by another guard (pid {error.pid}); stop that guard, or use a "
@@ -139,7 +139,7 @@ class StateFile:
     @property
     def lock_exists(self) -> bool:
         """Whether the lock file still exists."""
-        return self._beside("lock").exists()
+        return self._sibling("lock").exists()
 
     def close(self) -> None:
         """Release the lock."""
@@ -161,7 +161,7 @@ class StateFile:
         if content is None:
             return None
         try:
-            return self._understood(content)
+            return self._parse(content)
         except ValueError as error:
             with self._or_state_error("is corrupt and cannot be renamed"):
                 aside = self._set_aside()
@@ -188,11 +188,11 @@ class StateFile:
             return None
         if not stat.S_ISREG(os.fstat(opened).st_mode):
             os.close(opened)
-            raise StateError(f"{self.path}: is not a file; {REMEDY}")
+            raise StateError(f"{self.path}: is not a file; {WRITE_HINT}")
         with open(opened, "rb") as file:
             return file.read(FILE_BYTES_MAX + 1)
 
-    def _understood(self, content: bytes) -> Document:
+    def _parse(self, content: bytes) -> Document:
         """Parse the file. Raises ``ValueError`` if it is invalid, or ``StateError`` for a newer version."""
         if len(content) > FILE_BYTES_MAX:
             raise ValueError(f"longer than {FILE_BYTES_MAX} bytes")
@@ -214,10 +214,10 @@ class StateFile:
         return document
 
     def _set_aside(self) -> Path:
-        free = next(name for n in count(1) if not os.path.lexists(name := self._beside(f"broken-{n}")))
+        free = next(name for n in count(1) if not os.path.lexists(name := self._sibling(f"broken-{n}")))
         return self.path.rename(free)
 
-    def _beside(self, suffix: str) -> Path:
+    def _sibling(self, suffix: str) -> Path:
         return self.path.with_name(f"{self.path.name}.{suffix}")
 
     @contextlib.contextmanager
@@ -225,4 +225,4 @@ class StateFile:
         try:
             yield
         except OSError as error:
-            raise StateError(f"{self.path}: {what} ({error.strerror}); {REMEDY}") from None
+            raise StateError(f"{self.path}: {what} ({error.strerror}); {WRITE_HINT}") from None

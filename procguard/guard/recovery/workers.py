@@ -122,11 +122,11 @@ class Workers:
         """Return the workers whose launcher is unreachable."""
         return {w for w, s in self._manager.statuses().items() if s.state is WorkerState.UNREACHABLE}
 
-    def living_here(self) -> set[str]:
+    def running_locally(self) -> set[str]:
         """Return the running local workers."""
         return {w for w, s in self._manager.statuses().items() if s.state in LIVING and not s.host}
 
-    def scheduled_here(self) -> set[str]:
+    def scheduled_locally(self) -> set[str]:
         """Return this machine's workers that have a delayed start."""
         return {
             w for w, s in self._manager.statuses().items() if s.state is WorkerState.WAITING and not s.host
@@ -254,8 +254,8 @@ class Workers:
 
 def tasks_path(state_path: Path, worker_id: str) -> Path:
     """Return a worker's task file. It is in the guard's directory, as guards may share the parent."""
-    folder = state_path.with_name(state_path.name + FOLDER_SUFFIX)
-    return folder / "tasks" / f"{quote(worker_id, safe='')}.json"
+    directory = state_path.with_name(state_path.name + FOLDER_SUFFIX)
+    return directory / "tasks" / f"{quote(worker_id, safe='')}.json"
 
 
 def _policy(config: WorkerConfig | None) -> RestartPolicy:

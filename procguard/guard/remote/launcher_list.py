@@ -37,10 +37,10 @@ class _Content(BaseModel):
 
 
 class LauncherList:
-    """Reads and writes the launcher file in ``folder``."""
+    """Reads and writes the launcher file in ``directory``."""
 
-    def __init__(self, folder: Path) -> None:
-        self._path = folder / FILE_NAME
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / FILE_NAME
 
     def read(self) -> dict[str, KnownLauncher]:
         """Return the known launchers by worker ID."""

@@ -21,7 +21,7 @@ from procguard.errors import Conflict, NotRegistered, UsageError
 from procguard.guard.remote.api import RemoteWorkerView
 from procguard.guard.remote.launcher_list import KnownLauncher, LauncherList
 from procguard.guard.remote.log_copy import LogCopy
-from procguard.guard.remote.session import CommandDone, Effect, Forgotten, LauncherBack, RemoteSession
+from procguard.guard.remote.session import CommandDone, Effect, Forgotten, LauncherConnected, RemoteSession
 from procguard.guard.remote.settings import settings_of
 from procguard.process.log_offsets import LogPart
 from procguard.process.remote_messages import (
@@ -46,31 +46,31 @@ class Launchers:
     """Implements ``RemoteApi`` for the HTTP server. Thread-safe.
 
     Args:
-        folder: the directory for the launcher list and the copies of the workers' logs.
+        directory: the directory for the launcher list and the copies of the workers' logs.
         heartbeat_timeout_s: a launcher without a heartbeat for this long is marked as lost.
         recovers: whether this guard restarts failed workers.
         is_local: returns whether a local worker has this ID.
         has_local: returns whether any local worker is running.
-        tell: receives every effect except command results, on the launchers' thread.
+        on_effect: receives every effect except command results, on the launchers' thread.
     """
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         heartbeat_timeout_s: float,
         *,
         recovers: bool,
         is_local: Callable[[str], bool],
         has_local: Callable[[], bool] = lambda: False,
-        tell: Callable[[Effect], object],
+        on_effect: Callable[[Effect], object],
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._timeout_s = heartbeat_timeout_s
         self._recovers = recovers
         self._is_local, self._has_local = is_local, has_local
-        self._tell = tell
+        self._on_effect = on_effect
         self._clock, self._wall_clock = clock, wall_clock
         self.epoch = int(wall_clock() * 1000)
         self._lock = threading.RLock()
@@ -80,10 +80,10 @@ class Launchers:
         self._heard_at: dict[str, float] = {}
         self._logs: dict[tuple[str, str], LogCopy] = {}
         self._waiting: dict[tuple[str, int], Future[CommandDone]] = {}
-        self._list = LauncherList(folder)
+        self._list = LauncherList(directory)
         self._command_callbacks: list[Callable[[str], None]] = []
         self._loop: EventLoop | None = None
-        self._next_look_at = inf
+        self._next_check_at = inf
 
     # --- lifecycle
 
@@ -97,7 +97,7 @@ class Launchers:
                     _log.info(
                         "%s: waiting for its launcher on %s to reconnect", worker_id, known.registration.host
                     )
-                self._loop.call_soon(self._look)
+                self._loop.call_soon(self._check_timeouts)
 
     def close(self) -> None:
         """Stop accepting reports and fail all pending commands. The workers keep running."""
@@ -105,7 +105,7 @@ class Launchers:
             loop, self._loop = self._loop, None
             waiting, self._waiting = self._waiting, {}
             if loop is not None:
-                self._remember()
+                self._save()
         for (worker_id, number), future in waiting.items():
             future.set_result(CommandDone(worker_id, number, False, "the guard is shutting down"))
         if loop is not None:
@@ -128,11 +128,11 @@ class Launchers:
             else:
                 self._perform(session.register(registration, self._clock()))
                 self._configs[worker_id] = config
-            self._perform([LauncherBack(worker_id)])
-            self._hears_again()
+            self._perform([LauncherConnected(worker_id)])
+            self._end_isolation()
             self._registered_at[worker_id] = self._heard_at[worker_id] = self._wall_clock()
-            self._remember()
-            self._loop.call_soon(self._look)
+            self._save()
+            self._loop.call_soon(self._check_timeouts)
             log_ends = {stream: self._log(worker_id, stream).end for stream in self.log_paths(worker_id)}
         _log.info("%s: launcher on %s registered (pid %d)", worker_id, registration.host, registration.pid)
         return Registered(
@@ -152,9 +152,9 @@ class Launchers:
             self._heard_at[worker_id] = self._wall_clock()
             if was_lost:
                 _log.info("%s: launcher on %s reconnected", worker_id, session.registration.host)
-                self._hears_again()
-                self._remember()
-                self._call_soon(self._look)
+                self._end_isolation()
+                self._save()
+                self._call_soon(self._check_timeouts)
             return self.answer(worker_id, heartbeat.received)
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:
@@ -179,7 +179,7 @@ class Launchers:
             if not session.lost:
                 raise Conflict(f"{worker_id}: its launcher is still connected; stop the launcher first")
             del self._sessions[worker_id], self._configs[worker_id]
-            self._remember()
+            self._save()
             self._perform([Forgotten(worker_id)])
         _log.info("%s was removed by an operator", worker_id)
 
@@ -221,14 +221,14 @@ class Launchers:
             self._waiting[worker_id, number] = future
             self._perform(effects)
             if session.lost:  # persist the command in case the guard restarts first
-                self._remember()
+                self._save()
         for callback in self._command_callbacks:
             callback(worker_id)
         return future
 
     def log_paths(self, worker_id: str) -> dict[str, Path]:
         """Return the paths of the guard's copies of a worker's logs, by stream."""
-        log_file = self._folder / LOGS / f"{worker_id}.log"
+        log_file = self._directory / LOGS / f"{worker_id}.log"
         return {"stdout": log_file, "stderr": error_file_of(log_file)}
 
     def read_log(self, worker_id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
@@ -258,10 +258,10 @@ class Launchers:
             known.registration, self._timeout_s, self._clock(), lost=known.lost, commands=known.commands
         )
 
-    def _hears_again(self) -> None:
+    def _end_isolation(self) -> None:
         now = self._clock()
         for session in self._sessions.values():
-            session.hears_again(now)
+            session.isolation_ended(now)
 
     def _log(self, worker_id: str, stream: str) -> LogCopy:
         paths = self.log_paths(worker_id)
@@ -273,7 +273,7 @@ class Launchers:
             self._logs[worker_id, stream] = copy
         return self._logs[worker_id, stream]
 
-    def _remember(self) -> None:
+    def _save(self) -> None:
         self._list.write(
             {
                 worker_id: KnownLauncher(
@@ -298,35 +298,35 @@ class Launchers:
 
     def _perform_one(self, effect: Effect) -> None:
         if not isinstance(effect, CommandDone):
-            self._tell(effect)
+            self._on_effect(effect)
             return
         with self._lock:
             future = self._waiting.pop((effect.worker_id, effect.number), None)
         if future is not None:
             future.set_result(effect)
 
-    def _look(self) -> None:
+    def _check_timeouts(self) -> None:
         """Detect lost launchers, and schedule the next check."""
         with self._lock:
             if self._loop is None:
                 return
             now = self._clock()
-            if now > self._next_look_at + STALL_S:
+            if now > self._next_check_at + STALL_S:
                 _log.warning("The guard stalled; resetting launcher heartbeat deadlines")
                 for session in self._sessions.values():
                     session.heard_at = now
             lost = [session for session in self._sessions.values() if session.next_deadline() <= now]
-            hears_others = self._hears_anybody(now)
+            reaches_others = self._reaches_any_worker(now)
             for session in lost:
-                _log.warning("%s: %s", session.worker_id, session.silence_text)
-                self._perform(session.time_passed(now, hears_others=hears_others))
+                _log.warning("%s: %s", session.worker_id, session.timeout_text)
+                self._perform(session.time_passed(now, reaches_others=reaches_others))
             if lost:
-                self._remember()
+                self._save()
             deadlines = [session.next_deadline() for session in self._sessions.values()]
-            self._next_look_at = min(deadlines, default=inf)
-            self._loop.call_at("silence", self._next_look_at, self._look)
+            self._next_check_at = min(deadlines, default=inf)
+            self._loop.call_at("silence", self._next_check_at, self._check_timeouts)
 
-    def _hears_anybody(self, now: float) -> bool:
+    def _reaches_any_worker(self, now: float) -> bool:
         """Return whether a local worker runs, or any launcher reported within half a timeout."""
         recently = now - self._timeout_s / 2
         return self._has_local() or any(session.heard_at > recently for session in self._sessions.values())

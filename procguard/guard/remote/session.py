@@ -38,7 +38,7 @@ from procguard.process.remote_messages import (
 
 COMMANDS_COUNT_MAX = 1_000
 """The maximum number of unconfirmed commands per worker."""
-_AT_REST = frozenset({WorkerState.STOPPED, WorkerState.FINISHED, WorkerState.FAILED})
+_INACTIVE = frozenset({WorkerState.STOPPED, WorkerState.FINISHED, WorkerState.FAILED})
 _UNKNOWN_EXIT = Exit(ExitKind.UNKNOWN, text="exited with unknown status")
 
 
@@ -50,7 +50,7 @@ class Publish:
 
 
 @dataclass(frozen=True, slots=True)
-class HasFailed:
+class WorkerFailed:
     """The worker has failed. ``hung`` means that its process is, or may be, still running."""
 
     worker_id: str
@@ -84,7 +84,7 @@ class CommandDone:
 
 
 @dataclass(frozen=True, slots=True)
-class LauncherBack:
+class LauncherConnected:
     """The launcher has connected or reconnected, so pending decisions can be applied."""
 
     worker_id: str
@@ -97,7 +97,7 @@ class Forgotten:
     worker_id: str
 
 
-Effect: TypeAlias = Publish | HasFailed | HealthChanged | CommandDone | LauncherBack | Forgotten
+Effect: TypeAlias = Publish | WorkerFailed | HealthChanged | CommandDone | LauncherConnected | Forgotten
 
 
 class RemoteSession:
@@ -132,9 +132,9 @@ class RemoteSession:
         """Pending commands whose callers have already received a result."""
         self._process_is_known = False
         """Whether the worker's current process, if any, has been published."""
-        self._is_excused = False
+        self._lost_while_isolated = False
         """Whether the launcher was lost while the guard could reach no other worker."""
-        self._blamed_at = inf
+        self._fails_at = inf
         """When a launcher that was lost during the guard's isolation counts as failed."""
 
     @property
@@ -160,7 +160,7 @@ class RemoteSession:
             self._process_is_known = False
         self.registration = registration
         self.event_seq = max(self.event_seq, registration.next_event - 1)
-        return self._heard(registration.worker, now)
+        return self._on_report(registration.worker, now)
 
     def heartbeat(self, heartbeat: Heartbeat, now: float) -> tuple[Effect, ...]:
         """Handle a report from the launcher.
@@ -174,26 +174,26 @@ class RemoteSession:
         for event in heartbeat.events:
             if event.seq > self.event_seq:
                 self.event_seq = event.seq
-                effects += self._happened(event)
+                effects += self._on_event(event)
         if not heartbeat.events and not self._process_is_known:
             effects += self._adopted(heartbeat.worker)
         is_late = 0 < heartbeat.worker.number < self.worker.number
-        effects += self._heard(self.worker if is_late else heartbeat.worker, now)
+        effects += self._on_report(self.worker if is_late else heartbeat.worker, now)
         for result in heartbeat.results:
             if self._commands.pop(result.number, None) is not None:
                 effects += self._answer(result.number, result.ok, result.error)
         return tuple(effects)
 
-    def _heard(self, worker: WorkerReport, now: float) -> tuple[Effect, ...]:
+    def _on_report(self, worker: WorkerReport, now: float) -> tuple[Effect, ...]:
         was_lost, before = self.lost, self.health
         self.worker, self.heard_at, self.lost = worker, now, False
-        self._is_excused, self._blamed_at = False, inf
-        effects: list[Effect] = [LauncherBack(self.worker_id)] if was_lost else []
+        self._lost_while_isolated, self._fails_at = False, inf
+        effects: list[Effect] = [LauncherConnected(self.worker_id)] if was_lost else []
         if self.health is not before:
             effects.append(HealthChanged(self.worker_id, worker.health, worker.reasons))
         return tuple(effects)
 
-    def _happened(self, event: RemoteEvent) -> list[Effect]:
+    def _on_event(self, event: RemoteEvent) -> list[Effect]:
         self._process_is_known = True
         if event.kind is EventKind.STARTED and event.pid is not None:
             return [Publish(WorkerStarted(self.worker_id, event.pid, event.at, event.adopted))]
@@ -203,7 +203,7 @@ class RemoteSession:
         if event.kind is EventKind.UNKILLABLE:
             return [Publish(WorkerUnkillable(self.worker_id, event.pid, event.at))]
         if event.kind is EventKind.FAILED:
-            return [HasFailed(self.worker_id, event.pid, event.text, event.hung, event.at, event.report)]
+            return [WorkerFailed(self.worker_id, event.pid, event.text, event.hung, event.at, event.report)]
         return []
 
     def _adopted(self, worker: WorkerReport) -> list[Effect]:
@@ -263,36 +263,36 @@ class RemoteSession:
         A start succeeds, like a delayed start, because it runs on reconnection. A stop succeeds only if the
         worker is already down.
         """
-        is_so = command.verb is CommandVerb.START or (command.verb is CommandVerb.STOP and self._is_down)
-        return CommandDone(self.worker_id, number, is_so, "" if is_so else self.silence_text)
+        ok = command.verb is CommandVerb.START or (command.verb is CommandVerb.STOP and self._is_down)
+        return CommandDone(self.worker_id, number, ok, "" if ok else self.timeout_text)
 
     # --- time
 
     def next_deadline(self) -> float:
         """Return when, without a heartbeat, the launcher becomes lost or its worker counts as failed."""
-        return self._blamed_at if self.lost else self.heard_at + self._timeout_s
+        return self._fails_at if self.lost else self.heard_at + self._timeout_s
 
-    def hears_again(self, now: float) -> None:
+    def isolation_ended(self, now: float) -> None:
         """End the guard's isolation, and give a launcher lost during it one more timeout to reconnect."""
-        if self._is_excused and self._blamed_at == inf:
-            self._blamed_at = now + self._timeout_s
+        if self._lost_while_isolated and self._fails_at == inf:
+            self._fails_at = now + self._timeout_s
 
-    def time_passed(self, now: float, *, hears_others: bool = True) -> tuple[Effect, ...]:
+    def time_passed(self, now: float, *, reaches_others: bool = True) -> tuple[Effect, ...]:
         """Mark the launcher as lost after its timeout, and report its worker as failed.
 
         Args:
-            hears_others: the guard can reach other workers. If False, no failure is reported yet.
+            reaches_others: the guard can reach other workers. If False, no failure is reported yet.
         """
         if now < self.next_deadline():
             return ()
-        effects = [] if self.lost else self._lose()
-        self._is_excused, self._blamed_at = not hears_others, inf
-        if hears_others and self.worker.state not in _AT_REST:
-            pid, text = self.worker.pid, self.silence_text
-            effects.append(HasFailed(self.worker_id, pid, text, hung=True, at=0.0, silent=True))
+        effects = [] if self.lost else self._mark_lost()
+        self._lost_while_isolated, self._fails_at = not reaches_others, inf
+        if reaches_others and self.worker.state not in _INACTIVE:
+            pid, text = self.worker.pid, self.timeout_text
+            effects.append(WorkerFailed(self.worker_id, pid, text, hung=True, at=0.0, silent=True))
         return tuple(effects)
 
-    def _lose(self) -> list[Effect]:
+    def _mark_lost(self) -> list[Effect]:
         self.lost = True
         effects: list[Effect] = []
         for number, command in list(self._commands.items()):
@@ -301,20 +301,20 @@ class RemoteSession:
             if command.verb is CommandVerb.SIGNAL:
                 del self._commands[number]
                 self._answered.discard(number)
-        effects.append(HealthChanged(self.worker_id, HealthStatus.UNKNOWN, (self.silence_text,)))
+        effects.append(HealthChanged(self.worker_id, HealthStatus.UNKNOWN, (self.timeout_text,)))
         return effects
 
     # --- status
 
     @property
-    def silence_text(self) -> str:
+    def timeout_text(self) -> str:
         return f"no heartbeat from its launcher on {self.registration.host} for {self._timeout_s:g} s"
 
     @property
     def _is_down(self) -> bool:
         """Whether the worker is down, starts only on command, and has no pending start."""
         starts = any(command.verb is CommandVerb.START for command in self._commands.values())
-        return self.worker.state in _AT_REST and self.worker.stays_down and not starts
+        return self.worker.state in _INACTIVE and self.worker.stays_down and not starts
 
     @property
     def health(self) -> HealthStatus:
@@ -324,7 +324,7 @@ class RemoteSession:
     @property
     def reasons(self) -> tuple[str, ...]:
         """Human-readable reasons why the worker is not healthy."""
-        return (self.silence_text,) if self.lost else self.worker.reasons
+        return (self.timeout_text,) if self.lost else self.worker.reasons
 
     def status(self, unix_now: float) -> WorkerStatus:
         """Return the status in a process manager's format, without log files."""

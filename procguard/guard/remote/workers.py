@@ -18,10 +18,10 @@ from procguard.guard.remote.session import (
     CommandDone,
     Effect,
     Forgotten,
-    HasFailed,
     HealthChanged,
-    LauncherBack,
+    LauncherConnected,
     Publish,
+    WorkerFailed,
 )
 from procguard.process.events import WorkerEvent, WorkerStatus
 from procguard.process.exits import Stop
@@ -35,7 +35,7 @@ from procguard.system.signals import signal_number
 _log = logging.getLogger(__name__)
 
 
-FailureCallback = Callable[[HasFailed], object]
+FailureCallback = Callable[[WorkerFailed], object]
 HealthCallback = Callable[[str, HealthStatus, "tuple[str, ...]"], object]
 
 
@@ -43,7 +43,7 @@ class RemoteWorkers:
     """All remote workers, each controlled through its launcher (``procguard-worker``). Thread-safe.
 
     Args:
-        folder, heartbeat_timeout_s, recovers, is_local, has_local: passed to ``Launchers``.
+        directory, heartbeat_timeout_s, recovers, is_local, has_local: passed to ``Launchers``.
         reports: stores the failure reports that launchers send.
 
     Attributes:
@@ -52,7 +52,7 @@ class RemoteWorkers:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         heartbeat_timeout_s: float,
         *,
         recovers: bool,
@@ -70,12 +70,12 @@ class RemoteWorkers:
         self._return_callback: Callable[[str], object] = lambda worker_id: None
         self._forget_callback: Callable[[str], object] = lambda worker_id: None
         self.launchers = Launchers(
-            folder,
+            directory,
             heartbeat_timeout_s,
             recovers=recovers,
             is_local=is_local,
             has_local=has_local,
-            tell=self._tell,
+            on_effect=self._on_effect,
             clock=clock,
             wall_clock=wall_clock,
         )
@@ -176,7 +176,7 @@ class RemoteWorkers:
 
     # --- on the launchers' thread
 
-    def _tell(self, effect: Effect) -> None:
+    def _on_effect(self, effect: Effect) -> None:
         if isinstance(effect, Publish):
             for callback in tuple(self._subscribers):
                 try:
@@ -185,11 +185,11 @@ class RemoteWorkers:
                     _log.exception("A worker event subscriber raised an exception for %s", effect.event)
         elif isinstance(effect, HealthChanged):
             self._health_callback(effect.worker_id, effect.health, effect.reasons)
-        elif isinstance(effect, LauncherBack):
+        elif isinstance(effect, LauncherConnected):
             self._return_callback(effect.worker_id)
         elif isinstance(effect, Forgotten):
             self._forget_callback(effect.worker_id)
-        elif isinstance(effect, HasFailed):
+        elif isinstance(effect, WorkerFailed):
             _log.warning("%s has failed: %s", effect.worker_id, effect.text)
             self._failure_callback(effect)
             report = effect.report or {"text": effect.text, "pid": effect.pid}

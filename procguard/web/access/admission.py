@@ -40,7 +40,7 @@ FORWARDED = {
 """Headers that only a proxy sends."""
 
 
-class Visit(NamedTuple):
+class RequestInfo(NamedTuple):
     """The fields of a request that determine access."""
 
     peer: str
@@ -65,43 +65,45 @@ class Admission:
     Args:
         token: The API token.
         own_names: This machine's host names, in addition to ``localhost`` and IP addresses.
-        trusts_machine: Whether local processes may omit the token.
+        trust_loopback: Whether local processes may omit the token.
     """
 
-    def __init__(self, token: str, own_names: Collection[str] = (), *, trusts_machine: bool = True) -> None:
+    def __init__(self, token: str, own_names: Collection[str] = (), *, trust_loopback: bool = True) -> None:
         self._digest = _digest_of(token)
         self._own_names = {name.lower() for name in own_names}
-        self._trusts_machine = trusts_machine
+        self._trust_loopback = trust_loopback
         self._guesses: OrderedDict[str, _Guesses] = OrderedDict()
 
-    def check(self, visit: Visit, now: float) -> bool:
+    def check(self, request: RequestInfo, now: float) -> bool:
         """Authorize a request, and return whether its URL has the token, which then moves to a cookie.
 
         Raises:
             ApiError: The request is not allowed.
         """
-        if visit.path == OPEN_PATH:
+        if request.path == OPEN_PATH:
             return False
-        is_here = self._trusts_machine and _is_loopback(visit.peer) and FORWARDED.isdisjoint(visit.headers)
-        is_trusted = is_here and self._is_own(_host_of(visit.headers.get("host", "")))
-        if visit.url_token and visit.method == "GET" and visit.path in PAGES:
-            is_right = self._matches if is_trusted else partial(self._is_right, peer=visit.peer, now=now)
-            if is_right(visit.url_token):
+        is_local = (
+            self._trust_loopback and _is_loopback(request.peer) and FORWARDED.isdisjoint(request.headers)
+        )
+        is_trusted = is_local and self._is_own_host(_host_of(request.headers.get("host", "")))
+        if request.url_token and request.method == "GET" and request.path in PAGES:
+            is_valid = self._matches if is_trusted else partial(self._check_token, peer=request.peer, now=now)
+            if is_valid(request.url_token):
                 return True
         if not is_trusted:
-            scheme, _, token = visit.headers.get("authorization", "").partition(" ")
-            if scheme.lower() == "bearer" and self._is_right(token.strip(), visit.peer, now):
+            scheme, _, token = request.headers.get("authorization", "").partition(" ")
+            if scheme.lower() == "bearer" and self._check_token(token.strip(), request.peer, now):
                 return False
-            if not self._is_right(visit.cookie_token, visit.peer, now):
-                raise _strange_name(visit) if is_here else _token_needed(visit)
-        _check_origin(visit)
+            if not self._check_token(request.cookie_token, request.peer, now):
+                raise _unknown_host_error(request) if is_local else _token_needed(request)
+        _check_origin(request)
         return False
 
     def _matches(self, token: str) -> bool:
         """Compare a token in constant time."""
         return hmac.compare_digest(_digest_of(token), self._digest)
 
-    def _is_right(self, token: str, peer: str, now: float) -> bool:
+    def _check_token(self, token: str, peer: str, now: float) -> bool:
         """Check a token and count wrong guesses. Raises ``ApiError`` after too many."""
         if not token:
             return False
@@ -128,7 +130,7 @@ class Admission:
         guesses.digests.add(_digest_of(token))
         return False
 
-    def _is_own(self, host: str) -> bool:
+    def _is_own_host(self, host: str) -> bool:
         """Whether ``host`` is safe from DNS rebinding by another site."""
         if not host or host == "localhost" or host.endswith(".localhost") or host in self._own_names:
             return True
@@ -139,12 +141,12 @@ class Admission:
         return True
 
 
-def _check_origin(visit: Visit) -> None:
+def _check_origin(request: RequestInfo) -> None:
     """Reject cross-origin browser requests, except for following a link."""
-    origin = visit.headers.get("origin")
+    origin = request.headers.get("origin")
     if origin is None:
-        site = visit.headers.get("sec-fetch-site", "none")
-        is_link = visit.method == "GET" and visit.headers.get("sec-fetch-mode") == "navigate"
+        site = request.headers.get("sec-fetch-site", "none")
+        is_link = request.method == "GET" and request.headers.get("sec-fetch-mode") == "navigate"
         if site in ("none", "same-origin") or is_link:
             return
         origin = "another site"
@@ -154,7 +156,7 @@ def _check_origin(visit: Visit) -> None:
         except ValueError:
             parts = urlsplit("")
         if parts.netloc and _with_port(parts.netloc, parts.scheme) == _with_port(
-            visit.headers.get("host", ""), parts.scheme
+            request.headers.get("host", ""), parts.scheme
         ):
             return
     raise ApiError(
@@ -165,17 +167,17 @@ def _check_origin(visit: Visit) -> None:
     )
 
 
-def _strange_name(visit: Visit) -> ApiError:
+def _unknown_host_error(request: RequestInfo) -> ApiError:
     return ApiError(
         403,
-        f"unrecognized host name {_host_of(visit.headers['host'])[:200]}",
+        f"unrecognized host name {_host_of(request.headers['host'])[:200]}",
         "the request could be a DNS rebinding attack",
         "use http://localhost with the port, or send the token",
     )
 
 
-def _token_needed(visit: Visit) -> ApiError:
-    given = visit.url_token or visit.cookie_token or visit.headers.get("authorization")
+def _token_needed(request: RequestInfo) -> ApiError:
+    given = request.url_token or request.cookie_token or request.headers.get("authorization")
     return ApiError(
         401,
         "invalid token" if given else "a token is required",

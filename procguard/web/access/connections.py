@@ -21,7 +21,7 @@ RESERVED_COUNT = 64
 OPEN_FILES_WANTED = 4 * CONNECTIONS_COUNT_MAX
 RECEIVE_S = 30.0
 """The time allowed for a request's first byte after connecting, and from its first byte to its last."""
-TAKE_S = 60.0
+SEND_S = 60.0
 """The time allowed for a client to read pending output."""
 HEAD_BYTES_MAX = 1 << 16
 
@@ -53,8 +53,8 @@ class BoundedListener(socket.socket):
         """Accept a connection. Raises ``BlockingIOError`` if there is none or the limit is reached."""
         accepted, address = super().accept()
         connection = _Connection(self.family, self.type, self.proto, fileno=accepted.detach())
-        is_here = str(address[0]).removeprefix("::ffff:").startswith("127.") or address[0] == "::1"
-        if self.open_count >= self.count_max + (RESERVED_COUNT if is_here else 0):
+        is_local = str(address[0]).removeprefix("::ffff:").startswith("127.") or address[0] == "::1"
+        if self.open_count >= self.count_max + (RESERVED_COUNT if is_local else 0):
             connection.close()
             raise BlockingIOError
         connection.listener = self
@@ -66,7 +66,7 @@ class BoundedProtocol(HttpToolsProtocol):
     """An HTTP protocol that aborts connections that are too slow or send oversized headers."""
 
     _receive_timer: asyncio.TimerHandle | None = None
-    _take_timer: asyncio.TimerHandle | None = None
+    _send_timer: asyncio.TimerHandle | None = None
     _head_bytes = 0
     _in_head = True
 
@@ -79,7 +79,7 @@ class BoundedProtocol(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the timeouts."""
         self._stop_receive_timer()
-        self._stop_take_timer()
+        self._stop_send_timer()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -114,12 +114,12 @@ class BoundedProtocol(HttpToolsProtocol):
     def pause_writing(self) -> None:
         """Start the write timeout, because the client has stopped reading."""
         super().pause_writing()
-        self._stop_take_timer()
-        self._take_timer = self.loop.call_later(TAKE_S, self.transport.abort)
+        self._stop_send_timer()
+        self._send_timer = self.loop.call_later(SEND_S, self.transport.abort)
 
     def resume_writing(self) -> None:
         """Cancel the write timeout."""
-        self._stop_take_timer()
+        self._stop_send_timer()
         super().resume_writing()
 
     def _expect_request(self) -> None:
@@ -131,7 +131,7 @@ class BoundedProtocol(HttpToolsProtocol):
             self._receive_timer.cancel()
             self._receive_timer = None
 
-    def _stop_take_timer(self) -> None:
-        if self._take_timer is not None:
-            self._take_timer.cancel()
-            self._take_timer = None
+    def _stop_send_timer(self) -> None:
+        if self._send_timer is not None:
+            self._send_timer.cancel()
+            self._send_timer = None

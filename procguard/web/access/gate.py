@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
 from procguard.process.remote_messages import LOG_PART_BYTES_MAX
-from procguard.web.access.admission import PAGES, Admission, Visit
+from procguard.web.access.admission import PAGES, Admission, RequestInfo
 from procguard.web.api_errors import ApiError
 
 _log = logging.getLogger(__name__)
@@ -45,9 +45,9 @@ class Gate:
             return
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
         try:
-            visit = self._visit(scope, headers)
-            if self._admission.check(visit, time.monotonic()):
-                await self._keep_token(scope, visit.url_token, send)
+            request = self._request_info(scope, headers)
+            if self._admission.check(request, time.monotonic()):
+                await self._move_token_to_cookie(scope, request.url_token, send)
                 return
             if "\0" in scope["path"]:
                 raise ApiError(404, "path not found", "the path contains a NUL character", "see /docs")
@@ -58,7 +58,7 @@ class Gate:
         except ApiError as error:
             if (scope["method"], scope["path"]) != ("GET", READY_PATH):
                 wants_page = scope["path"] in PAGES and "text/html" in headers.get("accept", "")
-                await _refuse(error, send, as_page=wants_page and error.status == 401)
+                await _reject(error, send, as_page=wants_page and error.status == 401)
                 return
             send = _status_only(send)
         try:
@@ -66,9 +66,9 @@ class Gate:
         except Exception:  # noqa: BLE001 - the client already got a 500, so just log it
             _log.exception("Internal error in %s %s; please report this bug", scope["method"], scope["path"])
 
-    def _visit(self, scope: MutableMapping[str, Any], headers: dict[str, str]) -> Visit:
+    def _request_info(self, scope: MutableMapping[str, Any], headers: dict[str, str]) -> RequestInfo:
         client = scope.get("client")
-        return Visit(
+        return RequestInfo(
             peer=client[0] if client else "",
             method=scope["method"],
             path=scope["path"],
@@ -78,7 +78,7 @@ class Gate:
             cookie_token=_cookie_in(headers.get("cookie", ""), self._cookie),
         )
 
-    async def _keep_token(self, scope: MutableMapping[str, Any], token: str, send: Send) -> None:
+    async def _move_token_to_cookie(self, scope: MutableMapping[str, Any], token: str, send: Send) -> None:
         """Move the token from the URL to an HttpOnly cookie, out of sight of scripts, logs, and onlookers.
 
         With SameSite=Lax, other sites can send the cookie only by linking here, which is read-only.
@@ -152,7 +152,7 @@ def _status_only(send: Send) -> Send:
     return send_status
 
 
-async def _refuse(error: ApiError, send: Send, *, as_page: bool) -> None:
+async def _reject(error: ApiError, send: Send, *, as_page: bool) -> None:
     if as_page:
         headers = {**error.headers, "Content-Type": "text/html; charset=utf-8"}
         await _answer(error.status, headers, _SIGN_IN.encode(), send)

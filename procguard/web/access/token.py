@@ -33,21 +33,21 @@ class Token(NamedTuple):
     is_chosen: bool
 
 
-def find_token(setting: str | None, environ: Mapping[str, str], folder: Path | None) -> Token:
+def find_token(setting: str | None, environ: Mapping[str, str], directory: Path | None) -> Token:
     """Return the effective token. Raises ``ConfigError`` if ``PROCGUARD_TOKEN`` is invalid.
 
     Args:
         setting: The token from the configuration file, if any.
-        folder: Where to save a generated token. If None, it is not saved.
+        directory: Where to save a generated token. If None, it is not saved.
     """
     if setting:
         return Token(setting, True)
     named = Variable(VARIABLE, _parse).read(environ)
     if isinstance(named, str):
         return Token(named, True)
-    if folder is None:
+    if directory is None:
         return Token(secrets.token_urlsafe(TOKEN_BYTES), False)
-    return Token(_kept(folder / FILE_NAME), False)
+    return Token(_load_or_generate(directory / FILE_NAME), False)
 
 
 def _parse(text: str) -> str:
@@ -57,7 +57,7 @@ def _parse(text: str) -> str:
         raise UsageError(f"its value {error}") from None
 
 
-def _kept(path: Path) -> str:
+def _load_or_generate(path: Path) -> str:
     with suppress(OSError, ValueError):  # missing or invalid, so generate a new one
         if not path.stat().st_mode & 0o077:
             with path.open(encoding="ascii") as file:

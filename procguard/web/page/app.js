@@ -10,8 +10,8 @@ import { FailurePanel, RowPanel } from "./panel.js";
 import { sentenceOf } from "./sentence.js";
 import { drawHistories } from "./sparkline.js";
 import { onChange, startFollowing, store } from "./store.js";
-import { CalmHeadline, problemOf, Summary } from "./summary.js";
-import { Table, tell } from "./table.js";
+import { DebouncedHeadline, problemOf, Summary } from "./summary.js";
+import { Table, confirmAndSend } from "./table.js";
 import { timelineOf } from "./timeline.js";
 import { Timeline } from "./timeline_view.js";
 
@@ -33,7 +33,7 @@ function Selection({ rows, change }) {
   return html`<div class="selection" role="region" aria-label="Selected workers">
     ${rows.length > 0 && html`<b>${counted(rows.length, "worker")}</b>
       ${Object.entries(VERBS).map(([verb, { label }]) => html`<button key=${verb} class=${verb === "kill" ? "danger" : ""}
-        onClick=${() => tell(verb, rows)}>${label}</button>`)}
+        onClick=${() => confirmAndSend(verb, rows)}>${label}</button>`)}
       <button class="quiet" onClick=${() => change({ selected: new Set() })}>Clear</button>`}
     ${outcome && html`<span role="status" class=${`outcome ${outcome.state}`}>${outcome.text}</span>`}
     ${outcome?.state === "refused" && html`<button class="quiet" onClick=${() => forget("many")}>Dismiss</button>`}
@@ -53,7 +53,7 @@ class App extends Component {
   state = { filter: "", tone: "", sort: "trouble", direction: 1, selected: new Set(), current: null, opened: opened() };
   entries = [];
   entriesOf = null;
-  headline = new CalmHeadline(() => this.forceUpdate());
+  headline = new DebouncedHeadline(() => this.forceUpdate());
 
   componentDidMount() {
     onChange(() => {
@@ -131,7 +131,7 @@ class App extends Component {
     const selected = all.filter((row) => view.selected.has(row.key));
     const panel = this.panel(rows);
     const last = this.entries.find((entry) => entry.kind === "failure");
-    showOutside(connection.state === "live" ? sentence.tone : "idle", problemOf(jobs, counts.bad), connection.state);
+    updateTab(connection.state === "live" ? sentence.tone : "idle", problemOf(jobs, counts.bad), connection.state);
     return html`<div class=${`page${connection.state === "lost" ? " stale" : ""}`}>
       <header class="top">
         <span class="brand"><img src="static/icons/good.svg" alt="" width="18" height="18" />ProcGuard</span>
@@ -176,7 +176,7 @@ function isOf({ name, incident }, { name: rowName, rank }) {
 const opened = () => decodeURIComponent(location.hash.slice(1)) || null;
 
 /** Show the status in the browser tab's title and icon. */
-function showOutside(tone, problem, connection) {
+function updateTab(tone, problem, connection) {
   const state = connection === "lost" ? "not live" : problem;
   const title = state ? `${state} · ProcGuard` : "ProcGuard";
   if (document.title !== title) document.title = title;

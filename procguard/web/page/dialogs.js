@@ -26,11 +26,11 @@ function show(content, name) {
 }
 
 /** Show a confirmation dialog, and resolve to true if the user confirms. */
-export async function ask(question, means, label, isDangerous) {
+export async function askToConfirm(question, explanation, label, isDangerous) {
   const answer = await show(
     () => html`<form method="dialog">
       <h2 id="dialog-title">${question}</h2>
-      <p>${means}</p>
+      <p>${explanation}</p>
       <menu>
         <button value="" autofocus=${isDangerous}>Cancel</button>
         <button value="yes" class=${isDangerous ? "danger" : "primary"} autofocus=${!isDangerous}>${label}</button>

@@ -20,7 +20,7 @@ export class EventStream {
   }
 
   async run() {
-    while (!this.isOver) {
+    while (!this.isClosed) {
       await this.read();
       await new Promise((resolve) => {
         this.wake = resolve;
@@ -31,7 +31,7 @@ export class EventStream {
   }
 
   /** Reconnect immediately, for example when the tab becomes visible or the network returns. */
-  hurry() {
+  retryNow() {
     this.retry_s = RETRY_S_MIN;
     this.wake();
   }
@@ -47,7 +47,7 @@ export class EventStream {
         return;
       }
       if (response.status === 204) { // as with EventSource, 204 means that the client must not reconnect
-        this.isOver = true;
+        this.isClosed = true;
         this.on.none();
         return;
       }

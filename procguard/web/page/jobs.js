@@ -2,7 +2,7 @@
 
 import { clean } from "./format.js";
 
-const WAIT_TOLD_AFTER_S = 3;
+const WAIT_SHOWN_AFTER_S = 3;
 const WAITS = {
   too_few_replicas: "too few replicas",
   no_majority: "no majority",
@@ -46,7 +46,7 @@ export class LongWaits {
       const [step, at] = this.since.get(job.job_id) ?? [];
       const isSame = job.waiting && step === stepOf(job);
       this.since.set(job.job_id, [stepOf(job), isSame ? at : now]);
-      return isSame && now - at >= WAIT_TOLD_AFTER_S ? job : { ...job, waiting: null };
+      return isSame && now - at >= WAIT_SHOWN_AFTER_S ? job : { ...job, waiting: null };
     });
   }
 }

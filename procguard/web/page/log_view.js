@@ -109,9 +109,9 @@ export class LogView extends Component {
         continue;
       }
       const isBehind = part.end - part.next_offset > BEHIND_BYTES_MAX;
-      if (offset !== null && part.offset > offset) this.say(`… ${amount(part.offset - offset)} no longer retained …`);
+      if (offset !== null && part.offset > offset) this.addNote(`… ${amount(part.offset - offset)} no longer retained …`);
       this.add(part.text);
-      if (isBehind) this.say(`… ${amount(part.end - part.next_offset - FIRST_BYTES)} skipped: output is too fast to display …`);
+      if (isBehind) this.addNote(`… ${amount(part.end - part.next_offset - FIRST_BYTES)} skipped: output is too fast to display …`);
       offset = isBehind ? part.end - FIRST_BYTES : part.next_offset;
       this.setState({ trouble: "", isEmpty: part.end === 0 });
       if (part.end === 0) this.props.whenEmpty();
@@ -139,7 +139,7 @@ export class LogView extends Component {
   }
 
   /** Append a note that some output is missing. */
-  say(text) {
+  addNote(text) {
     const isFollowing = this.state.isFollowing && this.isAtEnd;
     const line = newLine([[text, null]]);
     line.className = "remark";

@@ -3,11 +3,11 @@
 import { Component, html } from "./vendor/htm-preact.js";
 import { Age } from "./clock.js";
 import { killReplica, outcomes, VERBS } from "./commands.js";
-import { ask } from "./dialogs.js";
+import { askToConfirm } from "./dialogs.js";
 import { reasonOf } from "./event_stream.js";
 import { amount, clean, count, counted, span, timeOfDay } from "./format.js";
 import { LogView, TerminalBlock } from "./log_view.js";
-import { tell } from "./table.js";
+import { confirmAndSend } from "./table.js";
 import { effects } from "./timeline_view.js";
 
 const FAILURES_SHOWN_MAX = 3;
@@ -31,9 +31,9 @@ function Failures({ entries, open }) {
     ${entries.length > FAILURES_SHOWN_MAX && html`<li class="more">and ${counted(entries.length - FAILURES_SHOWN_MAX, "earlier failure")}</li>`}</ul>`;
 }
 
-async function tellReplica(row) {
-  const means = "The lighthouse evicts this replica, and the others continue. Its process is not signaled and can rejoin.";
-  if (await ask(`Kill ${row.name}?`, means, `Kill ${row.name}`, true)) await killReplica(row);
+async function confirmEviction(row) {
+  const explanation = "The lighthouse evicts this replica, and the others continue. Its process is not signaled and can rejoin.";
+  if (await askToConfirm(`Kill ${row.name}?`, explanation, `Kill ${row.name}`, true)) await killReplica(row);
 }
 
 /** The details of a table row, which is a worker, a replica, or both. */
@@ -54,8 +54,8 @@ export class RowPanel extends Component {
         ${row.why && html`<span class="reason">${row.why}</span>`}</p>
       ${(worker || row.up || outcome) && html`<div class="buttons">
         ${worker && (row.up ? ["restart", "stop", "kill"] : ["start"]).map((verb) => html`<button key=${verb}
-          class=${verb === "kill" ? "danger" : ""} onClick=${() => tell(verb, [row])}>${VERBS[verb].label}</button>`)}
-        ${!worker && row.up && html`<button class="danger" onClick=${() => tellReplica(row)}>Kill</button>`}
+          class=${verb === "kill" ? "danger" : ""} onClick=${() => confirmAndSend(verb, [row])}>${VERBS[verb].label}</button>`)}
+        ${!worker && row.up && html`<button class="danger" onClick=${() => confirmEviction(row)}>Kill</button>`}
         ${outcome && html`<span role="status" class=${`outcome ${outcome.state}`}>${outcome.text}</span>`}</div>`}
       <${Facts} facts=${[
         ["Replica", rank && rank.name !== row.name && rank.name.replace(/^replica /, "")],
@@ -76,7 +76,7 @@ export class RowPanel extends Component {
 }
 
 /** The stages of the job's recovery from an incident, with their times. */
-function Course({ incident }) {
+function RecoveryStages({ incident }) {
   const moments = [
     [0, `${counted(incident.told_count, "peer")} notified${incident.silent_s ? `, at most ${span(incident.silent_s)} after the failure` : ""}`],
     [incident.next_quorum_s, "new quorum formed"],
@@ -125,7 +125,7 @@ export class FailurePanel extends Component {
       <p class="lead"><time>${timeOfDay(entry.at)}</time>, <${Age} since=${entry.at} /> ago
         <span class="reason">${entry.text}</span>${did.join(" · ")}</p>
       ${row && html`<div class="buttons"><button onClick=${() => open(row.key)}>${row.id ? "Log of " : ""}${row.name}</button></div>`}
-      ${incident && html`<h3>Job impact</h3><${Course} incident=${incident} />`}
+      ${incident && html`<h3>Job impact</h3><${RecoveryStages} incident=${incident} />`}
       ${!failure && incident?.hosts?.length > 0 && html`<${Facts} facts=${[["Host", incident.hosts.map(clean).join(", ")]]} />`}
       ${trouble && html`<p class="trouble">${trouble}</p>`}
       ${report && html`

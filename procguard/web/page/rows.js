@@ -10,7 +10,7 @@ const TONES = {
   starting: "busy", stopping: "busy", waiting: "busy", suspect: "busy",
   stopped: "idle", finished: "idle", left: "idle",
 };
-const WELL = new Set(["healthy", "starting", "stopped", "unknown", ""]);
+const NORMAL_HEALTH = new Set(["healthy", "starting", "stopped", "unknown", ""]);
 const FAILURES = new Set(["error", "signal", "oom", "watchdog", "unkillable", "unknown"]); // exit kinds that count as failures
 const UP = new Set(["running", "starting", "stopping", "unreachable", "unkillable"]);
 export const NOT_SHOWN = ["worker", "rank", "bytes"]; // row fields that the table does not display
@@ -85,8 +85,8 @@ export class Rows {
 }
 
 /** Whether two rows differ in any field that is not in `ignored`. */
-export function differ(row, other, but) {
-  for (const name in row) if (row[name] !== other[name] && !but.includes(name)) return true;
+export function differ(row, other, ignored) {
+  for (const name in row) if (row[name] !== other[name] && !ignored.includes(name)) return true;
   return false;
 }
 
@@ -143,17 +143,17 @@ function phaseOf(rank) {
 }
 
 function ofWorker(worker, rank) {
-  const unwell = worker.state === "running" && !WELL.has(worker.health) ? worker.health : "";
+  const badHealth = worker.state === "running" && !NORMAL_HEALTH.has(worker.health) ? worker.health : "";
   const silent = worker.state === "running" && rank?.state === "suspect" ? "suspect" : "";
-  const fell = FAILURES.has(worker.last_exit?.kind);
-  const down = worker.state === "waiting" && fell ? "failed" : ""; // failed, and waiting for its restart delay
-  const state = unwell || silent || down || STATE_WORDS[worker.state] || worker.state;
+  const hasFailed = FAILURES.has(worker.last_exit?.kind);
+  const down = worker.state === "waiting" && hasFailed ? "failed" : ""; // failed, and waiting for its restart delay
+  const state = badHealth || silent || down || STATE_WORDS[worker.state] || worker.state;
   return {
     state,
-    tone: unwell ? "bad" : (TONES[silent || down || worker.state] ?? "bad"),
+    tone: badHealth ? "bad" : (TONES[silent || down || worker.state] ?? "bad"),
     since: (isUp(worker) ? worker.started_at : worker.last_exit?.at) ?? null,
-    fell: isUp(worker) && fell ? (worker.last_exit.at ?? null) : null,
-    fellBy: isUp(worker) && fell ? clean(worker.last_exit.text) : "",
+    failedAt: isUp(worker) && hasFailed ? (worker.last_exit.at ?? null) : null,
+    failureText: isUp(worker) && hasFailed ? clean(worker.last_exit.text) : "",
     next: worker.state === "waiting" ? worker.next_start_at : null,
     why: whyOf(worker),
     pid: isUp(worker) ? worker.pid : null,
@@ -171,8 +171,8 @@ function ofMember(rank) {
     state: rank.state,
     tone: TONES[rank.state] ?? "bad",
     since: rank.since,
-    fell: null,
-    fellBy: "",
+    failedAt: null,
+    failureText: "",
     next: null,
     why: up ? "" : clean(rank.member.cause?.words),
     pid: up ? rank.pid : null,
@@ -187,9 +187,9 @@ function ofMember(rank) {
 /** Describe the worker's health problems and its last exit. */
 function whyOf(worker) {
   if (worker.state === "finished") return "";
-  const said = (worker.reasons ?? []).map(clean);
-  if (!isUp(worker) && worker.last_exit?.text) said.unshift(clean(worker.last_exit.text));
-  return [...new Set(said)].filter((text) => text !== worker.state).join("; ");
+  const reasons = (worker.reasons ?? []).map(clean);
+  if (!isUp(worker) && worker.last_exit?.text) reasons.unshift(clean(worker.last_exit.text));
+  return [...new Set(reasons)].filter((text) => text !== worker.state).join("; ");
 }
 
 /** The default sort key: rows that need an operator, then rows that will restart automatically, then the rest. */

@@ -52,7 +52,7 @@ function recovering(recovery, rows, share) {
   const at = recovery.steps.findIndex((step) => step.state === "doing");
   const steps = at < 0 ? "recovery in progress" : `recovery ${at + 1} of ${recovery.steps.length}: ${clean(recovery.steps[at].step)}`;
   const again = recovery.attempt > 1 ? `, attempt ${recovery.attempt} of ${recovery.max_attempts}` : "";
-  const why = failed[0]?.why || failed[0]?.fellBy;
+  const why = failed[0]?.why || failed[0]?.failureText;
   const parts = [...troubled(failed, recovery.started_at), ` · ${share}`];
   return { tone: "bad", parts, reason: [`${steps}${again}`, why].filter(Boolean).join("; ") };
 }

@@ -30,7 +30,7 @@ const watcher = new IntersectionObserver((changes) => {
 }, { rootMargin: "100px" });
 
 /** A component that tracks its visibility. `draw()` is called when it enters the viewport. */
-export class Watched extends Component {
+export class VisibilityAware extends Component {
   componentDidMount() {
     this.base.picture = this;
     watcher.observe(this.base);
@@ -41,12 +41,12 @@ export class Watched extends Component {
     visible.delete(this);
   }
 
-  get isInSight() {
+  get isVisible() {
     return visible.has(this);
   }
 }
 
-class Picture extends Watched {
+class Picture extends VisibilityAware {
   shouldComponentUpdate(next) {
     this.props = next;
     return false;

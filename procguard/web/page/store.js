@@ -169,19 +169,19 @@ function lost(reason, status) {
 }
 
 /** Fetch JSON, or return null on failure. With `tracksConnection`, the result also sets the connection status. */
-async function get(url, isAll = false) {
+async function get(url, tracksConnection = false) {
   try {
     const response = await fetch(url, { headers: { Accept: "application/json" }, cache: "no-store" });
     if (response.ok) {
-      if (isAll && store.hasGuard === false) {
+      if (tracksConnection && store.hasGuard === false) {
         setServerTime(response.headers.get("Date"));
         live();
       }
       return await response.json();
     }
-    if (isAll && store.hasGuard === false) lost(await reasonOf(response), response.status);
+    if (tracksConnection && store.hasGuard === false) lost(await reasonOf(response), response.status);
   } catch {
-    if (isAll && store.hasGuard === false) lost("the server cannot be reached", 0);
+    if (tracksConnection && store.hasGuard === false) lost("the server cannot be reached", 0);
   }
   return null;
 }
@@ -199,11 +199,11 @@ function soon(name, call, delay_ms) {
 export function startFollowing() {
   stream.run();
   refreshLighthouse();
-  const hurry = () => {
+  const retryNow = () => {
     if (document.hidden) return;
-    if (store.connection.state !== "live") stream.hurry();
+    if (store.connection.state !== "live") stream.retryNow();
     refreshLighthouse();
   };
-  document.addEventListener("visibilitychange", hurry);
-  addEventListener("online", hurry);
+  document.addEventListener("visibilitychange", retryNow);
+  addEventListener("online", retryNow);
 }

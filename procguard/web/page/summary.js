@@ -6,34 +6,34 @@ import { clean, count, counted, span } from "./format.js";
 import { HEALTH_TONES, stepOf, waitInWords } from "./jobs.js";
 import { store } from "./store.js";
 
-const CALM_MS = 500;
+const DEBOUNCE_MS = 500;
 
 /** Debounces the headline so that it does not flicker. Brief problems appear only in the table and the timeline. */
-export class CalmHeadline {
+export class DebouncedHeadline {
   /** `draw()` is called when the delay has passed, so that the caller calls `of` again. */
   constructor(draw) {
     this.draw = draw;
-    this.said = null;
+    this.shown = null;
     this.next = { about: "", since: 0 };
   }
 
   /** Return the sentence to show. A new problem replaces the previous sentence only after a short delay. */
   of(sentence) {
-    const about = aboutOf(sentence);
-    if (!this.said || sentence.tone === "good" || about === aboutOf(this.said)) {
+    const about = problemKey(sentence);
+    if (!this.shown || sentence.tone === "good" || about === problemKey(this.shown)) {
       this.next.about = "";
-      return (this.said = sentence);
+      return (this.shown = sentence);
     }
     if (this.next.about !== about) {
       this.next = { about, since: performance.now() };
-      setTimeout(this.draw, CALM_MS + 20);
+      setTimeout(this.draw, DEBOUNCE_MS + 20);
     }
-    return performance.now() - this.next.since < CALM_MS ? this.said : (this.said = sentence);
+    return performance.now() - this.next.since < DEBOUNCE_MS ? this.shown : (this.shown = sentence);
   }
 }
 
 /** Identifies the problem that a sentence reports, ignoring counts and ages. */
-const aboutOf = ({ tone, parts }) => [tone, ...parts.map((part) => part.row?.key ?? part.bad ?? "")].join("/");
+const problemKey = ({ tone, parts }) => [tone, ...parts.map((part) => part.row?.key ?? part.bad ?? "")].join("/");
 
 /** The main problem in a word or two, or an empty string. */
 export function problemOf(jobs, bad) {

@@ -3,16 +3,16 @@
 import { Component, html } from "./vendor/htm-preact.js";
 import { Age, now } from "./clock.js";
 import { command, commandMany, forget, outcomes, VERBS } from "./commands.js";
-import { ask } from "./dialogs.js";
+import { askToConfirm } from "./dialogs.js";
 import { count, counted, listed } from "./format.js";
 import { differ, filtered, NOT_SHOWN, sorted, SORTS } from "./rows.js";
-import { Beats, History, historyMinutes, Watched } from "./sparkline.js";
+import { Beats, History, historyMinutes, VisibilityAware } from "./sparkline.js";
 
 const ORDER_KEPT_MS = 2000; // limits reordering when the sort column changes constantly
 const ROW_PROPS = ["outcome", "isOpen", "isSelected", "isCurrent", "columns"];
 const FIGURES = ["step", "cpu", "memory", ...NOT_SHOWN];
 const TAIL_CHARACTERS = 6;
-const FALL_SHOWN_S = 600; // how long a restarted worker shows its last failure
+const FAILURE_SHOWN_S = 600; // how long a restarted worker shows its last failure
 
 const COLUMNS = [
   ["name", "Name"], ["state", "State"], ["host", "Host"], ["pid", "PID"], ["history", ""], ["beat", "Heartbeat"],
@@ -20,16 +20,16 @@ const COLUMNS = [
 ];
 
 /** Send a command, after confirmation for a kill or for a bulk stop or restart. */
-export async function tell(verb, rows) {
+export async function confirmAndSend(verb, rows) {
   const names = listed(rows.map((row) => row.name));
   const many = rows.length > 1;
   const label = `${VERBS[verb].label} ${many ? counted(rows.length, "worker") : names}`;
-  const means = {
+  const explanation = {
     kill: "SIGKILL terminates the process immediately, without saving. This counts as a failure and triggers recovery.",
     stop: "The workers remain stopped until you start them.",
     restart: "Each worker will be restarted.",
   }[verb];
-  if ((verb === "kill" || (many && verb !== "start")) && !(await ask(`${label}?`, many ? `${names}. ${means}` : means, label, verb === "kill"))) {
+  if ((verb === "kill" || (many && verb !== "start")) && !(await askToConfirm(`${label}?`, many ? `${names}. ${explanation}` : explanation, label, verb === "kill"))) {
     return;
   }
   if (many) await commandMany(verb, rows);
@@ -44,12 +44,12 @@ function Name({ text, title = text }) {
 
 const withoutDomain = (host) => (/^[\d.]+$/.test(host) ? host : host.split(".")[0]);
 
-class Row extends Watched {
+class Row extends VisibilityAware {
   /** Outside the viewport, skip updates that change only metrics such as CPU usage. */
   shouldComponentUpdate(next) {
     const { props, drawn } = this;
     if (ROW_PROPS.some((name) => props[name] !== next[name])) return true;
-    return next.row !== drawn && (this.isInSight || differ(next.row, drawn, FIGURES));
+    return next.row !== drawn && (this.isVisible || differ(next.row, drawn, FIGURES));
   }
 
   draw() {
@@ -95,8 +95,8 @@ export function State({ row, outcome }) {
 function Why({ row }) {
   if (row.next) return html`<div class="why" title=${row.why}>restarts in <${Age} until=${row.next} />: ${row.why}</div>`;
   if (row.why) return html`<div class="why" title=${row.why}>${row.why}</div>`;
-  if (!row.fell || now() - row.fell > FALL_SHOWN_S) return null;
-  return html`<div class="why" title=${row.fellBy}>failed <${Age} since=${row.fell} /> ago: ${row.fellBy}</div>`;
+  if (!row.failedAt || now() - row.failedAt > FAILURE_SHOWN_S) return null;
+  return html`<div class="why" title=${row.failureText}>failed <${Age} since=${row.failedAt} /> ago: ${row.failureText}</div>`;
 }
 
 function Actions({ row }) {
@@ -146,7 +146,7 @@ export class Table extends Component {
     const row = this.props.rows.get(event.target.closest("tr")?.dataset.key);
     if (!row) return;
     const verb = event.target.dataset.verb;
-    if (verb) tell(verb, [row]);
+    if (verb) confirmAndSend(verb, [row]);
     else if (event.target.closest(".check")) this.select(row, event);
     else if (!getSelection().toString() || event.target.closest("button")) {
       forget(row.key);
@@ -174,7 +174,7 @@ export class Table extends Component {
     const verbs = { r: "restart", s: row.up ? "stop" : "start", K: "kill" };
     if (event.key in moves) this.focus(Math.max(0, Math.min(this.shown.length - 1, at + moves[event.key])));
     else if (event.key.toLowerCase() === "x" && row.id) this.select(row, event);
-    else if (verbs[event.key] && row.id) tell(verbs[event.key], [row]);
+    else if (verbs[event.key] && row.id) confirmAndSend(verbs[event.key], [row]);
     else return;
     event.preventDefault();
   };

@@ -3,10 +3,10 @@
 import { clean, listed, replicaName } from "./format.js";
 
 const MATCH_S_MAX = 15; // the largest gap between the guard's and the lighthouse's time for one failure
-const TOLD_S_MAX = 2; // the largest gap between a failure report and its related events
+const RELATED_S_MAX = 2; // the largest gap between a failure report and its related events
 const GROUP_S_MAX = 3;
 const ENTRIES_COUNT_MAX = 300;
-const DULL_HEALTH = /^(healthy|starting|stopped|dead|zombie|unknown)\b/; // redundant with other events
+const REDUNDANT_HEALTH = /^(healthy|starting|stopped|dead|zombie|unknown)\b/; // redundant with other events
 
 /**
  * Entries, newest first: `{kind: "failure", key, at, name, text, failure, incident, back_s, after}` or
@@ -22,7 +22,7 @@ export function timelineOf(events, failures, incidents, rows) {
     const incident = [...unmatched].find((one) => {
       const apart_s = Math.abs(one.at - failure.at);
       if (rank) return one.job === rank.job && one.replica_id === rank.member.replica_id && apart_s < MATCH_S_MAX;
-      return !names.has(`${one.job}/${one.replica_id}`) && apart_s < TOLD_S_MAX; // the worker is no longer matched to a replica
+      return !names.has(`${one.job}/${one.replica_id}`) && apart_s < RELATED_S_MAX; // the worker is no longer matched to a replica
     });
     unmatched.delete(incident);
     return {
@@ -30,7 +30,7 @@ export function timelineOf(events, failures, incidents, rows) {
       text: clean(failure.text), failure, incident: incident ?? null, back_s: null, after: "",
     };
   });
-  const rest = withoutTold(events, entries);
+  const rest = withoutFailureEvents(events, entries);
   for (const incident of unmatched) {
     entries.push({
       kind: incident.departure ? "departure" : "failure", key: incident.key, at: incident.at,
@@ -44,15 +44,15 @@ export function timelineOf(events, failures, incidents, rows) {
 const OUTCOME = /^recovery of (.*?): (.*)$/;
 
 /** Return the events that are unrelated to these failures. Related events update their failure's entry instead. */
-function withoutTold(events, failures) {
+function withoutFailureEvents(events, failures) {
   const recoveries = []; // [from, to]
-  const since = events[0]?.at - TOLD_S_MAX; // failure reports survive a guard restart, but events do not
+  const since = events[0]?.at - RELATED_S_MAX; // failure reports survive a guard restart, but events do not
   const failureOf = (id, at) =>
     failures.find(({ failure }) => failure.worker_id === id && since <= failure.at && failure.at <= at);
   const rest = events.filter(({ kind, text, at, worker_id }) => {
     if (kind === "ended" || kind === "health") {
-      const near = failureOf(worker_id, at + TOLD_S_MAX);
-      return !near || near.at < at - TOLD_S_MAX;
+      const near = failureOf(worker_id, at + RELATED_S_MAX);
+      return !near || near.at < at - RELATED_S_MAX;
     }
     const entry = failureOf(worker_id, at);
     if (kind === "started" && entry && entry.back_s === null && !entry.after) {
@@ -108,7 +108,7 @@ function grouped(events) {
   const groups = [];
   const open = new Map();
   for (const event of events) {
-    if ((event.kind === "health" && DULL_HEALTH.test(event.text)) || event.text === "stopped by operator") continue;
+    if ((event.kind === "health" && REDUNDANT_HEALTH.test(event.text)) || event.text === "stopped by operator") continue;
     const text = wordsOf(event);
     const group = open.get(text);
     if (group && event.worker_id && group.names.length && event.at - group.last < GROUP_S_MAX) {

@@ -141,10 +141,10 @@ class GuardRoutes:
             if verb is not Verb.KILL or signal_number(command.signal, "signal") != SIGKILL:
                 raise UsageError("restart: false requires the kill command with SIGKILL; use stop instead")
             verb = Verb.STOP
-        needless: set[str] = set()
+        unchanged: set[str] = set()
         if verb in (Verb.START, Verb.STOP):
             wanted = verb is Verb.START
-            needless = {w.worker_id for w in self._guard.status().workers if (w.pid is not None) is wanted}
+            unchanged = {w.worker_id for w in self._guard.status().workers if (w.pid is not None) is wanted}
         if verb is Verb.STOP:
             arguments["force"] = command.force or command.command is Verb.KILL
         elif verb is Verb.KILL:
@@ -152,7 +152,7 @@ class GuardRoutes:
         done = perform(self._guard, Request(verb.value, arguments)) if ids else {}
         return {
             worker_id: CommandOutcome(
-                worker_id=worker_id, command=command.command, ok=ok, changed=ok and worker_id not in needless
+                worker_id=worker_id, command=command.command, ok=ok, changed=ok and worker_id not in unchanged
             )
             for worker_id, ok in done.items()
         }

@@ -56,7 +56,7 @@ class HealthRoutes:
         Without a token, the response has a status code but no body.
         """
         if self._snapshots is None:
-            if error := (await self._lighthouse.look()).error:
+            if error := (await self._lighthouse.snapshot_result()).error:
                 raise ApiError(503, "the lighthouse is unreachable", error)
             return Healthy()
         if not self._has_started():
@@ -72,6 +72,6 @@ class HealthRoutes:
     async def metrics(self) -> Response:
         """Get metrics in Prometheus format."""
         guard = await self._snapshots.get() if self._snapshots else None
-        snapshot = (await self._lighthouse.look()).snapshot
-        text = exposition(guard, snapshot, has_lighthouse=self._lighthouse.is_named)
+        snapshot = (await self._lighthouse.snapshot_result()).snapshot
+        text = exposition(guard, snapshot, has_lighthouse=self._lighthouse.is_configured)
         return Response(text, media_type=CONTENT_TYPE_LATEST)

@@ -52,7 +52,7 @@ class RemoteWorkerList(BaseModel):
 
 
 class LauncherRoutes:
-    """The launcher routes. Except for ``_command_is_there``, use them only on the server's event loop."""
+    """The launcher routes. Except for ``_on_command``, use them only on the server's event loop."""
 
     def __init__(self, remote: RemoteApi, snapshots: Snapshots, pools: Pools) -> None:
         self._remote = remote
@@ -65,7 +65,7 @@ class LauncherRoutes:
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Subscribe to new commands. Call this once the server's event loop is running."""
         self._loop = loop
-        self._remote.on_command(self._command_is_there)
+        self._remote.on_command(self._on_command)
 
     def close(self) -> None:
         """Complete all pending long polls."""
@@ -141,7 +141,7 @@ class LauncherRoutes:
         future.add_done_callback(remove)
         return future
 
-    def _command_is_there(self, worker_id: str) -> None:
+    def _on_command(self, worker_id: str) -> None:
         """Wake the worker's long poll. Thread-safe."""
         if self._loop is not None:
             with suppress(RuntimeError):  # the loop has closed

@@ -15,13 +15,13 @@ from procguard.errors import LighthouseError, LighthouseRejected, UsageError
 from procguard.web.api_errors import ApiError, as_api_error
 from procguard.web.json_answer import json_answer
 from procguard.web.pools import Pools
-from procguard.web.snapshots import Recent
+from procguard.web.snapshots import Cached
 from procguard.wire.snapshot_messages import Snapshot
 
 AGE_S_MAX = 0.5
 TIMEOUT_S = 2.0
 KILL_TIMEOUT_S = 10.0
-NOT_NAMED = "no lighthouse is configured; set web.lighthouse or PROCGUARD_LIGHTHOUSE"
+NOT_CONFIGURED = "no lighthouse is configured; set web.lighthouse or PROCGUARD_LIGHTHOUSE"
 
 
 class LighthouseAnswer(BaseModel):
@@ -50,7 +50,7 @@ class ReplicaKilled(BaseModel):
     incarnation: str
 
 
-class Look(NamedTuple):
+class SnapshotResult(NamedTuple):
     """A lighthouse snapshot, or the reason that there is none."""
 
     snapshot: Snapshot | None
@@ -74,7 +74,7 @@ class LighthouseRoutes:
     def __init__(self, target: Target | None, pools: Pools) -> None:
         self._target = target
         self._pools = pools
-        self._recent = Recent(self._look, AGE_S_MAX)
+        self._cached = Cached(self._fetch, AGE_S_MAX)
 
     def router(self) -> APIRouter:
         """Return a router with these routes."""
@@ -84,17 +84,17 @@ class LighthouseRoutes:
         return router
 
     @property
-    def is_named(self) -> bool:
+    def is_configured(self) -> bool:
         """Whether a lighthouse is configured."""
         return self._target is not None
 
-    async def look(self) -> Look:
+    async def snapshot_result(self) -> SnapshotResult:
         """Return the lighthouse's snapshot, cached for up to ``AGE_S_MAX``."""
-        return await self._recent.get()
+        return await self._cached.get()
 
     async def lighthouse(self) -> Response:
         """Get the lighthouse's members, quorum, failure notifications, and incidents."""
-        snapshot, error = await self.look()
+        snapshot, error = await self.snapshot_result()
         return json_answer(
             {
                 "address": str(self._target.address) if self._target else "",
@@ -107,7 +107,7 @@ class LighthouseRoutes:
     async def kill(self, request: KillRequest) -> ReplicaKilled:
         """Evict a replica, like `procguard kill`. Its process is not signaled."""
         if self._target is None:
-            raise as_api_error(UsageError(NOT_NAMED), 409)
+            raise as_api_error(UsageError(NOT_CONFIGURED), 409)
         if self._target.keys is None:
             raise ApiError(403, "this server has no operator key", remedy=f"evicting a replica {KEYS_NEEDED}")
         name, job = parse_name(request.replica_id), parse_name(request.job_id) if request.job_id else ""
@@ -119,13 +119,13 @@ class LighthouseRoutes:
             raise as_api_error(error, 403) from None
         except UsageError as error:
             raise as_api_error(error, 404) from None
-        self._recent.forget()
+        self._cached.forget()
         return ReplicaKilled(job_id=job_id, replica_id=name, incarnation=str(member.incarnation))
 
-    async def _look(self) -> Look:
+    async def _fetch(self) -> SnapshotResult:
         if self._target is None:
-            return Look(None, NOT_NAMED)
+            return SnapshotResult(None, NOT_CONFIGURED)
         try:
-            return Look(await self._pools.use_files(partial(ask, self._target, "", TIMEOUT_S)), "")
+            return SnapshotResult(await self._pools.use_files(partial(ask, self._target, "", TIMEOUT_S)), "")
         except LighthouseError as error:
-            return Look(None, str(error))
+            return SnapshotResult(None, str(error))

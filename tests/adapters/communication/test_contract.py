@@ -18,16 +18,16 @@ from procguard.errors import UsageError
 from procguard.process.remote_messages import REMOTE_VARIABLES
 
 DEADLINE_S = 20.0
-Do = Callable[[str, Mapping[str, Any]], Any]
+CommandHandler = Callable[[str, Mapping[str, Any]], Any]
 
 
 class MemoryWorld:
     def __init__(self) -> None:
         self.adapter = MockCommunicationAdapter()
 
-    def worker(self, worker_id: str, do: Do | None = None) -> Callable[[], object]:
-        """Start a worker that passes commands to ``do``. Return a function that sends its heartbeat."""
-        self.adapter.set_command_callback(worker_id, do)
+    def worker(self, worker_id: str, on_command: CommandHandler | None = None) -> Callable[[], object]:
+        """Start a worker with this command handler, and return a function that sends its heartbeat."""
+        self.adapter.set_command_callback(worker_id, on_command)
         return lambda: self.adapter.send_heartbeat(worker_id)
 
     def close(self) -> None:
@@ -39,8 +39,10 @@ class ZmqWorld:
         self.adapter = ZMQCommunicationAdapter(port_base=0, timeout=10_000, heartbeat_interval_s=0.02)
         self._hearts: list[Heart] = []
 
-    def worker(self, worker_id: str, do: Do | None = None) -> Callable[[], object]:
-        heart = Heart(do or (lambda command, arguments: None), environ=self.adapter.environment(worker_id))
+    def worker(self, worker_id: str, on_command: CommandHandler | None = None) -> Callable[[], object]:
+        heart = Heart(
+            on_command or (lambda command, arguments: None), environ=self.adapter.environment(worker_id)
+        )
         self._hearts.append(heart)
         heart.start()
         return lambda: None  # the client sends heartbeats automatically
@@ -75,10 +77,10 @@ def eventually(look: Callable[[], Any]) -> Any:
     return found
 
 
-def connected(world: World, worker_id: str, do: Do | None = None) -> Callable[[], object]:
+def connected(world: World, worker_id: str, on_command: CommandHandler | None = None) -> Callable[[], object]:
     """Register a worker, wait until it is connected, and return its heartbeat function."""
     world.adapter.register_worker(worker_id)
-    beat = world.worker(worker_id, do)
+    beat = world.worker(worker_id, on_command)
     assert eventually(lambda: worker_id in world.adapter.connected_workers())
     return beat
 
@@ -98,20 +100,20 @@ def test_a_command_is_carried_out_and_answered(world, adapter):
 
 
 def test_send_command_returns_whether_the_command_succeeded(world, adapter):
-    def do(command, arguments):
+    def on_command(command, arguments):
         if arguments["step"] != 1:
             raise ValueError("not that step")
 
-    connected(world, "a", do)
+    connected(world, "a", on_command)
     assert adapter.send_command("a", "checkpoint", step=1) is True
     assert adapter.send_command("a", "checkpoint", step=2) is False
 
 
 def test_a_worker_exception_is_returned_as_an_error(world, adapter):
-    def do(command, arguments):
+    def on_command(command, arguments):
         raise OSError("disk full")
 
-    connected(world, "a", do)
+    connected(world, "a", on_command)
     answer = adapter.request("a", "checkpoint")
     assert not answer.ok
     assert answer.error == "OSError: disk full"
@@ -185,33 +187,33 @@ def test_an_unregistered_worker_is_not_given_commands(world, adapter):
 
 
 def test_a_heartbeat_reaches_the_callback(world, adapter):
-    heard = []
-    adapter.set_heartbeat_callback(heard.append)
+    heartbeats = []
+    adapter.set_heartbeat_callback(heartbeats.append)
     beat = connected(world, "a")
-    assert eventually(lambda: (beat(), heard.count("a") >= 3)[1])
-    assert set(heard) == {"a"}
+    assert eventually(lambda: (beat(), heartbeats.count("a") >= 3)[1])
+    assert set(heartbeats) == {"a"}
 
 
 def test_send_heartbeat_works_only_for_registered_workers(adapter):
-    heard = []
-    adapter.set_heartbeat_callback(heard.append)
+    heartbeats = []
+    adapter.set_heartbeat_callback(heartbeats.append)
     adapter.register_worker("a")
     assert adapter.send_heartbeat("a") is True
-    assert heard == ["a"]
+    assert heartbeats == ["a"]
     assert adapter.send_heartbeat("b") is False
-    assert heard == ["a"]
+    assert heartbeats == ["a"]
 
 
 def test_a_failing_heartbeat_callback_does_not_stop_the_adapter(world, adapter, caplog):
-    heard = []
+    heartbeats = []
 
     def fails(worker_id):
-        heard.append(worker_id)
+        heartbeats.append(worker_id)
         raise RuntimeError("mine")
 
     adapter.set_heartbeat_callback(fails)
     beat = connected(world, "a")
-    assert eventually(lambda: (beat(), len(heard) >= 3)[1])
+    assert eventually(lambda: (beat(), len(heartbeats) >= 3)[1])
     assert adapter.send_command("a", "look") is True
     assert "heartbeat callback failed" in caplog.text
 

@@ -62,7 +62,7 @@ class Other:
 
 
 @pytest.fixture
-def mine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def custom_modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Create user-defined adapter modules in the working directory."""
     (tmp_path / "my_adapters.py").write_text(MODULE)
     (tmp_path / "my_broken.py").write_text("1 / 0\n")
@@ -116,14 +116,14 @@ def test_the_replica_id_comes_from_the_worker_environment() -> None:
     assert adapter.environment("a")["PROCGUARD_JOB_ID"] == "j"
 
 
-def test_a_custom_adapter_receives_exactly_the_configured_keys(mine: None) -> None:
+def test_a_custom_adapter_receives_exactly_the_configured_keys(custom_modules: None) -> None:
     made = make(settings("my_adapters:Mine", colour="red", host="h"))
     assert (made.colour, made.more) == ("red", {"host": "h"})  # type: ignore[attr-defined]
     assert "" in sys.path or str(Path.cwd()) not in sys.path
 
 
 @pytest.mark.parametrize(
-    ("place", "said"),
+    ("place", "message"),
     [
         (
             "no_such_module:A",
@@ -139,18 +139,18 @@ def test_a_custom_adapter_receives_exactly_the_configured_keys(mine: None) -> No
         ("my_adapters:Fails", "OSError: no such queue"),
     ],
 )
-def test_an_invalid_custom_adapter_is_rejected(mine: None, place: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=rf"communication\.adapter_type = '{place}'.*{said}"):
+def test_an_invalid_custom_adapter_is_rejected(custom_modules: None, place: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=rf"communication\.adapter_type = '{place}'.*{message}"):
         make(settings(place))
 
 
-def test_an_unknown_key_is_rejected_without_instantiating_the_adapter(mine: None) -> None:
+def test_an_unknown_key_is_rejected_without_instantiating_the_adapter(custom_modules: None) -> None:
     with pytest.raises(ConfigError, match="got an unexpected keyword argument 'size'"):
         adapter_class(settings("my_adapters:Fails", size=3))
     assert adapter_class(settings("my_adapters:Fails")).__name__ == "Fails"
 
 
-def test_guard_runs_with_a_two_method_adapter(mine, tmp_path):
+def test_guard_runs_with_a_two_method_adapter(custom_modules, tmp_path):
     (tmp_path / "guard.yaml").write_text(
         "workers: [{worker_id: w, command: sleep 60}]\n"
         "communication: {adapter_type: 'my_adapters:Minimal'}\n"

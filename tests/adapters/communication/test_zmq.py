@@ -28,14 +28,14 @@ def adapter() -> Iterator[ZMQCommunicationAdapter]:
         yield opened
 
 
-def line_to(adapter: ZMQCommunicationAdapter) -> closing[ZmqMemberTransport]:
+def connect_to(adapter: ZMQCommunicationAdapter) -> closing[ZmqMemberTransport]:
     host, _, port = adapter.address.rpartition(":")
     return closing(ZmqMemberTransport(host, int(port)))
 
 
-def said_on(line: ZmqMemberTransport) -> GuardMessage:
-    line.wait(DEADLINE_S)
-    [frame] = line.receive(1)
+def receive_from(connection: ZmqMemberTransport) -> GuardMessage:
+    connection.wait(DEADLINE_S)
+    [frame] = connection.receive(1)
     return GUARD.decode(frame)
 
 
@@ -64,37 +64,37 @@ def test_workers_get_a_loopback_address_for_a_wildcard_host() -> None:
 def test_invalid_frames_are_dropped(
     adapter: ZMQCommunicationAdapter, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with line_to(adapter) as line:
+    with connect_to(adapter) as connection:
         for frame in (b"", b"\xc1", b"GET / HTTP/1.1", bytes(1000)):
-            line.send(frame)
-        line.send(GUARD.encode(hello("stranger", job_id="guard")))
-        assert isinstance(said_on(line), Rejected)
+            connection.send(frame)
+        connection.send(GUARD.encode(hello("stranger", job_id="guard")))
+        assert isinstance(receive_from(connection), Rejected)
     assert "a frame was dropped" in caplog.text
 
 
 def test_an_unsolicited_answer_is_ignored(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
-    with line_to(adapter) as line:
-        line.send(GUARD.encode(Answer(bytes(16), 1, True, b"not JSON", "")))
-        line.send(GUARD.encode(hello("a", job_id="guard")))
-        said_on(line)
+    with connect_to(adapter) as connection:
+        connection.send(GUARD.encode(Answer(bytes(16), 1, True, b"not JSON", "")))
+        connection.send(GUARD.encode(hello("a", job_id="guard")))
+        receive_from(connection)
     assert adapter.connected_workers() == ["a"]
 
 
 def test_a_request_to_a_silent_worker_times_out(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
-    with line_to(adapter) as line:
-        line.send(GUARD.encode(hello("a", job_id="guard")))
-        said_on(line)
+    with connect_to(adapter) as connection:
+        connection.send(GUARD.encode(hello("a", job_id="guard")))
+        receive_from(connection)
         answer = adapter.request("a", "save", timeout_s=0.05)
     assert (answer.ok, answer.error) == (False, "worker 'a' did not answer within 0.05 s")
 
 
 def test_a_request_reports_a_disconnected_worker(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
-    with line_to(adapter) as line:
-        line.send(GUARD.encode(hello("a", job_id="guard")))
-        said_on(line)
+    with connect_to(adapter) as connection:
+        connection.send(GUARD.encode(hello("a", job_id="guard")))
+        receive_from(connection)
     gone = "worker 'a' is no longer connected"
     assert eventually(lambda: adapter.request("a", "save", timeout_s=0.05).error == gone)
 
@@ -138,7 +138,7 @@ def test_an_invalid_worker_id_is_rejected(adapter: ZMQCommunicationAdapter, work
 # --- a transport that breaks
 
 
-class Breaking(ZmqLighthouseTransport):
+class BreakableTransport(ZmqLighthouseTransport):
     """The real transport, except that ``wait`` raises an error once ``broken`` is set."""
 
     broken = False
@@ -149,51 +149,51 @@ class Breaking(ZmqLighthouseTransport):
             raise OSError("broken")
 
 
-class Losing:
+class BreakableAdapter:
     """An adapter whose transport can be broken. Worker a has connected, and worker b has not."""
 
     def __init__(self) -> None:
-        self.opened: list[Breaking] = []
+        self.opened: list[BreakableTransport] = []
         self.adapter = ZMQCommunicationAdapter(port_base=0, timeout=20_000, open_transport=self._open)
         self.beats: list[str] = []
         self.adapter.set_heartbeat_callback(self.beats.append)
         self.adapter.initialize()
         for worker_id in ("a", "b"):
             self.adapter.register_worker(worker_id)
-        with line_to(self.adapter) as line:
-            line.send(GUARD.encode(hello("a", job_id="guard")))
-            said_on(line)
+        with connect_to(self.adapter) as connection:
+            connection.send(GUARD.encode(hello("a", job_id="guard")))
+            receive_from(connection)
 
-    def _open(self, host: str, port: int) -> Breaking:
-        self.opened.append(Breaking(host, port))
+    def _open(self, host: str, port: int) -> BreakableTransport:
+        self.opened.append(BreakableTransport(host, port))
         return self.opened[-1]
 
-    def lose(self) -> None:
+    def break_transport(self) -> None:
         self.opened[-1].broken = True
         self.opened[-1].wake()
         assert eventually(lambda: not self.adapter.connected_workers())
 
 
 @pytest.fixture
-def losing(monkeypatch: pytest.MonkeyPatch) -> Iterator[Losing]:
+def breakable(monkeypatch: pytest.MonkeyPatch) -> Iterator[BreakableAdapter]:
     monkeypatch.setattr("procguard.adapters.communication.zmq.WAIT_S_MAX", 0.01)
-    made = Losing()
+    made = BreakableAdapter()
     yield made
     made.adapter.close()
     assert not [each for each in threading.enumerate() if each.name == "procguard-workers"]
 
 
-def test_losing_the_transport_does_not_fail_workers(losing: Losing) -> None:
+def test_losing_the_transport_does_not_fail_workers(breakable: BreakableAdapter) -> None:
     timeout_s = 0.5
     failed: list[str] = []
     monitor = ProcessMonitor(heartbeat_timeout=timeout_s, zombie_detection=False)
     monitor.set_failure_callback(failed.extend)
     monitor.register_worker("a", {"pid": os.getpid()})
-    losing.adapter.set_heartbeat_callback(monitor.heartbeat)
+    breakable.adapter.set_heartbeat_callback(monitor.heartbeat)
     monitor.heartbeat("a")
     monitor.start()
     try:
-        losing.lose()
+        breakable.break_transport()
         until = time.monotonic() + 2 * timeout_s
         assert eventually(lambda: failed or time.monotonic() > until)
         assert failed == []
@@ -201,25 +201,25 @@ def test_losing_the_transport_does_not_fail_workers(losing: Losing) -> None:
         monitor.stop()
 
 
-def test_connected_workers_get_heartbeats_after_the_transport_is_lost(losing: Losing) -> None:
-    losing.lose()
-    before = len(losing.beats)
-    assert eventually(lambda: len(losing.beats) >= before + 5)
-    assert set(losing.beats) == {"a"}
-    losing.adapter.register_worker("a")  # restarted, and has not connected since
-    losing.adapter.close()
-    last = len(losing.beats)
-    assert losing.adapter.send_heartbeat("a") is False
-    assert len(losing.beats) == last
+def test_connected_workers_get_heartbeats_after_the_transport_is_lost(breakable: BreakableAdapter) -> None:
+    breakable.break_transport()
+    before = len(breakable.beats)
+    assert eventually(lambda: len(breakable.beats) >= before + 5)
+    assert set(breakable.beats) == {"a"}
+    breakable.adapter.register_worker("a")  # restarted, and has not connected since
+    breakable.adapter.close()
+    last = len(breakable.beats)
+    assert breakable.adapter.send_heartbeat("a") is False
+    assert len(breakable.beats) == last
 
 
-def test_the_adapter_stays_usable_after_the_transport_is_lost(losing: Losing) -> None:
-    losing.lose()
-    assert "the connection to the workers was lost" in losing.adapter.request("a", "save").error
-    assert losing.adapter.environment("a")["PROCGUARD_WORKER_ID"] == "a"
-    assert losing.adapter.send_heartbeat("b") is True
-    losing.adapter.initialize()
-    with line_to(losing.adapter) as line:
-        line.send(GUARD.encode(hello("b", job_id="guard")))
-        said_on(line)
-    assert losing.adapter.connected_workers() == ["b"]
+def test_the_adapter_stays_usable_after_the_transport_is_lost(breakable: BreakableAdapter) -> None:
+    breakable.break_transport()
+    assert "the connection to the workers was lost" in breakable.adapter.request("a", "save").error
+    assert breakable.adapter.environment("a")["PROCGUARD_WORKER_ID"] == "a"
+    assert breakable.adapter.send_heartbeat("b") is True
+    breakable.adapter.initialize()
+    with connect_to(breakable.adapter) as connection:
+        connection.send(GUARD.encode(hello("b", job_id="guard")))
+        receive_from(connection)
+    assert breakable.adapter.connected_workers() == ["b"]

@@ -51,13 +51,13 @@ class Line(lightning.LightningModule):  # type: ignore[misc]
         self.tries += 1
         self.recent.append(batch.tolist())
         if self.tries % 3 == 0:
-            self.trainer.strategy.manager.report_error(RuntimeError("of the test"))
+            self.trainer.strategy.manager.report_error(RuntimeError("injected"))
         return self.layer(batch[:, None] / SAMPLES).square().mean()
 
     def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
-        parts = self.trainer.accumulate_grad_batches
-        if (batch_idx + 1) % parts == 0:
-            self.learned.update(sum(self.recent[-parts:], []))  # noqa: RUF017  # at most two lists
+        accumulation_steps = self.trainer.accumulate_grad_batches
+        if (batch_idx + 1) % accumulation_steps == 0:
+            self.learned.update(sum(self.recent[-accumulation_steps:], []))  # noqa: RUF017  # at most two lists
 
     def configure_optimizers(self) -> Any:
         sgd = torch.optim.SGD(self.parameters(), lr=1.0)
@@ -69,14 +69,14 @@ def batches() -> Any:
     return DataLoader(range(SAMPLES), 3, shuffle=True)
 
 
-def trainer(folder: Path, **arguments: Any) -> Any:
-    usual = {
-        "callbacks": [ModelCheckpoint(folder, save_last=True, every_n_train_steps=1)],
+def trainer(directory: Path, **arguments: Any) -> Any:
+    options = {
+        "callbacks": [ModelCheckpoint(directory, save_last=True, every_n_train_steps=1)],
         "enable_progress_bar": False,
         "enable_model_summary": False,
         "logger": False,
     }
-    return lightning.Trainer(strategy=ProcGuardStrategy(), accelerator="cpu", **(usual | arguments))
+    return lightning.Trainer(strategy=ProcGuardStrategy(), accelerator="cpu", **(options | arguments))
 
 
 @pytest.fixture(scope="module")
@@ -91,24 +91,24 @@ def job(lighthouse, monkeypatch):
     monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
 
 
-@pytest.mark.parametrize("parts", [1, 2])
-def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, parts: int) -> None:
-    steps_an_epoch = SAMPLES // 3 // parts
+@pytest.mark.parametrize("accumulation_steps", [1, 2])
+def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, accumulation_steps: int) -> None:
+    steps_per_epoch = SAMPLES // 3 // accumulation_steps
     module = Line()
-    first = trainer(tmp_path, max_epochs=1, accumulate_grad_batches=parts)
+    first = trainer(tmp_path, max_epochs=1, accumulate_grad_batches=accumulation_steps)
     first.fit(module, batches())
-    assert first.global_step == steps_an_epoch
-    assert module.tries > 10, "some steps were taken again"
-    assert first.optimizers[0].param_groups[0]["lr"] == 0.5**steps_an_epoch
+    assert first.global_step == steps_per_epoch
+    assert module.tries > 10, "some steps were retried"
+    assert first.optimizers[0].param_groups[0]["lr"] == 0.5**steps_per_epoch
     assert module.learned == dict.fromkeys(range(SAMPLES), 1)
-    if parts == 2:  # as if DDP had written it
+    if accumulation_steps == 2:  # as if DDP had written it
         saved = torch.load(tmp_path / "last.ckpt", weights_only=False)
         del saved["procguard"]
         torch.save(saved, tmp_path / "last.ckpt")
     again = Line()
-    second = trainer(tmp_path, max_steps=2 * steps_an_epoch, accumulate_grad_batches=parts)
+    second = trainer(tmp_path, max_steps=2 * steps_per_epoch, accumulate_grad_batches=accumulation_steps)
     second.fit(again, batches(), ckpt_path=str(tmp_path / "last.ckpt"))
-    assert (second.global_step, second.current_epoch) == (2 * steps_an_epoch, 2)
+    assert (second.global_step, second.current_epoch) == (2 * steps_per_epoch, 2)
     assert again.learned == dict.fromkeys(range(SAMPLES), 1)
 
 
@@ -119,10 +119,10 @@ def test_a_requested_stop_ends_training(tmp_path: Path, last: int) -> None:
     class Preempted(Line):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             if self.trainer.global_step == last:
-                self.trainer.strategy.manager.report_error(RuntimeError("of the test"))
+                self.trainer.strategy.manager.report_error(RuntimeError("injected"))
             return super().training_step(batch, batch_idx)
 
-        def on_train_batch_end(self, *told: Any) -> None:
+        def on_train_batch_end(self, *args: Any) -> None:
             if self.trainer.global_step == 4:
                 self.trainer.strategy.manager.request_stop()
 
@@ -148,7 +148,7 @@ def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
     first, saved = FirstReplica(monkeypatch), tmp_path / "step=1.ckpt"
     saved.write_bytes(b"of an earlier training")
 
-    def die(*told: Any) -> None:
+    def die(*args: Any) -> None:
         if training.global_step == 1:
             assert saved.read_bytes() == b"of an earlier training"
             first.ends(cause)
@@ -161,10 +161,10 @@ def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
     )
     steps = {"max_steps": 2 if when == "on_train_batch_start" else 1, "val_check_interval": 1}
     training = trainer(tmp_path, callbacks=[callback, saving], num_sanity_val_steps=0, **steps)
-    training.fit(Deciding("val_loss"), batches(), batches())
+    training.fit(PlateauModel("val_loss"), batches(), batches())
     assert torch.load(saved, weights_only=False)["procguard"]["step"] == 1
     training.save_checkpoint(tmp_path / "final.ckpt")
-    assert (tmp_path / "final.ckpt").exists(), "nobody else would write it"
+    assert (tmp_path / "final.ckpt").exists(), "this replica is now the writer"
 
 
 def test_a_checkpoint_written_by_a_peer_is_not_overwritten(
@@ -178,7 +178,7 @@ def test_a_checkpoint_written_by_a_peer_is_not_overwritten(
         first.ends(LEFT)
 
     class Ranked(Line):
-        def on_train_batch_end(self, *told: Any) -> None:
+        def on_train_batch_end(self, *args: Any) -> None:
             ranks.append(self.trainer.global_rank)
 
     monkeypatch.setattr(
@@ -265,7 +265,7 @@ def test_healing_loads_the_peers_counters_and_keeps_progress_in_the_step(tmp_pat
     assert (progress.current.ready, progress.current.completed) == (8, 7)
 
 
-class Tuned(Line):
+class FinetunedModel(Line):
     """A module whose backbone trains from the second epoch. Given a state, it heals in its first step."""
 
     def __init__(self, state: Any = None) -> None:
@@ -292,9 +292,9 @@ def tuning() -> dict[str, Any]:
 
 
 def test_a_healed_replica_trains_layers_that_were_unfrozen(tmp_path: Path) -> None:
-    ahead = Tuned()
+    ahead = FinetunedModel()
     trainer(tmp_path, max_epochs=2, **tuning()).fit(ahead, batches())
-    behind = Tuned(ahead.state)
+    behind = FinetunedModel(ahead.state)
     trainer(tmp_path, max_steps=20, **tuning()).fit(behind, batches())
     assert behind.trained == ahead.trained == (True, 2)
 
@@ -317,26 +317,30 @@ class Healing(Line):
 
 def test_a_healing_replica_does_not_write_the_previous_checkpoint(tmp_path: Path) -> None:
     """That checkpoint would contain state from the middle of the next step."""
-    usual = {"max_steps": 3, "accumulate_grad_batches": 2}
+    options = {"max_steps": 3, "accumulate_grad_batches": 2}
     ahead = Healing()
-    trainer(tmp_path, enable_checkpointing=False, callbacks=[], **usual).fit(ahead, batches())
+    trainer(tmp_path, enable_checkpointing=False, callbacks=[], **options).fit(ahead, batches())
     saving = ModelCheckpoint(tmp_path, every_n_train_steps=2, save_top_k=-1)
-    behind = trainer(tmp_path, callbacks=[saving], **usual)
+    behind = trainer(tmp_path, callbacks=[saving], **options)
     behind.fit(Healing(ahead.state), batches())
     assert behind.global_step == 3
     assert [*tmp_path.glob("*.ckpt")] == []
 
 
-class Watched(Line):
+class CounterRecorder(Line):
     """A module that records, per step, the counters that a healing replica would load."""
 
-    def __init__(self, *, disturbed: bool) -> None:
+    def __init__(self, *, discards_steps: bool) -> None:
         super().__init__()
-        self.disturbed = disturbed
+        self.discards_steps = discards_steps
         self.counters: dict[int, list[Any]] = {}
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
-        loss = super().training_step(batch, batch_idx) if self.disturbed else self.layer(batch[:, None] / 1.0)
+        loss = (
+            super().training_step(batch, batch_idx)
+            if self.discards_steps
+            else self.layer(batch[:, None] / 1.0)
+        )
         seen = self.counters.setdefault(self.trainer.global_step, [])
         if (now := self.trainer.strategy._loops.state_dict()) not in seen:
             seen.append(now)
@@ -345,15 +349,15 @@ class Watched(Line):
 
 def test_counters_do_not_depend_on_retried_steps(tmp_path: Path) -> None:
     counted = []
-    for disturbed in (True, False):
-        module = Watched(disturbed=disturbed)
+    for discards_steps in (True, False):
+        module = CounterRecorder(discards_steps=discards_steps)
         trainer(tmp_path, max_steps=6, accumulate_grad_batches=2).fit(module, batches())
         counted.append(module.counters)
     assert counted[0] == counted[1]
     assert [len(seen) for seen in counted[1].values()] == [1] * 6
 
 
-class Deciding(Line):
+class PlateauModel(Line):
     """A module whose learning rate scheduler monitors a metric."""
 
     def __init__(self, monitor: str) -> None:
@@ -379,7 +383,7 @@ def test_only_validation_metrics_can_be_monitored(tmp_path: Path) -> None:
         stopping = trainer(
             tmp_path, max_epochs=1, callbacks=[EarlyStopping(stop_by)], enable_checkpointing=False
         )
-        stopping.fit(Deciding(schedule_by), batches(), batches())
+        stopping.fit(PlateauModel(schedule_by), batches(), batches())
 
     fit("val_loss", "val_loss")
     with pytest.raises(UsageError, match="ReduceLROnPlateau monitors 'loss'"):
@@ -388,11 +392,11 @@ def test_only_validation_metrics_can_be_monitored(tmp_path: Path) -> None:
         fit("val_loss", "loss")
     with pytest.raises(UsageError, match=r"ReduceLROnPlateau.*val_check_interval=100"):
         trainer(tmp_path, max_steps=1, val_check_interval="00:00:01:00").fit(
-            Deciding("val_loss"), batches(), batches()
+            PlateauModel("val_loss"), batches(), batches()
         )
 
 
-class Twice(Deciding):
+class SharedMetricName(PlateauModel):
     """A module that logs the validation loss under the same name as the training loss."""
 
     def validation_step(self, batch: Any, batch_idx: int) -> None:
@@ -402,13 +406,13 @@ class Twice(Deciding):
 
 @pytest.mark.parametrize("sanity_steps", [0, 2])
 def test_a_validation_metric_may_share_a_training_metric_name(tmp_path: Path, sanity_steps: int) -> None:
-    usual = {"enable_checkpointing": False, "num_sanity_val_steps": sanity_steps, "max_epochs": 2}
+    options = {"enable_checkpointing": False, "num_sanity_val_steps": sanity_steps, "max_epochs": 2}
     stopping = EarlyStopping("loss")
-    trainer(tmp_path, callbacks=[stopping], **usual).fit(Twice("loss"), batches(), batches())
+    trainer(tmp_path, callbacks=[stopping], **options).fit(SharedMetricName("loss"), batches(), batches())
     assert stopping.best_score == 1.0
     with pytest.raises(UsageError, match="ReduceLROnPlateau monitors 'loss'"):
-        trainer(tmp_path, callbacks=[], check_val_every_n_epoch=2, **usual).fit(
-            Twice("loss"), batches(), batches()
+        trainer(tmp_path, callbacks=[], check_val_every_n_epoch=2, **options).fit(
+            SharedMetricName("loss"), batches(), batches()
         )
 
 
@@ -416,13 +420,13 @@ def test_validations_draw_the_same_random_numbers(tmp_path: Path) -> None:
     """Replicas must validate identically, however many steps each has run."""
     drawn: list[float] = []
 
-    class Noting(Line):
+    class Recording(Line):
         def validation_step(self, batch: Any, batch_idx: int) -> None:
             drawn.append(batch.item())
 
     noise = DataLoader(range(1), collate_fn=lambda rows: torch.rand(()), num_workers=1)
-    usual = {"max_steps": 3, "val_check_interval": 1, "num_sanity_val_steps": 0}
-    trainer(tmp_path, **usual).fit(Noting(), batches(), noise)
+    options = {"max_steps": 3, "val_check_interval": 1, "num_sanity_val_steps": 0}
+    trainer(tmp_path, **options).fit(Recording(), batches(), noise)
     assert len(drawn) == 3
     assert len({*drawn}) == 1
 
@@ -455,10 +459,10 @@ class Validated(Healing):
 
 
 def test_healing_restores_the_last_validation_metrics(tmp_path: Path) -> None:
-    usual = {"enable_checkpointing": False, "callbacks": [], "max_steps": 3}
+    options = {"enable_checkpointing": False, "callbacks": [], "max_steps": 3}
     ahead = Validated()
-    trainer(tmp_path, val_check_interval=1, **usual).fit(ahead, batches(), batches())
-    behind = trainer(tmp_path, **usual)
+    trainer(tmp_path, val_check_interval=1, **options).fit(ahead, batches(), batches())
+    behind = trainer(tmp_path, **options)
     behind.fit(Healing(ahead.state), batches())
     assert behind.callback_metrics["val_loss"] == 1.0
 
@@ -471,14 +475,14 @@ def test_a_replica_that_becomes_the_writer_during_validation_logs_the_result(
     metrics.parent.mkdir(parents=True)
     metrics.write_text("loss,step\n0.5,0\n")  # written by the first replica
 
-    def die(*told: Any) -> None:
+    def die(*args: Any) -> None:
         training.strategy._take_rank(1)
         first.ends(KILLED)
 
     callback = lightning.Callback()
     callback.on_validation_start = die
-    usual = {"enable_checkpointing": False, "num_sanity_val_steps": 0, "val_check_interval": 1}
-    training = trainer(tmp_path, max_steps=1, logger=logger, callbacks=[callback], **usual)
+    options = {"enable_checkpointing": False, "num_sanity_val_steps": 0, "val_check_interval": 1}
+    training = trainer(tmp_path, max_steps=1, logger=logger, callbacks=[callback], **options)
     training.fit(Validated(), batches(), batches())
     with metrics.open(newline="") as file:
         rows = [*csv.DictReader(file)]
@@ -486,14 +490,14 @@ def test_a_replica_that_becomes_the_writer_during_validation_logs_the_result(
     assert [row["val_loss"] for row in rows if row["val_loss"]] == ["1.0"]
 
 
-@pytest.mark.parametrize(("limit", "steps_an_epoch"), [(4, 4), (100, SAMPLES // 3)])
+@pytest.mark.parametrize(("limit", "steps_per_epoch"), [(4, 4), (100, SAMPLES // 3)])
 def test_an_epoch_ends_with_the_data_or_the_batch_limit(
-    tmp_path: Path, limit: int, steps_an_epoch: int
+    tmp_path: Path, limit: int, steps_per_epoch: int
 ) -> None:
     module = Validated()
-    usual = {"enable_checkpointing": False, "callbacks": [], "num_sanity_val_steps": 0}
-    trainer(tmp_path, max_epochs=2, limit_train_batches=limit, **usual).fit(module, batches(), batches())
-    assert module.validated_after == [steps_an_epoch, 2 * steps_an_epoch]
+    options = {"enable_checkpointing": False, "callbacks": [], "num_sanity_val_steps": 0}
+    trainer(tmp_path, max_epochs=2, limit_train_batches=limit, **options).fit(module, batches(), batches())
+    assert module.validated_after == [steps_per_epoch, 2 * steps_per_epoch]
 
 
 def test_a_second_fit_continues_with_the_next_epoch(tmp_path: Path) -> None:
@@ -531,9 +535,9 @@ class StepTimer(lightning.pytorch.callbacks.Timer):  # type: ignore[misc]
 
     steps = 0
 
-    def on_train_batch_end(self, trainer: Any, *told: Any) -> None:
+    def on_train_batch_end(self, trainer: Any, *args: Any) -> None:
         self.steps = trainer.global_step
-        super().on_train_batch_end(trainer, *told)
+        super().on_train_batch_end(trainer, *args)
 
     def time_elapsed(self, stage: str = "train") -> float:
         return self.steps
@@ -551,7 +555,7 @@ def test_a_timer_stops_training_through_the_manager(tmp_path: Path) -> None:
     assert agreed == [True]
     training.should_stop = False
     timer._check_time_remaining(training)
-    assert training.should_stop, "elsewhere it decides by itself"
+    assert training.should_stop, "after fit(), the timer has its original behavior"
 
 
 def test_all_gather_is_allowed_only_in_validation(tmp_path: Path) -> None:

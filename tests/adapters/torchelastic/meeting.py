@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 MEET = """
-# Meets all others, says so, and lives as long as they do.
+# Connects to all peers, prints its ranks, and exits when a peer disconnects.
 import os, select, socket, sys, time
 rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 path = os.environ["MEETING"]

@@ -21,7 +21,7 @@ def test_the_lighthouse_address_falls_back_to_the_environment() -> None:
 
 
 @pytest.mark.parametrize(
-    ("conf", "said"),
+    ("conf", "message"),
     [
         ({"join_timout": "3"}, "'join_timout'"),
         ({"join_timeout": "soon"}, "join_timeout 'soon'"),
@@ -29,10 +29,10 @@ def test_the_lighthouse_address_falls_back_to_the_environment() -> None:
         ({"node_rank": "-1"}, "node_rank '-1'"),
     ],
 )
-def test_an_invalid_option_is_named(conf: dict[str, str], said: str) -> None:
+def test_an_invalid_option_is_named(conf: dict[str, str], message: str) -> None:
     with pytest.raises(UsageError) as raised:
         read("host", 1, 1, conf, {})
-    assert said in str(raised.value)
+    assert message in str(raised.value)
 
 
 def test_a_missing_address_is_rejected_with_a_hint() -> None:

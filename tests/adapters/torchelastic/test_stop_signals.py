@@ -8,17 +8,17 @@ import threading
 
 from procguard.adapters.torchelastic.stop_signals import on_stop_signal
 
-PATIENCE_S = 60
+DEADLINE_S = 60
 
 
 def test_a_signal_runs_the_callback_and_a_fork_resets_the_wakeup_fd() -> None:
-    told = threading.Event()
-    on_stop_signal(told.set)
+    called = threading.Event()
+    on_stop_signal(called.set)
     pid = os.fork()
     if pid == 0:
         os._exit(0 if signal.set_wakeup_fd(-1) == -1 else 1)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    ours = signal.set_wakeup_fd(-1)
-    os.write(ours, bytes([signal.SIGTERM]))  # as Python does when a signal arrives
-    assert told.wait(PATIENCE_S)
-    assert code == 0, "the child has our descriptor"
+    wakeup_fd = signal.set_wakeup_fd(-1)
+    os.write(wakeup_fd, bytes([signal.SIGTERM]))  # as Python does when a signal arrives
+    assert called.wait(DEADLINE_S)
+    assert code == 0, "the child inherited the wakeup descriptor"

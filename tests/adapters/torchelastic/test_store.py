@@ -95,4 +95,4 @@ def test_the_agent_continues_if_a_node_fails_during_rank_assignment(
     store.multi_set([f"{RANKS}0"], ["[]"])
     assert json.loads(store.get(f"{RANKS}1")) == [4, 12, 4, 12]
     with pytest.raises(DistStoreError, match="b is gone"):
-        store.get("what only the dead one knows")
+        store.get("a key of the failed node")

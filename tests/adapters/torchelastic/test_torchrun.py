@@ -55,29 +55,29 @@ def address() -> Iterator[str]:
 @pytest.fixture(scope="module")
 def environ(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """Return an environment that uses this checkout's entry point, regardless of what is installed."""
-    folder = tmp_path_factory.mktemp("entry")
-    about = folder / "procguard_under_test-1.dist-info"
+    directory = tmp_path_factory.mktemp("entry")
+    about = directory / "procguard_under_test-1.dist-info"
     about.mkdir()
     (about / "METADATA").write_text("Metadata-Version: 2.1\nName: procguard-under-test\nVersion: 1\n")
     (about / "entry_points.txt").write_text(ENTRY_POINT)
-    (folder / "train.py").write_text(SCRIPT)
-    (folder / "train_without_torch.py").write_text(REACH_STORE + MEET)
-    python_path = os.pathsep.join([str(REPOSITORY), str(folder)])
-    return {"PYTHONPATH": python_path, "OMP_NUM_THREADS": "1", "MEETING": str(folder / "meeting")}
+    (directory / "train.py").write_text(SCRIPT)
+    (directory / "train_without_torch.py").write_text(REACH_STORE + MEET)
+    python_path = os.pathsep.join([str(REPOSITORY), str(directory)])
+    return {"PYTHONPATH": python_path, "OMP_NUM_THREADS": "1", "MEETING": str(directory / "meeting")}
 
 
 class Agent(Running):
     """``torchrun`` on one node."""
 
     def __init__(self, address: str, environ: dict[str, str], run: str, nodes: str, *script: str) -> None:
-        folder = Path(environ["PYTHONPATH"].rpartition(os.pathsep)[2])
+        directory = Path(environ["PYTHONPATH"].rpartition(os.pathsep)[2])
         flags = [f"--rdzv-endpoint={address}", f"--rdzv-id={run}", f"--nnodes={nodes}", "--max-restarts=1"]
         flags.append("--rdzv-conf=last_call_timeout=600")  # waits for both nodes, even under load
         super().__init__(
             "torch.distributed.run",
             "--rdzv-backend=procguard",
             *flags,
-            str(folder / script[0]),
+            str(directory / script[0]),
             *script[1:],
             environ=environ,
         )
@@ -184,5 +184,5 @@ def test_importing_torch_does_not_load_the_backend(environ: dict[str, str]) -> N
         print("procguard" in registry._registry, [name for name in sys.modules if "procguard." in name])
     """
     command = [sys.executable, "-c", program]
-    said = subprocess.check_output(command, env={**os.environ, **environ}, text=True, timeout=120)
-    assert said == "True ['procguard.adapters', 'procguard.adapters.torchelastic']\n"
+    output = subprocess.check_output(command, env={**os.environ, **environ}, text=True, timeout=120)
+    assert output == "True ['procguard.adapters', 'procguard.adapters.torchelastic']\n"

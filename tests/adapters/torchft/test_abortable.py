@@ -26,10 +26,10 @@ from procguard.adapters.torchft.abortable import (
     make_abortable,
 )
 
-PATIENCE_S = 60
+DEADLINE_S = 60
 
 
-class Inner:
+class FakeWork:
     """A collective in flight; the test completes it."""
 
     def __init__(self, tensors: list[torch.Tensor]) -> None:
@@ -57,7 +57,7 @@ class Group:
 
     def __init__(self) -> None:
         self._pg: Any = None
-        self.inner: list[Inner] = []
+        self.inner: list[FakeWork] = []
         self.aborts = 0
         self.connects = threading.Event()
         self.connects.set()
@@ -65,7 +65,7 @@ class Group:
 
     def _create_pg(self, store: str, rank: int) -> object:
         self.connecting.set()
-        assert self.connects.wait(PATIENCE_S)
+        assert self.connects.wait(DEADLINE_S)
         return Backend()
 
     def reconfigure(self, opts: Any) -> str:
@@ -78,18 +78,20 @@ class Group:
         self.aborts += 1
         self._pg = None
 
-    def allreduce(self, tensors: list[torch.Tensor], opts: object) -> Inner:
+    def allreduce(self, tensors: list[torch.Tensor], opts: object) -> FakeWork:
         return self._start(tensors)
 
-    def allgather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: object) -> Inner:
+    def allgather(
+        self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], opts: object
+    ) -> FakeWork:
         return self._start(outputs[0])
 
-    def barrier(self, opts: object = None) -> Inner:
+    def barrier(self, opts: object = None) -> FakeWork:
         return self._start([])
 
-    def _start(self, tensors: list[torch.Tensor]) -> Inner:
+    def _start(self, tensors: list[torch.Tensor]) -> FakeWork:
         assert self._pg is not None
-        self.inner.append(Inner(tensors))
+        self.inner.append(FakeWork(tensors))
         return self.inner[-1]
 
     def __getattr__(self, name: str) -> Any:
@@ -176,7 +178,7 @@ def test_abort_unblocks_wait_and_leaves_the_gradient_unchanged(
     waiting = pool.submit(work.wait)
     aborting.abort(1)
     with pytest.raises(QuorumBroken, match=r"a member of quorum 0\.1 has failed"):
-        waiting.result(PATIENCE_S)
+        waiting.result(DEADLINE_S)
     with pytest.raises(RuntimeError, match=r"a member of quorum 0\.1 has failed"):
         chained.wait()
     assert group.aborts == 1
@@ -194,7 +196,7 @@ def test_the_backend_is_kept_until_abandoned_collectives_finish(
     aborting.abort(1)
     assert group._pg is None and not gone.is_set()
     group.inner[0].complete(0.0)
-    assert gone.wait(PATIENCE_S)
+    assert gone.wait(DEADLINE_S)
 
 
 def test_an_aborted_quorum_rejects_new_collectives(group: Group, aborting: AbortableGroup) -> None:
@@ -228,10 +230,10 @@ def test_abort_unblocks_connecting_and_discards_the_late_backend(
     group.connects.clear()
     group.connecting.clear()
     configuring = pool.submit(group.reconfigure, opts(2))
-    assert group.connecting.wait(PATIENCE_S)
+    assert group.connecting.wait(DEADLINE_S)
     aborting.abort(2)
     with pytest.raises(QuorumBroken):
-        configuring.result(PATIENCE_S)
+        configuring.result(DEADLINE_S)
     group.connects.set()
     assert group._pg is None
 
@@ -243,14 +245,14 @@ def test_abort_unblocks_connecting_to_an_unresponsive_store(
 
     def connect(address: str) -> str:
         asked.set()
-        assert answer.wait(PATIENCE_S)
+        assert answer.wait(DEADLINE_S)
         return address
 
     configuring = pool.submit(group.reconfigure, opts(2, connect))
-    assert asked.wait(PATIENCE_S)
+    assert asked.wait(DEADLINE_S)
     aborting.abort(2)
     with pytest.raises(QuorumBroken):
-        configuring.result(PATIENCE_S)
+        configuring.result(DEADLINE_S)
     answer.set()
 
 
@@ -286,7 +288,7 @@ def test_a_collective_that_fails_to_start_does_not_retain_the_backend(
     with pytest.raises(AssertionError):
         group.allreduce([torch.ones(3)], None)
     aborting.abort(1)
-    assert gone.wait(PATIENCE_S)
+    assert gone.wait(DEADLINE_S)
 
 
 class Communicator:
@@ -309,7 +311,7 @@ def test_abort_targets_the_communicator_instead_of_its_group() -> None:
     assert outer.errored() is None
     aborting.abort(1)
     assert (group._comm.aborts, group.aborts, outer.aborts) == (1, 0, 0)
-    assert isinstance(outer.errored(), QuorumBroken), "what it left in a gradient does not count"
+    assert isinstance(outer.errored(), QuorumBroken), "the aborted step must not commit"
     outer.reconfigure(opts(2))
     assert outer.errored() is None
     group._comm = object()  # an older communicator without ``abort``
@@ -339,7 +341,7 @@ def test_abort_kills_the_subprocess_of_a_baby_group_and_unblocks_waiters(pool: T
     group._pipe, group._future_pipe = SimpleNamespace(_pipe=ours), SimpleNamespace(_pipe=future_end)
     future: torch.futures.Future[Any] = torch.futures.Future()
     group._futures = {7: SimpleNamespace(future=future)}
-    waiting = pool.submit(ours.poll, PATIENCE_S)
+    waiting = pool.submit(ours.poll, DEADLINE_S)
     aborting.abort(2)
     assert waiting.result()
     with pytest.raises(EOFError):
@@ -356,11 +358,11 @@ def test_a_backend_created_during_an_abort_is_aborted(pool: ThreadPoolExecutor) 
     aborting = AbortableGroup(group, int)
     group.connects.clear()
     configuring = pool.submit(group.reconfigure, opts(1))
-    assert group.connecting.wait(PATIENCE_S)
+    assert group.connecting.wait(DEADLINE_S)
     aborting.abort(1)
     group.connects.set()
     with pytest.raises(QuorumBroken):
-        configuring.result(PATIENCE_S)
+        configuring.result(DEADLINE_S)
     assert group._pg is None
 
 
@@ -389,5 +391,5 @@ def test_a_non_gloo_group_returns_its_own_work_and_uses_its_own_abort() -> None:
     other.reconfigure(opts(1))
     work = other.allreduce([torch.ones(3)], None)
     aborting.abort(1)
-    assert isinstance(work, Inner)
+    assert isinstance(work, FakeWork)
     assert other.aborts == 1

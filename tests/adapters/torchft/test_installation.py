@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from procguard.adapters import torchft as ours
+from procguard.adapters import torchft as adapter
 from procguard.adapters.torchft import __main__ as command
 from procguard.adapters.torchft import installation
 from procguard.errors import ConfigError, UsageError
@@ -52,7 +52,7 @@ class Manager:
 
 
 @pytest.fixture
-def theirs(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+def fake_torchft(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Put fake torchft modules in ``sys.modules`` and return them by name."""
     contents: dict[str, dict[str, Any]] = {
         "torchft": {},
@@ -85,27 +85,29 @@ def theirs(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 
 @needs_torch
-def test_classes_are_replaced_wherever_torchft_has_them(theirs: dict[str, Any]) -> None:
+def test_classes_are_replaced_wherever_torchft_has_them(fake_torchft: dict[str, Any]) -> None:
     installation.install()
-    assert theirs["torchft._torchft"].ManagerServer is ours.ManagerServer
-    assert theirs["torchft.manager"].ManagerClient is ours.ManagerClient
-    assert theirs["torchft.coordination"].LighthouseServer is ours.LighthouseServer
-    assert theirs["torchft.process_group"].ProcessGroupGloo is Gloo
+    assert fake_torchft["torchft._torchft"].ManagerServer is adapter.ManagerServer
+    assert fake_torchft["torchft.manager"].ManagerClient is adapter.ManagerClient
+    assert fake_torchft["torchft.coordination"].LighthouseServer is adapter.LighthouseServer
+    assert fake_torchft["torchft.process_group"].ProcessGroupGloo is Gloo
 
 
 @needs_torch
 def test_a_manager_attaches_to_its_client_and_detaches_on_shutdown(
-    theirs: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+    fake_torchft: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     installation.install()
-    begin = theirs["torchft.manager"].Manager.__init__
+    begin = fake_torchft["torchft.manager"].Manager.__init__
     installation.install()
-    assert theirs["torchft.manager"].Manager.__init__ is begin, "once is enough"
+    assert fake_torchft["torchft.manager"].Manager.__init__ is begin, "a second install() has no effect"
     calls: list[Any] = []
-    client = object.__new__(ours.ManagerClient)
-    monkeypatch.setattr(ours.ManagerClient, "take_seat", lambda self, rank, ends: calls.append((rank, ends)))
-    monkeypatch.setattr(ours.ManagerClient, "shutdown", lambda self: calls.append("left"))
-    manager = theirs["torchft.manager"].Manager(client)
+    client = object.__new__(adapter.ManagerClient)
+    monkeypatch.setattr(
+        adapter.ManagerClient, "take_seat", lambda self, rank, ends: calls.append((rank, ends))
+    )
+    monkeypatch.setattr(adapter.ManagerClient, "shutdown", lambda self: calls.append("left"))
+    manager = fake_torchft["torchft.manager"].Manager(client)
     ((rank, aborting),) = calls
     assert (rank, aborting._pg) == (1, manager._pg)
     manager.shutdown(wait=False)
@@ -122,8 +124,8 @@ def test_procguard_variables_are_defaults_for_torchft_variables() -> None:
         "PROCGUARD_MANAGER_PORT": "0",
     }
     installation._set_variables(environ)
-    said = {name: text for name, text in environ.items() if name.startswith("TORCHFT_")}
-    assert said == {
+    torchft_variables = {name: text for name, text in environ.items() if name.startswith("TORCHFT_")}
+    assert torchft_variables == {
         "TORCHFT_LIGHTHOUSE": "http://host:1",
         "TORCHFT_TIMEOUT_SEC": "2",
         "TORCHFT_QUORUM_TIMEOUT_SEC": "7",
@@ -140,8 +142,8 @@ def test_install_without_torchft_suggests_installing_it(monkeypatch: pytest.Monk
         installation.install()
 
 
-def test_an_incompatible_torchft_is_rejected_with_the_missing_name(theirs: dict[str, Any]) -> None:
-    del theirs["torchft.process_group"].create_store_client
+def test_an_incompatible_torchft_is_rejected_with_the_missing_name(fake_torchft: dict[str, Any]) -> None:
+    del fake_torchft["torchft.process_group"].create_store_client
     with pytest.raises(UsageError, match=r"torchft\.process_group\.create_store_client"):
         installation.install()
 
@@ -175,7 +177,7 @@ def test_the_command_reports_usage_errors(
 
 
 def test_every_public_class_documents_its_arguments() -> None:
-    for name in set(ours.__all__) - {"install"}:
-        assert "Args:" in str(getattr(ours, name).__doc__), name
+    for name in set(adapter.__all__) - {"install"}:
+        assert "Args:" in str(getattr(adapter, name).__doc__), name
     with pytest.raises(AttributeError, match="has no attribute 'Lighthouse'"):
-        _ = ours.Lighthouse
+        _ = adapter.Lighthouse

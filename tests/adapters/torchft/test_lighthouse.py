@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from procguard.adapters.torchft import LighthouseClient, LighthouseServer, Quorum, QuorumMember, Timestamp
-from procguard.adapters.torchft import lighthouse_server as server_room
+from procguard.adapters.torchft import lighthouse_server as server_module
 
 SHORT = timedelta(milliseconds=50)
 """The timeout for calls that are expected to time out."""
@@ -94,7 +94,7 @@ def test_too_few_replicas_times_out_with_the_reason(pool: ThreadPoolExecutor) ->
         other = pool.submit(client.quorum, "b", LONG)
         both = client.quorum("a", LONG)
         assert names(both) == ["a", "b"]
-        assert both == other.result(60), "alike in all, also when it was created: programs derive names of it"
+        assert both == other.result(60), "all members get identical fields, including ``created``"
     finally:
         server.shutdown()
 
@@ -115,9 +115,9 @@ def test_a_pending_quorum_call_does_not_block_a_heartbeat(pool: ThreadPoolExecut
 
 def test_shrink_only_excludes_a_joining_replica(client: LighthouseClient, pool: ThreadPoolExecutor) -> None:
     client.quorum("a", LONG)
-    newcomer = pool.submit(client.quorum, "b", LONG)
+    joining = pool.submit(client.quorum, "b", LONG)
     assert names(client.quorum("a", LONG, shrink_only=True)) == ["a"]
-    assert names(answered(lambda: client.quorum("a", LONG), newcomer)) == ["a", "b"]
+    assert names(answered(lambda: client.quorum("a", LONG), joining)) == ["a", "b"]
 
 
 def answered(again: Callable[[], Quorum], waiting: Future[Quorum]) -> Quorum:
@@ -167,7 +167,7 @@ def test_calls_time_out_after_the_lighthouse_shuts_down(
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "message"),
     [
         ({"step": -1}, "step is -1"),
         ({"world_size": "2"}, "world_size is '2'"),
@@ -177,9 +177,11 @@ def test_calls_time_out_after_the_lighthouse_shuts_down(
         ({"replica_id": ""}, "is not a valid name"),
     ],
 )
-def test_invalid_arguments_are_rejected(client: LighthouseClient, wrong: dict[str, Any], said: str) -> None:
+def test_invalid_arguments_are_rejected(
+    client: LighthouseClient, wrong: dict[str, Any], message: str
+) -> None:
     arguments: dict[str, Any] = {"replica_id": "a", "timeout": LONG, **wrong}
-    with pytest.raises(RuntimeError, match=said):
+    with pytest.raises(RuntimeError, match=message):
         client.quorum(**arguments)
 
 
@@ -192,7 +194,7 @@ def test_binding_to_all_interfaces_works_and_warns_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     server = LighthouseServer("[::]:0", 1)
-    (record,) = [r for r in caplog.records if r.name == server_room.__name__]
+    (record,) = [r for r in caplog.records if r.name == server_module.__name__]
     assert record.levelno == logging.WARNING
     assert "LighthouseServer(bind='[::]:0')" in record.getMessage()
     LighthouseClient(server.address(), LONG).heartbeat("a")
@@ -202,7 +204,7 @@ def test_binding_to_all_interfaces_works_and_warns_once(
 def test_binding_to_loopback_does_not_warn(
     lighthouse: LighthouseServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert not [r for r in caplog.records if r.name == server_room.__name__]
+    assert not [r for r in caplog.records if r.name == server_module.__name__]
     assert lighthouse.address().startswith("http://127.0.0.1:")
 
 

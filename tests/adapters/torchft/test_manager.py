@@ -28,7 +28,7 @@ LONG = timedelta(seconds=60)
 """The timeout for calls that are expected to succeed."""
 
 
-class Ended:
+class AbortRecorder:
     """A fake process group that records the aborted quorums."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Ended:
 
     def wait_for(self, quorum_id: int) -> None:
         with self.news:
-            assert self.news.wait_for(lambda: quorum_id in self.quorums, 60), "it was not freed"
+            assert self.news.wait_for(lambda: quorum_id in self.quorums, 60), "the quorum was not aborted"
 
 
 class Groups:
@@ -73,7 +73,9 @@ class Groups:
         for rank in range(ranks):
             self.clients[name, rank] = ManagerClient(self.servers[name].address(), connect_timeout=LONG)
 
-    def ask(self, name: str, rank: int = 0, step: int = 0, **arguments: Any) -> Future[QuorumResult]:
+    def request_quorum(
+        self, name: str, rank: int = 0, step: int = 0, **arguments: Any
+    ) -> Future[QuorumResult]:
         return self._pool.submit(
             self.clients[name, rank]._quorum,
             **{
@@ -95,11 +97,11 @@ class Groups:
     def together(self, **steps: int) -> dict[str, QuorumResult]:
         """Request quorums for the named replicas at the given steps, until one quorum contains them all."""
         for _ in range(1_000):
-            asked = {name: self.ask(name, step=step) for name, step in steps.items()}
+            asked = {name: self.request_quorum(name, step=step) for name, step in steps.items()}
             results = {name: each.result(60) for name, each in asked.items()}
             if all(result.replica_world_size == len(steps) for result in results.values()):
                 return results
-        raise AssertionError("they never came together")
+        raise AssertionError("no quorum contained all replicas")
 
     def close(self) -> None:
         for client in self.clients.values():
@@ -132,7 +134,7 @@ def results(*futures: Future[Any]) -> list[Any]:
 
 def test_a_single_group_forms_a_quorum_and_votes(groups: Groups) -> None:
     groups.start("a")
-    result = groups.ask("a", step=7).result(60)
+    result = groups.request_quorum("a", step=7).result(60)
     assert (result.replica_rank, result.replica_world_size) == (0, 1)
     assert (result.heal, result.recover_src_replica_rank) == (False, None)
     assert result.recover_dst_replica_ranks == []
@@ -168,16 +170,16 @@ def test_in_the_first_step_all_replicas_load_the_same_state(groups: Groups) -> N
 
 def test_a_commit_failure_causes_a_new_quorum_id(groups: Groups) -> None:
     groups.start("a")
-    first = groups.ask("a").result(60)
-    assert groups.ask("a").result(60).quorum_id == first.quorum_id
-    failed = groups.ask("a", commit_failures=2).result(60)
+    first = groups.request_quorum("a").result(60)
+    assert groups.request_quorum("a").result(60).quorum_id == first.quorum_id
+    failed = groups.request_quorum("a", commit_failures=2).result(60)
     assert failed.quorum_id > first.quorum_id
     assert failed.commit_failures == 2
 
 
 def test_ranks_share_a_quorum_and_each_gets_its_own_handles(groups: Groups) -> None:
     groups.start("a", ranks=2)
-    first, second = results(groups.ask("a", 0, step=3), groups.ask("a", 1, step=3))
+    first, second = results(groups.request_quorum("a", 0, step=3), groups.request_quorum("a", 1, step=3))
     assert (first.quorum_id, first.max_step) == (second.quorum_id, second.max_step)
     assert first.reconfigure_handles == ["handle-a-0"]
     assert second.reconfigure_handles == ["handle-a-1"]
@@ -191,20 +193,20 @@ def test_ranks_share_a_quorum_and_each_gets_its_own_handles(groups: Groups) -> N
 def test_a_step_commits_only_if_all_ranks_vote_for_it(groups: Groups, votes: tuple[bool, bool]) -> None:
     groups.start("a", ranks=2)
     for step in range(2):  # also without a quorum before it
-        verdicts = results(*[groups.vote("a", rank, step, commits) for rank, commits in enumerate(votes)])
-        assert verdicts == [all(votes)] * 2
+        decisions = results(*[groups.vote("a", rank, step, commits) for rank, commits in enumerate(votes)])
+        assert decisions == [all(votes)] * 2
 
 
 def test_a_rank_can_retry_a_quorum_or_vote_after_a_timeout(groups: Groups) -> None:
     groups.start("a", ranks=2)
     groups.clients["a", 1].take_seat(1)
     with pytest.raises(TimeoutError, match="no quorum within"):
-        groups.ask("a", 0, timeout=SHORT).result(60)
-    results(groups.ask("a", 0), groups.ask("a", 1))
+        groups.request_quorum("a", 0, timeout=SHORT).result(60)
+    results(groups.request_quorum("a", 0), groups.request_quorum("a", 1))
     with pytest.raises(TimeoutError, match=r"not all 2 ranks of replica a:\w+ voted on step 0 within"):
         groups.vote("a", 0, 0, True, SHORT).result(60)
     assert results(groups.vote("a", 0, 0, True), groups.vote("a", 1, 0, True)) == [True, True]
-    first, second = results(groups.ask("a", 0, step=1), groups.ask("a", 1, step=1))
+    first, second = results(groups.request_quorum("a", 0, step=1), groups.request_quorum("a", 1, step=1))
     assert first.quorum_id == second.quorum_id
 
 
@@ -214,17 +216,17 @@ def test_a_replica_that_left_is_not_in_the_next_quorum(groups: Groups) -> None:
     both = groups.together(a=4, b=4)
     groups.servers["b"].shutdown()
     groups.servers["b"].shutdown()
-    alone = groups.ask("a", step=4).result(60)
+    alone = groups.request_quorum("a", step=4).result(60)
     assert alone.quorum_id > both["a"].quorum_id
     assert (alone.replica_world_size, alone.replica_rank) == (1, 0)
 
 
 def test_a_manager_that_was_shut_down_never_joins_again(groups: Groups) -> None:
     groups.start("a")
-    groups.ask("a").result(60)
+    groups.request_quorum("a").result(60)
     groups.servers["a"].shutdown()
     with pytest.raises(RuntimeError, match=r"replica a:\w+ has been shut down"):
-        groups.ask("a").result(60)
+        groups.request_quorum("a").result(60)
     with pytest.raises(RuntimeError, match="has been shut down"):
         groups.vote("a", 0, 0, True).result(60)
     with pytest.raises(RuntimeError, match=r"no manager .* within 0\.05 s"):
@@ -237,12 +239,12 @@ def test_a_notification_aborts_the_quorum_of_the_exited_peer(
     monkeypatch.setenv("PROCGUARD_PROACTIVE_RECOVERY", "1")
     for name in ("a", "b"):
         groups.start(name)
-    ended = Ended()
-    groups.clients["a", 0].take_seat(0, ended)
+    recorder = AbortRecorder()
+    groups.clients["a", 0].take_seat(0, recorder)
     both = groups.together(a=4, b=4)
     groups.servers["b"].shutdown()
-    ended.wait_for(both["a"].quorum_id)
-    assert ended.quorums == [both["a"].quorum_id]
+    recorder.wait_for(both["a"].quorum_id)
+    assert recorder.quorums == [both["a"].quorum_id]
 
 
 def test_at_equal_steps_a_group_heals_from_the_one_with_the_later_commit(groups: Groups) -> None:
@@ -251,14 +253,14 @@ def test_at_equal_steps_a_group_heals_from_the_one_with_the_later_commit(groups:
         groups.start(name)
     groups.together(a=0, b=0)
     assert results(groups.vote("a", 0, 0, True), groups.vote("b", 0, 0, False)) == [True, False]
-    waits_for_a = groups.ask("b", step=0, commit_failures=1, timeout=SHORT)
+    waits_for_a = groups.request_quorum("b", step=0, commit_failures=1, timeout=SHORT)
     assert isinstance(waits_for_a.exception(60), TimeoutError)
     both = groups.together(a=1, b=1)  # b also claims step 1, from its own checkpoint
     assert (both["a"].heal, both["b"].heal) == (False, True)
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "message"),
     [
         ({"bind": "nonsense"}, "bind is 'nonsense'"),
         ({"world_size": 0}, "world_size is 0"),
@@ -266,13 +268,13 @@ def test_at_equal_steps_a_group_heals_from_the_one_with_the_later_commit(groups:
         ({"lighthouse_addr": "http://127.0.0.1:1", "connect_timeout": SHORT}, "no lighthouse answered"),
     ],
 )
-def test_invalid_manager_arguments_are_rejected(groups: Groups, wrong: dict[str, Any], said: str) -> None:
-    with pytest.raises(RuntimeError, match=said):
+def test_invalid_manager_arguments_are_rejected(groups: Groups, wrong: dict[str, Any], message: str) -> None:
+    with pytest.raises(RuntimeError, match=message):
         groups.start("a", **wrong)
 
 
 @pytest.mark.parametrize(
-    ("call", "said"),
+    ("call", "message"),
     [
         (lambda client: client._quorum(1, 0, "", False, timeout=LONG), "group_rank 1 .*world_size"),
         (lambda client: client._quorum(0, -1, "", False, timeout=LONG), "step is -1"),
@@ -282,10 +284,10 @@ def test_invalid_manager_arguments_are_rejected(groups: Groups, wrong: dict[str,
     ],
 )
 def test_invalid_client_calls_are_rejected(
-    groups: Groups, call: Callable[[ManagerClient], object], said: str
+    groups: Groups, call: Callable[[ManagerClient], object], message: str
 ) -> None:
     groups.start("a")
-    with pytest.raises(RuntimeError, match=said):
+    with pytest.raises(RuntimeError, match=message):
         call(groups.clients["a", 0])
 
 
@@ -298,7 +300,7 @@ def test_every_rank_finds_the_key_of_its_group_in_a_directory(
     flags = "--port=0", f"--state-dir={tmp_path}", f"--keys={keys.directory}"
     with Lighthouse(*flags).listening() as lighthouse:
         groups.start("b", ranks=2, lighthouse_addr=lighthouse.address)
-        both = results(groups.ask("b", 0), groups.ask("b", 1))
+        both = results(groups.request_quorum("b", 0), groups.request_quorum("b", 1))
         assert [result.reconfigure_handles for result in both] == [["handle-b-0"], ["handle-b-1"]]
         groups.close()  # while the lighthouse is still running
 
@@ -316,7 +318,7 @@ def test_a_manager_listens_on_the_requested_port(groups: Groups) -> None:
 def test_shutdown_clears_the_last_known_member(groups: Groups) -> None:
     groups.start("a")
     address = groups.servers["a"].address()
-    groups.ask("a").result(60)
+    groups.request_quorum("a").result(60)
     assert last_known_member(address) is not None
     groups.servers["a"].shutdown()
     assert last_known_member(address) is None
@@ -333,20 +335,20 @@ def standing(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> Groups:
 
 
 def test_a_standing_quorum_needs_no_lighthouse(standing: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
-    first = stands(standing)
+    first = form_standing_quorum(standing)
     standing.lighthouse.shutdown()
     monkeypatch.setattr(membership, "LEAVE_TIMEOUT_S", 0.1)  # the lighthouse is no longer running
     for step in range(5, 8):
-        result = standing.ask("a", step=step).result(60)
+        result = standing.request_quorum("a", step=step).result(60)
         assert (result.quorum_id, result.max_step, result.heal) == (first.quorum_id, step, False)
         assert standing.vote("a", 0, step, True).result(60)
 
 
-def stands(groups: Groups) -> QuorumResult:
+def form_standing_quorum(groups: Groups) -> QuorumResult:
     """Start one replica, commit steps 3 and 4, and return its standing quorum."""
     groups.start("a")
     for step in (3, 4):
-        result = groups.ask("a", step=step).result(60)
+        result = groups.request_quorum("a", step=step).result(60)
         assert groups.vote("a", 0, step, True).result(60)
     return result
 
@@ -358,15 +360,15 @@ def formation(groups: Groups, rank: int = 0) -> int:
     return quorum.formation
 
 
-@pytest.mark.parametrize("wish", [{"shrink_only": True}, {"commit_failures": 1}, {"step": 9}])
-def test_a_changed_request_bypasses_the_standing_quorum(standing: Groups, wish: dict[str, Any]) -> None:
-    stands(standing)
-    standing.ask("a", **{"step": 5, **wish}).result(60)
+@pytest.mark.parametrize("change", [{"shrink_only": True}, {"commit_failures": 1}, {"step": 9}])
+def test_a_changed_request_bypasses_the_standing_quorum(standing: Groups, change: dict[str, Any]) -> None:
+    form_standing_quorum(standing)
+    standing.request_quorum("a", **{"step": 5, **change}).result(60)
     assert formation(standing) == 2
 
 
 def test_a_quorum_with_peers_is_reused_only_after_a_collective(standing: Groups) -> None:
-    group = Ended()
+    group = AbortRecorder()
     for name in "ab":
         standing.start(name)
         standing.clients[name, 0].take_seat(0, group)
@@ -392,13 +394,13 @@ def test_a_quorum_with_a_slow_replica_is_not_reused(standing: Groups) -> None:
             assert standing.vote(name, 0, step, True).result(60)
         later_s += 60
         standing.together(a=step + 1, b=step + 1)
-        assert formation(standing) == 0, "none stands"
+        assert formation(standing) == 0, "the quorum is not reused"
 
 
 def test_all_ranks_reuse_the_standing_quorum(standing: Groups) -> None:
     standing.start("a", ranks=2)
     for step in (4, 5, 6):
-        both = results(standing.ask("a", 0, step=step), standing.ask("a", 1, step=step))
+        both = results(standing.request_quorum("a", 0, step=step), standing.request_quorum("a", 1, step=step))
         assert [result.max_step for result in both] == [step, step]
         assert results(standing.vote("a", 0, step, True), standing.vote("a", 1, step, True)) == [True, True]
     assert formation(standing, 0) == formation(standing, 1) == 1

@@ -6,7 +6,7 @@ import pytest
 
 from procguard.adapters.torchft.arguments import parse_bind
 from procguard.adapters.torchft.quorum_result import result_of
-from procguard.adapters.torchft.rank_member import Rounds, StateOrigin
+from procguard.adapters.torchft.rank_member import RoundCounter, StateOrigin
 from procguard.adapters.torchft.results import QuorumResult, packed, quorum_of
 from procguard.errors import ProtocolError, UsageError
 from procguard.wire.messages import DATA_BYTES_MAX, Incarnation, Participant, Quorum, QuorumId, Rank
@@ -32,12 +32,12 @@ def quorum(*members: Participant, number: int = 7) -> Quorum:
     return Quorum(QuorumId(1, number), "default", members)
 
 
-def part(of: Quorum, name: str, rank: int = 0, init_sync: bool = True) -> QuorumResult:
+def result_for(of: Quorum, name: str, rank: int = 0, init_sync: bool = True) -> QuorumResult:
     return result_of(of, name, rank, init_sync)
 
 
 def test_no_replica_heals_if_all_are_up_to_date() -> None:
-    result = part(quorum(member("a", 5), member("b", 5, failures=3)), "b", rank=1)
+    result = result_for(quorum(member("a", 5), member("b", 5, failures=3)), "b", rank=1)
     assert result == QuorumResult(
         quorum_id=QuorumId(1, 7).packed,
         replica_rank=1,
@@ -54,39 +54,41 @@ def test_no_replica_heals_if_all_are_up_to_date() -> None:
 
 def test_lagging_replicas_heal_and_are_spread_over_the_sources() -> None:
     both = quorum(member("a", 5), member("b", 1), member("c", 5), member("d", 0))
-    b, d, a, c = (part(both, name) for name in "bdac")
+    b, d, a, c = (result_for(both, name) for name in "bdac")
     assert (b.heal, b.recover_src_replica_rank, b.recover_src_manager_address) == (True, 0, "http://a:1")
     assert (d.heal, d.recover_src_replica_rank) == (True, 2)
     assert (a.recover_dst_replica_ranks, c.recover_dst_replica_ranks) == ([1], [3])
     assert (a.heal, a.max_replica_rank, c.max_replica_rank, b.max_replica_rank) == (False, 0, 1, None)
     assert {result.max_world_size for result in (a, b, c, d)} == {2}
     assert {result.max_step for result in (a, b, c, d)} == {5}
-    assert part(both, "b", rank=1).recover_src_replica_rank == 2  # each rank uses a different source
+    assert result_for(both, "b", rank=1).recover_src_replica_rank == 2  # each rank uses a different source
 
 
 def test_before_the_first_commit_all_sync_to_one_replica_and_participate() -> None:
     both = quorum(member("a", 0), member("b", 0))
-    a, b = part(both, "a"), part(both, "b")
+    a, b = result_for(both, "a"), result_for(both, "b")
     assert (a.heal, b.heal) == (False, True)
     assert a.recover_dst_replica_ranks == [1]
     assert (a.max_replica_rank, b.max_replica_rank, a.max_world_size) == (0, 1, 2)
-    assert part(both, "a", rank=1).recover_src_replica_rank == 1  # rank 1 heals from a different replica
+    assert (
+        result_for(both, "a", rank=1).recover_src_replica_rank == 1
+    )  # rank 1 heals from a different replica
 
 
 def test_without_init_sync_no_replica_heals_before_the_first_commit() -> None:
-    assert not part(quorum(member("a", 0), member("b", 0)), "b", init_sync=False).heal
-    assert part(quorum(member("a", 1), member("b", 0)), "b", init_sync=False).heal
+    assert not result_for(quorum(member("a", 0), member("b", 0)), "b", init_sync=False).heal
+    assert result_for(quorum(member("a", 1), member("b", 0)), "b", init_sync=False).heal
 
 
 def test_at_equal_steps_the_later_commit_is_the_heal_source() -> None:
     both = quorum(member("a", 5, committed_in=8), member("b", 5, committed_in=9))
-    assert part(both, "a").recover_src_replica_rank == 1
-    assert part(both, "b").recover_dst_replica_ranks == [0]
+    assert result_for(both, "a").recover_src_replica_rank == 1
+    assert result_for(both, "b").recover_dst_replica_ranks == [0]
 
 
 def test_groups_of_different_sizes_are_rejected() -> None:
     with pytest.raises(ProtocolError, match=r"replica b has 1 ranks.*rank 1"):
-        part(quorum(member("a", 1), member("b", 1, ranks=1)), "a", rank=1)
+        result_for(quorum(member("a", 1), member("b", 1, ranks=1)), "a", rank=1)
 
 
 def test_member_data_in_another_format_is_ignored() -> None:
@@ -111,29 +113,29 @@ def test_parse_bind_accepts_only_an_ip_address_and_a_port() -> None:
 
 
 def test_a_round_has_one_quorum_and_one_commit_decision() -> None:
-    rounds = Rounds()
+    rounds = RoundCounter()
     assert rounds.for_quorum() == 1
     assert rounds.for_quorum() == 1  # the first call failed
     rounds.formed()
     assert rounds.for_vote() == 1
-    rounds.judged()
+    rounds.decided()
     assert rounds.for_quorum() == 2
     rounds.formed()
     assert rounds.for_quorum() == 3  # a step that was never voted on
     rounds.formed()
     assert [rounds.for_vote(), rounds.for_vote()] == [3, 3]
-    rounds.judged()
+    rounds.decided()
     assert rounds.for_vote() == 4  # one more vote without a quorum
-    rounds.judged()
+    rounds.decided()
     assert rounds.for_quorum() == 5
 
 
 def test_a_rank_may_vote_before_it_was_ever_in_a_quorum() -> None:
-    rounds = Rounds()
+    rounds = RoundCounter()
     assert rounds.for_vote() == 1
 
 
-class Life:
+class SimulatedRank:
     """Simulates the calls of one rank, in torchft's order."""
 
     def __init__(self) -> None:
@@ -144,36 +146,36 @@ class Life:
         members = (member("me", step),) + ((source,) if source else ())
         result = QuorumResult(recover_src_replica_rank=1 if source else None)
         self.progress.enter(quorum(*members, number=number), step, result)
-        self.progress.judge(source.step if source else step, ok, ok)
+        self.progress.record_vote(source.step if source else step, ok, ok)
         return claimed
 
 
 def test_committed_in_is_the_quorum_that_committed_the_step() -> None:
-    life = Life()
-    assert life.step(1, 0) == 0
-    assert life.step(2, 1, ok=False) == QuorumId(1, 1).packed
-    assert life.step(3, 1) == QuorumId(1, 1).packed
-    assert life.step(3, 2) == QuorumId(1, 3).packed
+    rank = SimulatedRank()
+    assert rank.step(1, 0) == 0
+    assert rank.step(2, 1, ok=False) == QuorumId(1, 1).packed
+    assert rank.step(3, 1) == QuorumId(1, 1).packed
+    assert rank.step(3, 2) == QuorumId(1, 3).packed
 
 
 def test_healed_state_inherits_committed_in_from_its_source() -> None:
-    life = Life()
-    life.step(1, 0)
-    life.step(5, 1, source=member("other", 8, committed_in=77), ok=False)
-    assert life.progress.committed_in(8) == 77  # healed, although the step did not commit
-    life.step(6, 8, source=member("other", 9, committed_in=88))
-    assert life.progress.committed_in(10) == QuorumId(1, 6).packed
+    rank = SimulatedRank()
+    rank.step(1, 0)
+    rank.step(5, 1, source=member("other", 8, committed_in=77), ok=False)
+    assert rank.progress.committed_in(8) == 77  # healed, although the step did not commit
+    rank.step(6, 8, source=member("other", 9, committed_in=88))
+    assert rank.progress.committed_in(10) == QuorumId(1, 6).packed
 
 
 def test_an_incomplete_heal_keeps_the_previous_committed_in() -> None:
-    life = Life()
-    life.step(1, 0)
-    life.step(5, 1, source=member("other", 8, committed_in=77), ok=False)
-    assert life.progress.committed_in(1) == QuorumId(1, 1).packed
+    rank = SimulatedRank()
+    rank.step(1, 0)
+    rank.step(5, 1, source=member("other", 8, committed_in=77), ok=False)
+    assert rank.progress.committed_in(1) == QuorumId(1, 1).packed
 
 
 def test_a_checkpoint_from_disk_resets_committed_in() -> None:
-    life = Life()
-    life.step(1, 0)
-    assert life.progress.committed_in(40) == 0
-    assert life.progress.step == 40
+    rank = SimulatedRank()
+    rank.step(1, 0)
+    assert rank.progress.committed_in(40) == 0
+    assert rank.progress.step == 40

@@ -36,7 +36,7 @@ from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArgumen
 from procguard.adapters.torch import ProcessGroupGloo, trainer_manager
 from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.adapters.transformers.epochs import Epochs
-from procguard.adapters.transformers.internals import progress_of, take_over
+from procguard.adapters.transformers.internals import dump_progress, load_progress
 from procguard.adapters.transformers.totals import JobTotals
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Transformers and torch
@@ -48,7 +48,7 @@ KEEPS_BEST = {
 }
 
 
-class Line(torch.nn.Module):  # type: ignore[misc]
+class LinearModel(torch.nn.Module):  # type: ignore[misc]
     def __init__(self) -> None:
         super().__init__()
         self.layer = torch.nn.Linear(1, 1)
@@ -57,7 +57,7 @@ class Line(torch.nn.Module):  # type: ignore[misc]
         return {"loss": self.layer(number[:, None] / SAMPLES).square().mean()}
 
 
-class Told(TrainerCallback):  # type: ignore[misc]
+class EpochRecorder(TrainerCallback):  # type: ignore[misc]
     """A callback that records the steps at which epochs began and ended."""
 
     def __init__(self) -> None:
@@ -73,24 +73,30 @@ class Told(TrainerCallback):  # type: ignore[misc]
 class Trainer(ProcGuardTrainer):  # type: ignore[misc]
     """A trainer that reports an error in every third ``compute_loss``, which discards the step."""
 
-    def __init__(self, folder: Path, parts: int = 1, callbacks: Any = (), **arguments: Any) -> None:
+    def __init__(
+        self, directory: Path, accumulation_steps: int = 1, callbacks: Any = (), **arguments: Any
+    ) -> None:
         self.tries = 0
         self.fails = False
         self.recent: list[list[int]] = []
         self.learned: Counter[int] = Counter()
-        self.told = Told()
-        usual = {"per_device_train_batch_size": 3, "gradient_accumulation_steps": parts, "save_steps": 1}
+        self.recorder = EpochRecorder()
+        defaults = {
+            "per_device_train_batch_size": 3,
+            "gradient_accumulation_steps": accumulation_steps,
+            "save_steps": 1,
+        }
         quiet = {"report_to": [], "disable_tqdm": True, "use_cpu": True, "logging_strategy": "no"}
-        settings = TrainingArguments(str(folder), **(usual | quiet | arguments))
+        settings = TrainingArguments(str(directory), **(defaults | quiet | arguments))
         rows = [{"number": number} for number in range(SAMPLES)]
-        told = {"callbacks": [self.told, *callbacks]}
-        super().__init__(Line(), settings, train_dataset=rows, eval_dataset=rows, replicas=1, **told)
+        extra = {"callbacks": [self.recorder, *callbacks]}
+        super().__init__(LinearModel(), settings, train_dataset=rows, eval_dataset=rows, replicas=1, **extra)
 
     def compute_loss(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         self.tries += 1
         self.recent.append(inputs["number"].tolist())
         if self.fails or self.tries % 3 == 0:
-            self.manager.report_error(RuntimeError("of the test"))
+            self.manager.report_error(RuntimeError("injected"))
         return super().compute_loss(model, inputs, *args, **kwargs)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
@@ -117,16 +123,16 @@ def first(monkeypatch: pytest.MonkeyPatch) -> FirstReplica:
     return FirstReplica(monkeypatch)
 
 
-@pytest.mark.parametrize("parts", [1, 2])
-def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, parts: int) -> None:
-    steps = SAMPLES // 3 // parts
-    first = Trainer(tmp_path, parts, num_train_epochs=2)
+@pytest.mark.parametrize("accumulation_steps", [1, 2])
+def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, accumulation_steps: int) -> None:
+    steps = SAMPLES // 3 // accumulation_steps
+    first = Trainer(tmp_path, accumulation_steps, num_train_epochs=2)
     first.train()
     assert first.state.global_step == 2 * steps
-    assert first.tries > 2 * steps * parts, "some steps were taken again"
+    assert first.tries > 2 * steps * accumulation_steps, "some steps were retried"
     assert first.learned == dict.fromkeys(range(SAMPLES), 2)
-    assert first.told.epochs == [("begin", 0), ("end", steps), ("begin", steps), ("end", 2 * steps)]
-    again = Trainer(tmp_path, parts, num_train_epochs=3)
+    assert first.recorder.epochs == [("begin", 0), ("end", steps), ("begin", steps), ("end", 2 * steps)]
+    again = Trainer(tmp_path, accumulation_steps, num_train_epochs=3)
     again.train(resume_from_checkpoint=True)
     assert again.state.global_step == 3 * steps
     assert again.learned == dict.fromkeys(range(SAMPLES), 1)
@@ -274,7 +280,7 @@ def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
     trainer.train()
     assert json.loads(complete.read_text())["step"] == 1
     trainer.save_model(str(tmp_path / "final"))
-    assert (tmp_path / "final").exists(), "nobody else would write it"
+    assert (tmp_path / "final").exists(), "this replica is now the writer"
 
 
 def test_a_checkpoint_appears_only_when_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -284,7 +290,7 @@ def test_a_checkpoint_appears_only_when_complete(tmp_path: Path, monkeypatch: py
     begun.parent.mkdir(parents=True)
     begun.touch()
     trainer = Trainer(tmp_path, max_steps=2, save_total_limit=1)
-    monkeypatch.setattr(trainer, "_save_rng_state", lambda folder: trainer.state.global_step == 1 or 1 / 0)
+    monkeypatch.setattr(trainer, "_save_rng_state", lambda directory: trainer.state.global_step == 1 or 1 / 0)
     with pytest.raises(ZeroDivisionError):
         trainer.train()
     assert [path.name for path in tmp_path.iterdir()] == ["checkpoint-1"]
@@ -294,7 +300,7 @@ def test_a_checkpoint_appears_only_when_complete(tmp_path: Path, monkeypatch: py
 def test_the_first_of_two_concurrent_writers_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trainer, theirs = Trainer(tmp_path, max_steps=1), tmp_path / "checkpoint-1" / "procguard_state.json"
 
-    def overtaken(folder: str) -> None:
+    def overtaken(directory: str) -> None:
         theirs.parent.mkdir()
         theirs.write_text(json.dumps(trainer.manager.state_dict()))
 
@@ -309,11 +315,11 @@ def test_healing_loads_trainer_and_callback_counters(tmp_path: Path) -> None:
     ahead.state.global_step, ahead.state.best_metric = 7, 0.5
     behind.state.global_step, behind._initial_global_step, behind._globalstep_last_logged = 4, 0, 3
     stopping[0].early_stopping_patience_counter = 2
-    take_over(behind, progress_of(ahead))
+    load_progress(behind, dump_progress(ahead))
     assert (behind.state.global_step, behind.state.best_metric) == (7, 0.5)
     assert stopping[1].early_stopping_patience_counter == 2
     averaged_over = 7 - behind._initial_global_step, 7 - behind._globalstep_last_logged
-    assert averaged_over == (4, 1), "the steps whose losses it has added up, as before"
+    assert averaged_over == (4, 1), "losses are still averaged over this replica's own steps"
 
 
 def test_a_different_log_history_is_not_a_divergence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -339,7 +345,7 @@ def test_a_different_log_history_is_not_a_divergence(tmp_path: Path, monkeypatch
 
     def compared() -> int:
         return state_sum(
-            given["state_dict"]() | {"mine": time.monotonic_ns()}, given["may_differ"], lambda *told: []
+            given["state_dict"]() | {"mine": time.monotonic_ns()}, given["may_differ"], lambda *args: []
         )
 
     before = compared()
@@ -356,14 +362,14 @@ def test_a_callback_with_unrestorable_state_causes_one_warning(tmp_path, caplog)
 
     Trainer(tmp_path, callbacks=[Constant(), EarlyStoppingCallback(9)], max_steps=12, **KEEPS_BEST).train()
     (warning,) = [each.message for each in caplog.records if "state_dict()" in each.message]
-    assert "Told" in warning and "epochs" in warning
+    assert "EpochRecorder" in warning and "epochs" in warning
 
 
 def test_healing_transfers_values_logged_as_tensors(tmp_path: Path) -> None:
     ahead, behind = Trainer(tmp_path), Trainer(tmp_path)
     margins = torch.ones(2, requires_grad=True)
     ahead.log({"margin": margins.mean(), "share": np.float32(0.5)})
-    take_over(behind, progress_of(ahead))
+    load_progress(behind, dump_progress(ahead))
     logged = behind.state.log_history[0]
     assert (logged["margin"], logged["share"]) == (1.0, 0.5)
 
@@ -402,17 +408,21 @@ def test_the_successor_of_a_failed_writer_logs_immediately(tmp_path: Path, first
 def test_an_early_stop_at_the_end_of_an_epoch_evaluates_once(tmp_path: Path) -> None:
     evaluated: list[int] = []
 
-    class Satisfied(TrainerCallback):  # type: ignore[misc]
+    class StopsAfterEvaluation(TrainerCallback):  # type: ignore[misc]
         def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             evaluated.append(state.global_step)
             control.should_training_stop = True
 
     trainer = Trainer(
-        tmp_path, callbacks=[Satisfied()], num_train_epochs=3, eval_strategy="epoch", label_names=["number"]
+        tmp_path,
+        callbacks=[StopsAfterEvaluation()],
+        num_train_epochs=3,
+        eval_strategy="epoch",
+        label_names=["number"],
     )
     trainer.train()
     assert evaluated == [SAMPLES // 3]
-    assert trainer.told.epochs == [("begin", 0), ("end", SAMPLES // 3)]
+    assert trainer.recorder.epochs == [("begin", 0), ("end", SAMPLES // 3)]
 
 
 class TwoPasses(transformers.Trainer):  # type: ignore[misc]
@@ -423,7 +433,7 @@ class TwoPasses(transformers.Trainer):  # type: ignore[misc]
         return super().training_step(*args)
 
 
-class OfTwoPasses(Trainer, TwoPasses):
+class TwoPassTrainer(Trainer, TwoPasses):
     """The supported base class order, with ``ProcGuardTrainer`` first."""
 
 
@@ -431,21 +441,21 @@ def test_a_step_may_have_several_passes(tmp_path: Path) -> None:
     def gradient(kind: type[Trainer]) -> float:
         found: list[float] = []
 
-        class Noting(TrainerCallback):  # type: ignore[misc]
-            def on_pre_optimizer_step(self, *told: Any, model: Any, **kwargs: Any) -> None:
+        class GradientRecorder(TrainerCallback):  # type: ignore[misc]
+            def on_pre_optimizer_step(self, *args: Any, model: Any, **kwargs: Any) -> None:
                 found.append(model.layer.bias.grad.item())
 
         torch.manual_seed(0)
-        kind(tmp_path, callbacks=[Noting()], max_steps=1, max_grad_norm=0).train()
+        kind(tmp_path, callbacks=[GradientRecorder()], max_steps=1, max_grad_norm=0).train()
         return found[0]
 
-    assert gradient(OfTwoPasses) == pytest.approx(2 * gradient(Trainer))
+    assert gradient(TwoPassTrainer) == pytest.approx(2 * gradient(Trainer))
 
 
 @pytest.mark.parametrize("passes", [0, 2])
-@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("accumulation_steps", [1, 2])
 def test_a_training_step_override_that_skips_gradient_averaging_is_rejected(
-    tmp_path: Path, parts: int, passes: int
+    tmp_path: Path, accumulation_steps: int, passes: int
 ) -> None:
     class Wrong(Trainer):
         def training_step(self, *args: Any) -> Any:
@@ -454,7 +464,7 @@ def test_a_training_step_override_that_skips_gradient_averaging_is_rejected(
             return torch.tensor(0.0)
 
     with pytest.raises(UsageError, match=r"class Both\(ProcGuardTrainer, Mine\)"):
-        Wrong(tmp_path, parts, max_steps=2, save_strategy="no").train()
+        Wrong(tmp_path, accumulation_steps, max_steps=2, save_strategy="no").train()
 
 
 def test_a_custom_data_loader_is_used(tmp_path: Path) -> None:
@@ -522,5 +532,7 @@ def test_a_fixed_global_batch_resumes_within_the_epoch(tmp_path, kind):
             str(tmp_path), max_steps=steps, per_device_train_batch_size=3, **options
         )
         loader = {"shuffle_buffer": 4} if kind == "stream" else None
-        Fixed(Line(), arguments, train_dataset=data, global_batch_size=6, loader=loader).train(steps == 5)
+        Fixed(LinearModel(), arguments, train_dataset=data, global_batch_size=6, loader=loader).train(
+            steps == 5
+        )
     assert seen != sorted(seen) == [*range(SAMPLES)]

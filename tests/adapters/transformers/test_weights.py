@@ -25,12 +25,12 @@ class Quantized(torch.nn.Linear):  # type: ignore[misc]
     def __init__(self, bits: int) -> None:
         super().__init__(1, 1)
         self.weight = torch.nn.Parameter(torch.randint(256, (1,), dtype=torch.uint8), requires_grad=False)
-        self.beside = {4: ["weight.absmax", "weight.quant_state.bitsandbytes__nf4"], 8: ["SCB"]}[bits]
+        self.extra_keys = {4: ["weight.absmax", "weight.quant_state.bitsandbytes__nf4"], 8: ["SCB"]}[bits]
         setattr(self.weight, {4: "quant_state", 8: "SCB"}[bits], None)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        destination.update({prefix + name: torch.ones(1) for name in self.beside})
+        destination.update({prefix + name: torch.ones(1) for name in self.extra_keys})
 
 
 def model(bits: int) -> Any:

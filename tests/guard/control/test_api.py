@@ -18,32 +18,32 @@ from tests.guard.fake_guard import FakeCommands, worker
 CHANGING = ("start", "stop", "restart", "kill")
 
 
-def told(verb: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
+def dispatch(verb: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
     commands = FakeCommands()
     return perform(commands, Request(verb, args)), commands.told
 
 
 def test_each_command_reaches_the_guard() -> None:
-    assert told("start", ids=["w1"]) == ({"w1": True}, [("start", ["w1"])])
-    assert told("stop", ids=["w1", "w0"], force=True)[1] == [("stop", ["w1", "w0"], True)]
-    assert told("stop", ids=["w1"])[1] == [("stop", ["w1"], False)]
-    assert told("restart", ids=["w1"])[1] == [("restart", ["w1"])]
-    assert told("kill", ids=["w1"])[1] == [("kill", ["w1"], signal.SIGKILL)]
-    assert told("kill", ids=["w1"], signal="usr1")[1] == [("kill", ["w1"], signal.SIGUSR1)]
-    assert told("tasks")[0]["queue"] == ["t3"]
-    assert [w["worker_id"] for w in told("status")[0]["workers"]] == ["w0", "w1"]
+    assert dispatch("start", ids=["w1"]) == ({"w1": True}, [("start", ["w1"])])
+    assert dispatch("stop", ids=["w1", "w0"], force=True)[1] == [("stop", ["w1", "w0"], True)]
+    assert dispatch("stop", ids=["w1"])[1] == [("stop", ["w1"], False)]
+    assert dispatch("restart", ids=["w1"])[1] == [("restart", ["w1"])]
+    assert dispatch("kill", ids=["w1"])[1] == [("kill", ["w1"], signal.SIGKILL)]
+    assert dispatch("kill", ids=["w1"], signal="usr1")[1] == [("kill", ["w1"], signal.SIGUSR1)]
+    assert dispatch("tasks")[0]["queue"] == ["t3"]
+    assert [w["worker_id"] for w in dispatch("status")[0]["workers"]] == ["w0", "w1"]
 
 
 def test_null_selects_all_workers_and_duplicate_ids_are_removed() -> None:
-    assert told("stop", ids=None)[0] == {"w0": True, "w1": True}
-    assert told("stop", ids=["w1", "w1"])[1] == [("stop", ["w1"], False)]
+    assert dispatch("stop", ids=None)[0] == {"w0": True, "w1": True}
+    assert dispatch("stop", ids=["w1", "w1"])[1] == [("stop", ["w1"], False)]
 
 
 @pytest.mark.parametrize("verb", ["log_paths", *CHANGING])
 def test_resolving_worker_ids_takes_no_snapshot(verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A snapshot walks the process tree of every worker."""
     monkeypatch.delattr(FakeCommands, "status")
-    told(verb, **({"id": "w0"} if verb == "log_paths" else {"ids": ["w0"]}))
+    dispatch(verb, **({"id": "w0"} if verb == "log_paths" else {"ids": ["w0"]}))
 
 
 def test_reload_is_dispatched_without_worker_ids() -> None:
@@ -61,7 +61,7 @@ def test_events_honor_count_and_after_seq() -> None:
 
 
 @pytest.mark.parametrize(
-    ("verb", "args", "said"),
+    ("verb", "args", "message"),
     [
         ("reboot", {}, "'reboot'; this guard supports status, log_paths"),
         ("status", {"all": True}, "status: unknown argument 'all'"),
@@ -80,11 +80,11 @@ def test_events_honor_count_and_after_seq() -> None:
         ("events", {"after_seq": 1.5}, "events: after_seq must be a non-negative integer"),
     ],
 )
-def test_invalid_requests_are_rejected(verb: str, args: dict[str, Any], said: str) -> None:
+def test_invalid_requests_are_rejected(verb: str, args: dict[str, Any], message: str) -> None:
     commands = FakeCommands()
     with pytest.raises(UsageError) as error:
         perform(commands, Request(verb, args))
-    assert said in str(error.value)
+    assert message in str(error.value)
     assert commands.told == []
 
 
@@ -98,7 +98,7 @@ def test_unknown_worker_rejects_the_whole_command_with_suggestions(verb: str) ->
 
 def test_unknown_worker_without_a_close_match_lists_the_known_workers() -> None:
     with pytest.raises(UsageError, match="no worker 'zzz'; known workers: w0, w1"):
-        told("stop", ids=["zzz"])
+        dispatch("stop", ids=["zzz"])
     commands = FakeCommands(*(worker(f"w{i}") for i in range(50)))
     with pytest.raises(UsageError, match=r"w19 and 30 more"):
         perform(commands, Request("stop", {"ids": ["zzz"]}))
@@ -111,7 +111,7 @@ def test_unknown_worker_without_a_close_match_lists_the_known_workers() -> None:
 def test_every_command_validates_its_arguments() -> None:
     for verb in VERBS:
         with pytest.raises(UsageError, match=r"unknown argument 'what'|must be"):
-            told(verb, what=1)
+            dispatch(verb, what=1)
 
 
 ANYTHING = st.recursive(

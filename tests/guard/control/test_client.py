@@ -19,14 +19,14 @@ from tests.guard.fake_guard import DEADLINE_S, FakeCommands, fake_guard
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="pg-") as name:
         yield Path(os.path.realpath(name))
 
 
 @contextlib.contextmanager
-def somebody(path: Path, says: bytes | None) -> Iterator[None]:
-    """Run a server that answers each connection with ``says``, or disconnects if that is None."""
+def fake_server(path: Path, response: bytes | None) -> Iterator[None]:
+    """Run a server that answers each connection with ``response``, or disconnects if that is None."""
     listener = claim(path)
     listener.settimeout(DEADLINE_S)
     over = threading.Event()
@@ -38,8 +38,8 @@ def somebody(path: Path, says: bytes | None) -> Iterator[None]:
                 if over.is_set():
                     return
                 connection.settimeout(DEADLINE_S)
-                if connection.recv(1000) and says is not None:
-                    connection.sendall(says)
+                if connection.recv(1000) and response is not None:
+                    connection.sendall(response)
 
     thread = threading.Thread(target=serve)
     thread.start()
@@ -52,8 +52,8 @@ def somebody(path: Path, says: bytes | None) -> Iterator[None]:
         listener.close()
 
 
-def test_client_returns_results_and_raises_guard_errors(folder: Path) -> None:
-    with fake_guard(folder) as (server, commands), ControlClient(server.path) as client:
+def test_client_returns_results_and_raises_guard_errors(directory: Path) -> None:
+    with fake_guard(directory) as (server, commands), ControlClient(server.path) as client:
         assert client.ask("stop", ids=["w0"], force=True) == {"w0": True}
         assert client.ask("status")["recovery"] is None
         with pytest.raises(UsageError, match="no worker 'w7'"):
@@ -63,44 +63,44 @@ def test_client_returns_results_and_raises_guard_errors(folder: Path) -> None:
             client.ask("start", ids=["w0"])
 
 
-def test_missing_guard_raises_guard_unreachable(folder: Path) -> None:
+def test_missing_guard_raises_guard_unreachable(directory: Path) -> None:
     with pytest.raises(GuardUnreachable, match=r"socket does not exist"):
-        ControlClient(folder / "none.sock").ask("status")
-    claim(folder / "s.sock").close()
+        ControlClient(directory / "none.sock").ask("status")
+    claim(directory / "s.sock").close()
     with pytest.raises(GuardUnreachable, match=r"has exited"):
-        ControlClient(folder / "s.sock").ask("status")
-    (folder / "file").write_text("")
+        ControlClient(directory / "s.sock").ask("status")
+    (directory / "file").write_text("")
     with pytest.raises(GuardUnreachable, match="no guard is running at"):
-        ControlClient(folder / "file").ask("status")
+        ControlClient(directory / "file").ask("status")
     with pytest.raises(GuardUnreachable, match="cannot reach"):
-        ControlClient(folder / ("x" * 200)).ask("status")
+        ControlClient(directory / ("x" * 200)).ask("status")
 
 
-def test_permission_error_names_the_guards_owner(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_error_names_the_guards_owner(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Socket(socket.socket):
         def connect(self, address: object) -> None:
             raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("procguard.guard.control.client.socket.socket", Socket)
     with pytest.raises(GuardError, match=r"belongs to (\w+), and only \1 or root .* sudo -u \1 procguard"):
-        ControlClient(folder / "s.sock").ask("status")
+        ControlClient(directory / "s.sock").ask("status")
 
 
 def test_no_request_is_sent_to_a_socket_of_another_user(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("procguard.guard.control.client.os.geteuid", lambda: 1234)
     monkeypatch.setattr("procguard.guard.control.client.peer_of", lambda connection: Peer(1, 4321))
-    with fake_guard(folder) as (server, commands), ControlClient(server.path) as client:
+    with fake_guard(directory) as (server, commands), ControlClient(server.path) as client:
         with pytest.raises(GuardError, match="uid 4321"):
             client.ask("stop", ids=["w0"])
         assert commands.told == []
 
 
-def test_unresponsive_guard_times_out(folder: Path) -> None:
+def test_unresponsive_guard_times_out(directory: Path) -> None:
     commands = FakeCommands()
     commands.slow = {"stop"}
-    with fake_guard(folder, commands) as (server, _), ControlClient(server.path, timeout_s=0.05) as client:
+    with fake_guard(directory, commands) as (server, _), ControlClient(server.path, timeout_s=0.05) as client:
         with pytest.raises(GuardUnreachable, match=rf"pid {os.getpid()} .* within 0.05 s"):
             client.ask("stop", ids=["w0"])
         client.timeout_s = DEADLINE_S
@@ -109,39 +109,39 @@ def test_unresponsive_guard_times_out(folder: Path) -> None:
         )  # A new connection is used, so the late response cannot be mistaken for this one.
 
 
-@pytest.mark.parametrize("says", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"{}\n", b"\xff\n", b"[[\n"])
-def test_invalid_response_raises_guard_error(folder: Path, says: bytes) -> None:
+@pytest.mark.parametrize("response", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"{}\n", b"\xff\n", b"[[\n"])
+def test_invalid_response_raises_guard_error(directory: Path, response: bytes) -> None:
     with (
-        somebody(folder / "s.sock", says),
-        ControlClient(folder / "s.sock") as client,
+        fake_server(directory / "s.sock", response),
+        ControlClient(directory / "s.sock") as client,
         pytest.raises(GuardError, match="invalid response"),
     ):
         client.ask("status")
 
 
-def test_closed_connection_raises_guard_unreachable(folder: Path) -> None:
+def test_closed_connection_raises_guard_unreachable(directory: Path) -> None:
     with (
-        somebody(folder / "s.sock", None),
-        ControlClient(folder / "s.sock") as client,
+        fake_server(directory / "s.sock", None),
+        ControlClient(directory / "s.sock") as client,
         pytest.raises(GuardUnreachable, match="closed the connection"),
     ):
         client.ask("stop", ids=["w0"])
 
 
-def test_a_kept_connection_survives_a_restart_of_the_guard(folder: Path) -> None:
-    with ControlClient(folder / "s.json.sock") as client:
+def test_a_kept_connection_survives_a_restart_of_the_guard(directory: Path) -> None:
+    with ControlClient(directory / "s.json.sock") as client:
         for _ in range(3):
-            with fake_guard(folder):
+            with fake_guard(directory):
                 assert client.ask("tasks")["queue"] == ["t3"]
         with pytest.raises(GuardUnreachable):
             client.ask("tasks")
 
 
-def test_mutating_command_is_not_retried_automatically(folder: Path) -> None:
-    with ControlClient(folder / "s.json.sock") as client:
-        with fake_guard(folder):
+def test_mutating_command_is_not_retried_automatically(directory: Path) -> None:
+    with ControlClient(directory / "s.json.sock") as client:
+        with fake_guard(directory):
             client.ask("tasks")
-        with fake_guard(folder) as (_, commands):
+        with fake_guard(directory) as (_, commands):
             with pytest.raises(GuardUnreachable, match="may have been executed"):
                 client.ask("restart", ids=["w0"])
             assert commands.told == []

@@ -116,14 +116,14 @@ def test_worker_marked_as_failed_by_an_earlier_guard_keeps_its_cause(
 ) -> None:
     reports = FailureReports(None)
     reports.add("d", 5.0, report)
-    given_up = WorkerRecord(left_out="failed again", exhausted=True)
+    exhausted = WorkerRecord(left_out="failed again", exhausted=True)
     about = GuardStatus(1, 2.5, "g.yaml", GuardState.RUNNING)
 
     def last_exit(record: WorkerRecord) -> LastExit | None:
         guard = commands(lambda: about, Document(workers={"d": record}), reports)
         return next(worker.last_exit for worker in guard.status().workers if worker.worker_id == "d")
 
-    assert last_exit(given_up) == LastExit(ExitKind(kind), text, 5.0)
+    assert last_exit(exhausted) == LastExit(ExitKind(kind), text, 5.0)
     assert last_exit(WorkerRecord(left_out=LEFT_OUT_FINISHED)) is None, "that failure was an earlier one"
 
 
@@ -132,13 +132,13 @@ def test_status_describes_the_guard_process(tmp_path: Path) -> None:
     try:
         guard.start_workers()
         client = ControlClient(tmp_path / "state.json.sock")
-        said = client.ask("status")["guard"]
+        status = client.ask("status")["guard"]
         client.close()
     finally:
         guard.close()
-    assert list(said.items()) == [
+    assert list(status.items()) == [
         ("pid", os.getpid()),
-        ("started_at", said["started_at"]),
+        ("started_at", status["started_at"]),
         ("config", str(tmp_path / "guard.yaml")),
         ("state", "running"),
         ("reason", ""),

@@ -30,7 +30,7 @@ def test_request_round_trips() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         (b"", "not a JSON object"),
         (b"\xff\xfe", "not a JSON object"),
@@ -44,10 +44,10 @@ def test_request_round_trips() -> None:
         (b'{"verb": "stop", "arg": {}}', "stop: unknown key 'arg'"),
     ],
 )
-def test_invalid_request_is_rejected(line: bytes, said: str) -> None:
+def test_invalid_request_is_rejected(line: bytes, message: str) -> None:
     with pytest.raises(UsageError) as error:
         read_request(line)
-    assert said in str(error.value)
+    assert message in str(error.value)
     assert len(str(error.value)) < 250
 
 

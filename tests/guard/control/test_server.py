@@ -21,7 +21,7 @@ from procguard.guard.control import server as control_server
 from procguard.guard.control.client import ControlClient
 from procguard.guard.control.protocol import REQUEST_BYTES_MAX
 from procguard.guard.control.registry import running
-from procguard.guard.control.server import CONNECTIONS_MAX, PACE_S, ControlServer
+from procguard.guard.control.server import CONNECTIONS_MAX, REQUEST_INTERVAL_S, ControlServer
 from procguard.guard.control.socket_file import listener_pid
 from tests.guard.fake_guard import DEADLINE_S, FakeCommands, fake_guard, worker
 from tests.guard.programs import until
@@ -32,58 +32,61 @@ STOP = b'{"verb": "stop", "args": {"ids": ["w0"]}}\n'
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="pg-") as name:
         yield Path(os.path.realpath(name))
 
 
-def test_socket_and_registry_entry_exist_only_while_the_server_runs(folder: Path) -> None:
-    run = folder / "run"
-    with fake_guard(folder, config=folder / "g.yaml", folders=[run]) as (server, _):
-        assert server.path == folder / "s.json.sock"
+def test_socket_and_registry_entry_exist_only_while_the_server_runs(directory: Path) -> None:
+    run = directory / "run"
+    with fake_guard(directory, config=directory / "g.yaml", folders=[run]) as (server, _):
+        assert server.path == directory / "s.json.sock"
         (entry,) = running([run])
         assert (entry.pid, entry.socket, entry.config) == (
             os.getpid(),
             str(server.path),
-            str(folder / "g.yaml"),
+            str(directory / "g.yaml"),
         )
-        assert entry.state_file == str(folder / "s.json")
+        assert entry.state_file == str(directory / "s.json")
     assert running([run]) == []
     assert list(run.iterdir()) == []
     assert not server.path.exists()
 
 
-def test_second_guard_on_one_state_file_is_rejected(folder: Path) -> None:
+def test_second_guard_on_one_state_file_is_rejected(directory: Path) -> None:
     with (
-        fake_guard(folder) as (server, _),
+        fake_guard(directory) as (server, _),
         pytest.raises(StateError, match="already listening"),
-        fake_guard(folder),
+        fake_guard(directory),
     ):
         pass
     assert not server.path.exists()
 
 
-def test_socket_and_entry_of_a_killed_guard_are_replaced(folder: Path) -> None:
-    killed = ControlServer(FakeCommands(), folder / "s.json", folders=[folder / "run"])
+def test_socket_and_entry_of_a_killed_guard_are_replaced(directory: Path) -> None:
+    killed = ControlServer(FakeCommands(), directory / "s.json", directories=[directory / "run"])
     killed.start()
     assert killed._listener
     killed._closing.set()  # Stop without cleanup, as after a SIGKILL.
     killed._listener.shutdown(socket.SHUT_RDWR)
     killed._thread.join(DEADLINE_S)
     killed._listener.close()
-    assert (folder / "s.json.sock").exists()
-    assert list((folder / "run").iterdir())
-    assert running([folder / "run"]) == []
-    with fake_guard(folder, folders=[folder / "run"]) as (server, _), ControlClient(server.path) as client:
+    assert (directory / "s.json.sock").exists()
+    assert list((directory / "run").iterdir())
+    assert running([directory / "run"]) == []
+    with (
+        fake_guard(directory, folders=[directory / "run"]) as (server, _),
+        ControlClient(server.path) as client,
+    ):
         assert client.ask("status")["guard"]["pid"] == 4242
         assert client.guard_pid == os.getpid()
-        assert len(list((folder / "run").iterdir())) == 1
+        assert len(list((directory / "run").iterdir())) == 1
 
 
-def test_deleted_socket_and_entry_are_recreated(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = folder / "run"
+def test_deleted_socket_and_entry_are_recreated(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = directory / "run"
     monkeypatch.setattr(control_server, "UPKEEP_S", 0.02)
-    with fake_guard(folder, folders=[run]) as (server, _):
+    with fake_guard(directory, folders=[run]) as (server, _):
         server.path.unlink()
         for path in run.iterdir():
             path.unlink()
@@ -94,25 +97,28 @@ def test_deleted_socket_and_entry_are_recreated(folder: Path, monkeypatch: pytes
     assert not server.path.exists()
 
 
-def test_close_keeps_a_file_that_replaced_the_socket(folder: Path) -> None:
-    with fake_guard(folder) as (server, _):
+def test_close_keeps_a_file_that_replaced_the_socket(directory: Path) -> None:
+    with fake_guard(directory) as (server, _):
         server.path.unlink()
         server.path.write_text("another's")
     assert server.path.read_text() == "another's"
 
 
 def test_server_runs_and_warns_without_a_usable_registry(
-    folder: Path, caplog: pytest.LogCaptureFixture
+    directory: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (folder / "run").mkdir(mode=0o755)
-    (folder / "run").chmod(0o755)
-    with fake_guard(folder, folders=[folder / "run"]) as (server, _), ControlClient(server.path) as client:
+    (directory / "run").mkdir(mode=0o755)
+    (directory / "run").chmod(0o755)
+    with (
+        fake_guard(directory, folders=[directory / "run"]) as (server, _),
+        ControlClient(server.path) as client,
+    ):
         assert client.ask("tasks")["queue"] == ["t3"]
     assert "--socket" in caplog.text
 
 
-def test_close_is_safe_before_start_and_when_repeated(folder: Path) -> None:
-    server = ControlServer(FakeCommands(), folder / "s.json")
+def test_close_is_safe_before_start_and_when_repeated(directory: Path) -> None:
+    server = ControlServer(FakeCommands(), directory / "s.json")
     server.close()
     server.start()
     server.close()
@@ -131,20 +137,20 @@ class Client:
         self.socket.settimeout(DEADLINE_S)
         self._file = self.socket.makefile("rb")
 
-    def say(self, content: bytes) -> None:
+    def send(self, content: bytes) -> None:
         self.socket.sendall(content)
 
     def answer(self) -> dict[str, Any]:
         line = self._file.readline()
-        assert line, "cut off"
+        assert line, "the server closed the connection"
         answer: dict[str, Any] = json.loads(line)
         return answer
 
-    def asked(self, request: bytes = STATUS) -> dict[str, Any]:
-        self.say(request)
+    def request(self, request: bytes = STATUS) -> dict[str, Any]:
+        self.send(request)
         return self.answer()
 
-    def is_cut_off(self, within_s: float = DEADLINE_S) -> bool:
+    def is_disconnected(self, within_s: float = DEADLINE_S) -> bool:
         self.socket.settimeout(within_s)
         try:
             return self.socket.recv(1) == b""
@@ -160,11 +166,11 @@ class Client:
         self.socket.close()
 
 
-class Stage:
+class Harness:
     """A fake guard, and clients that are closed at the end of the test."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.server, self.commands = stack.enter_context(fake_guard(folder))
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.server, self.commands = stack.enter_context(fake_guard(directory))
         self._stack = stack
 
     def client(self) -> Client:
@@ -175,150 +181,150 @@ class Stage:
     def clients(self, count: int) -> list[Client]:
         """Return clients that the server has accepted, in connection order."""
         clients = [self.client() for _ in range(count)]
-        assert clients[-1].asked(TASKS)["ok"] is True
+        assert clients[-1].request(TASKS)["ok"] is True
         return clients
 
 
 @pytest.fixture
-def stage(folder: Path) -> Iterator[Stage]:
+def harness(directory: Path) -> Iterator[Harness]:
     with ExitStack() as stack:
-        yield Stage(folder, stack)
+        yield Harness(directory, stack)
 
 
-def test_one_connection_serves_many_requests(stage: Stage) -> None:
-    client = stage.client()
-    assert client.asked()["result"]["guard"]["pid"] == 4242
-    assert client.asked(STOP) == {"ok": True, "result": {"w0": True}}
-    assert client.asked(b"rubbish\n")["usage"] is True
-    assert client.asked(b"\n")["usage"] is True
-    assert client.asked(STATUS + STOP)["ok"] is True
+def test_one_connection_serves_many_requests(harness: Harness) -> None:
+    client = harness.client()
+    assert client.request()["result"]["guard"]["pid"] == 4242
+    assert client.request(STOP) == {"ok": True, "result": {"w0": True}}
+    assert client.request(b"rubbish\n")["usage"] is True
+    assert client.request(b"\n")["usage"] is True
+    assert client.request(STATUS + STOP)["ok"] is True
     assert client.answer() == {"ok": True, "result": {"w0": True}}
 
 
-def test_error_response_distinguishes_usage_errors(stage: Stage) -> None:
-    client = stage.client()
-    stage.commands.refusal = GuardError("the disk is full")
-    assert client.asked(STOP) == {"ok": False, "error": "the disk is full", "usage": False}
-    stage.commands.refusal = UsageError("no such thing")
-    assert client.asked(STOP) == {"ok": False, "error": "no such thing", "usage": True}
+def test_error_response_distinguishes_usage_errors(harness: Harness) -> None:
+    client = harness.client()
+    harness.commands.refusal = GuardError("the disk is full")
+    assert client.request(STOP) == {"ok": False, "error": "the disk is full", "usage": False}
+    harness.commands.refusal = UsageError("no such thing")
+    assert client.request(STOP) == {"ok": False, "error": "no such thing", "usage": True}
 
 
 def test_internal_error_returns_a_summary_and_logs_the_traceback(
-    stage: Stage, caplog: pytest.LogCaptureFixture
+    harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client = stage.client()
-    stage.commands.refusal = ZeroDivisionError("oh")
+    client = harness.client()
+    harness.commands.refusal = ZeroDivisionError("oh")
     with caplog.at_level(logging.ERROR):
-        answer = client.asked(STOP)
+        answer = client.request(STOP)
     assert answer["error"] == "the guard could not stop: ZeroDivisionError: oh; see its log for details"
     assert "Traceback" in caplog.text
-    assert client.asked()["ok"] is True
+    assert client.request()["ok"] is True
 
 
 # --- misbehaving clients
 
 
-def test_slow_stop_does_not_block_other_clients(stage: Stage) -> None:
-    stage.commands.slow = {"stop"}
-    slow, quick = stage.client(), stage.client()
-    slow.say(STOP)
-    assert stage.commands.busy.wait(DEADLINE_S)
-    assert quick.asked()["ok"] is True
-    stage.commands.go_on.set()
+def test_slow_stop_does_not_block_other_clients(harness: Harness) -> None:
+    harness.commands.slow = {"stop"}
+    slow, quick = harness.client(), harness.client()
+    slow.send(STOP)
+    assert harness.commands.busy.wait(DEADLINE_S)
+    assert quick.request()["ok"] is True
+    harness.commands.go_on.set()
     assert slow.answer()["ok"] is True
 
 
-def test_client_may_disconnect_during_its_command(stage: Stage) -> None:
-    stage.commands.slow = {"stop"}
-    client, other = stage.client(), stage.client()
-    client.say(STOP)
-    assert stage.commands.busy.wait(DEADLINE_S)
+def test_client_may_disconnect_during_its_command(harness: Harness) -> None:
+    harness.commands.slow = {"stop"}
+    client, other = harness.client(), harness.client()
+    client.send(STOP)
+    assert harness.commands.busy.wait(DEADLINE_S)
     client.close()
-    stage.commands.go_on.set()
-    assert other.asked()["ok"] is True
-    assert stage.commands.told == [("stop", ["w0"], False)]
-    until(lambda: len(stage.server._connections) == 1, "the end of its thread")
+    harness.commands.go_on.set()
+    assert other.request()["ok"] is True
+    assert harness.commands.told == [("stop", ["w0"], False)]
+    until(lambda: len(harness.server._connections) == 1, "the connection is dropped")
 
 
 def test_partial_request_times_out_without_blocking_other_clients(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control_server, "PATIENCE_S", 0.5)
+    monkeypatch.setattr(control_server, "IDLE_TIMEOUT_S", 0.5)
     with ExitStack() as stack:
-        stage = Stage(folder, stack)
-        half = stage.client()
-        half.say(b'{"verb": ')
-        assert stage.client().asked()["ok"] is True
-        assert half.is_cut_off()
+        harness = Harness(directory, stack)
+        half = harness.client()
+        half.send(b'{"verb": ')
+        assert harness.client().request()["ok"] is True
+        assert half.is_disconnected()
 
 
-def test_oversized_request_is_rejected(stage: Stage) -> None:
-    client = stage.client()
-    client.say(b"x" * REQUEST_BYTES_MAX)
+def test_oversized_request_is_rejected(harness: Harness) -> None:
+    client = harness.client()
+    client.send(b"x" * REQUEST_BYTES_MAX)
     assert "more than" in client.answer()["error"]
-    assert client.is_cut_off()
+    assert client.is_disconnected()
 
 
 def test_client_that_never_reads_is_dropped_without_blocking_others(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control_server, "PATIENCE_S", 0.5)
+    monkeypatch.setattr(control_server, "IDLE_TIMEOUT_S", 0.5)
     with ExitStack() as stack:
-        stage = Stage(folder, stack)
-        stage.commands.workers = [worker("w" * 10_000) for _ in range(100)]
-        silent = stage.client()
-        silent.say(STATUS * 50)
-        assert stage.client().asked(TASKS)["ok"] is True
-        until(lambda: not stage.server._connections, "the end of all that are silent")
+        harness = Harness(directory, stack)
+        harness.commands.workers = [worker("w" * 10_000) for _ in range(100)]
+        silent = harness.client()
+        silent.send(STATUS * 50)
+        assert harness.client().request(TASKS)["ok"] is True
+        until(lambda: not harness.server._connections, "idle connections are dropped")
         with pytest.raises(ConnectionError):
-            silent.say(STATUS)
+            silent.send(STATUS)
 
 
-def test_longest_idle_connection_is_evicted_at_the_limit(stage: Stage) -> None:
-    first, second, *others = stage.clients(CONNECTIONS_MAX)
-    first.asked()  # The first client is no longer the longest idle.
-    newcomer = stage.client()
-    assert newcomer.asked()["ok"] is True
-    assert second.is_cut_off()
-    assert not any(client.is_cut_off(0.0005) for client in (first, *others))
+def test_longest_idle_connection_is_evicted_at_the_limit(harness: Harness) -> None:
+    first, second, *others = harness.clients(CONNECTIONS_MAX)
+    first.request()  # The first client is no longer the longest idle.
+    new_client = harness.client()
+    assert new_client.request()["ok"] is True
+    assert second.is_disconnected()
+    assert not any(client.is_disconnected(0.0005) for client in (first, *others))
 
 
-def test_client_that_never_reads_is_evicted_at_the_limit(stage: Stage) -> None:
-    stage.commands.workers = [worker("w" * 10_000) for _ in range(50)]
-    for silent in stage.clients(CONNECTIONS_MAX):
-        silent.say(STATUS)
-    until(lambda: len(stage.server._waiting) == CONNECTIONS_MAX, "all answers")
-    assert stage.client().asked(TASKS)["ok"] is True
+def test_client_that_never_reads_is_evicted_at_the_limit(harness: Harness) -> None:
+    harness.commands.workers = [worker("w" * 10_000) for _ in range(50)]
+    for silent in harness.clients(CONNECTIONS_MAX):
+        silent.send(STATUS)
+    until(lambda: len(harness.server._waiting) == CONNECTIONS_MAX, "all answers")
+    assert harness.client().request(TASKS)["ok"] is True
 
 
-def test_client_with_a_running_request_is_never_evicted(stage: Stage) -> None:
-    clients = stage.clients(CONNECTIONS_MAX)
-    stage.commands.slow = {"stop"}
+def test_client_with_a_running_request_is_never_evicted(harness: Harness) -> None:
+    clients = harness.clients(CONNECTIONS_MAX)
+    harness.commands.slow = {"stop"}
     for client in clients:
-        client.say(STOP)
-    until(lambda: not stage.server._waiting, "all to be heard")
-    answer = stage.client().answer()
+        client.send(STOP)
+    until(lambda: not harness.server._waiting, "all requests are running")
+    answer = harness.client().answer()
     assert answer["error"] == f"the guard is busy with {CONNECTIONS_MAX} requests; try again later"
-    stage.commands.go_on.set()
+    harness.commands.go_on.set()
     assert all(client.answer()["ok"] for client in clients)
 
 
-def test_a_flood_of_requests_is_slowed_down(stage: Stage) -> None:
+def test_a_flood_of_requests_is_slowed_down(harness: Harness) -> None:
     """The rate limit spans all connections, so that the guard has time for its workers."""
     began_at = time.monotonic()
-    clients = stage.clients(10)
+    clients = harness.clients(10)
     for client in clients:
-        client.say(STOP * 10)
+        client.send(STOP * 10)
     for client in clients:
         assert [client.answer()["ok"] for _ in range(10)] == [True] * 10
-    assert time.monotonic() - began_at >= 100 * PACE_S
+    assert time.monotonic() - began_at >= 100 * REQUEST_INTERVAL_S
 
 
 def test_accept_resumes_after_running_out_of_descriptors(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    here = stage.client()
-    assert here.asked()["ok"] is True
+    here = harness.client()
+    assert here.request()["ok"] is True
     accept = socket.socket.accept
     failures = [OSError(errno.EMFILE, "Too many open files")]
 
@@ -331,19 +337,19 @@ def test_accept_resumes_after_running_out_of_descriptors(
 
     monkeypatch.setattr(socket.socket, "accept", accept_or_fail)
     monkeypatch.setattr(control_server, "ACCEPT_PAUSE_S", 0.05)
-    assert stage.client().is_cut_off() or failures == []
-    assert here.asked()["ok"] is True
-    assert stage.client().asked()["ok"] is True
+    assert harness.client().is_disconnected() or failures == []
+    assert here.request()["ok"] is True
+    assert harness.client().request()["ok"] is True
 
 
-def test_server_responds_after_thousands_of_connections(stage: Stage) -> None:
+def test_server_responds_after_thousands_of_connections(harness: Harness) -> None:
     began_at, held = time.monotonic(), []
     for number in range(2_000):
-        client = stage.client() if number % 20 == 0 else Client(stage.server.path)
+        client = harness.client() if number % 20 == 0 else Client(harness.server.path)
         if number % 20:
             client.close()
         else:
             held.append(client)
-    assert stage.client().asked()["ok"] is True
+    assert harness.client().request()["ok"] is True
     assert time.monotonic() - began_at < DEADLINE_S
-    assert len(stage.server._connections) <= CONNECTIONS_MAX
+    assert len(harness.server._connections) <= CONNECTIONS_MAX

@@ -26,7 +26,7 @@ from procguard.guard.control.socket_file import (
 
 
 @pytest.fixture
-def short(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def short_dir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Yield a directory whose path is short enough for a Unix socket address."""
     import tempfile
 
@@ -34,14 +34,14 @@ def short(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield Path(name)
 
 
-def test_only_the_owner_may_connect(short: Path) -> None:
-    with closing(claim(short / "s.sock")):
-        assert stat.S_IMODE(os.stat(short / "s.sock").st_mode) == 0o600
-        assert listener_pid(short / "s.sock") == os.getpid()
+def test_only_the_owner_may_connect(short_dir: Path) -> None:
+    with closing(claim(short_dir / "s.sock")):
+        assert stat.S_IMODE(os.stat(short_dir / "s.sock").st_mode) == 0o600
+        assert listener_pid(short_dir / "s.sock") == os.getpid()
 
 
-def test_a_dead_guards_socket_is_replaced(short: Path) -> None:
-    path = short / "s.sock"
+def test_a_dead_guards_socket_is_replaced(short_dir: Path) -> None:
+    path = short_dir / "s.sock"
     claim(path).close()
     assert path.exists()
     assert listener_pid(path) is None
@@ -52,8 +52,8 @@ def test_a_dead_guards_socket_is_replaced(short: Path) -> None:
             assert peer_of(accepted) == (os.getpid(), os.geteuid())
 
 
-def test_running_guards_socket_is_not_replaced(short: Path) -> None:
-    path = short / "s.sock"
+def test_running_guards_socket_is_not_replaced(short_dir: Path) -> None:
+    path = short_dir / "s.sock"
     with closing(claim(path)):
         inode = path.stat().st_ino
         with pytest.raises(StateError, match=rf"already listening at .* \(pid {os.getpid()}\)"):
@@ -61,16 +61,16 @@ def test_running_guards_socket_is_not_replaced(short: Path) -> None:
         assert path.stat().st_ino == inode
 
 
-def test_a_socket_with_a_full_backlog_is_not_replaced(short: Path) -> None:
-    path = short / "s.sock"
+def test_a_socket_with_a_full_backlog_is_not_replaced(short_dir: Path) -> None:
+    path = short_dir / "s.sock"
     with closing(claim(path)) as listener:
         listener.listen(0)
-        crowd = []
+        clients = []
         try:
             while True:
                 client = socket.socket(socket.AF_UNIX)
                 client.setblocking(False)
-                crowd.append(client)
+                clients.append(client)
                 try:
                     client.connect(str(path))
                 except BlockingIOError:
@@ -78,20 +78,20 @@ def test_a_socket_with_a_full_backlog_is_not_replaced(short: Path) -> None:
             with pytest.raises(StateError, match="already"):
                 claim(path)
         finally:
-            for client in crowd:
+            for client in clients:
                 client.close()
 
 
-def test_file_that_is_not_a_socket_is_kept(short: Path) -> None:
-    path = short / "s.sock"
+def test_file_that_is_not_a_socket_is_kept(short_dir: Path) -> None:
+    path = short_dir / "s.sock"
     path.write_text("precious")
     with pytest.raises(StateError, match="not a socket"):
         claim(path)
     assert path.read_text() == "precious"
 
 
-def test_exactly_one_concurrent_claim_succeeds(short: Path) -> None:
-    path = short / "s.sock"
+def test_exactly_one_concurrent_claim_succeeds(short_dir: Path) -> None:
+    path = short_dir / "s.sock"
     claim(path).close()
     listeners, refusals = [], []
     together = threading.Barrier(8)
@@ -113,33 +113,33 @@ def test_exactly_one_concurrent_claim_succeeds(short: Path) -> None:
     assert (len(listeners), len(refusals)) == (1, 7)
 
 
-def test_socket_is_created_next_to_the_state_file(short: Path) -> None:
-    (short / "link").symlink_to(short)
+def test_socket_is_created_next_to_the_state_file(short_dir: Path) -> None:
+    (short_dir / "link").symlink_to(short_dir)
     assert (
-        socket_places(short / "link" / "state.json", [])[0]
-        == Path(os.path.realpath(short)) / "state.json.sock"
+        socket_places(short_dir / "link" / "state.json", [])[0]
+        == Path(os.path.realpath(short_dir)) / "state.json.sock"
     )
-    listener, path = open_listener(short / "state.json", [])
+    listener, path = open_listener(short_dir / "state.json", [])
     with closing(listener):
-        assert path == Path(os.path.realpath(short)) / "state.json.sock"
+        assert path == Path(os.path.realpath(short_dir)) / "state.json.sock"
 
 
-def test_a_socket_path_that_is_too_long_falls_back_to_the_runtime_directory(short: Path) -> None:
-    deep = short / ("d" * PATH_BYTES_MAX)
+def test_a_socket_path_that_is_too_long_falls_back_to_the_runtime_directory(short_dir: Path) -> None:
+    deep = short_dir / ("d" * PATH_BYTES_MAX)
     deep.mkdir()
-    listener, path = open_listener(deep / "s.json", [short / "run"])
+    listener, path = open_listener(deep / "s.json", [short_dir / "run"])
     with closing(listener):
-        assert path.parent == short / "run"
-        assert [path] == socket_places(deep / "s.json", [short / "run"])
+        assert path.parent == short_dir / "run"
+        assert [path] == socket_places(deep / "s.json", [short_dir / "run"])
         assert listener_pid(path) == os.getpid()
     with pytest.raises(StateError, match=r"every path is longer than 107 bytes.*PROCGUARD_RUNTIME_DIR"):
         open_listener(deep / "s.json", [])
 
 
 def test_directory_without_socket_support_falls_back_to_the_runtime_directory(
-    short: Path, monkeypatch: pytest.MonkeyPatch
+    short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (short / "state").mkdir()
+    (short_dir / "state").mkdir()
     real = socket.socket.bind
 
     class Socket(socket.socket):
@@ -149,23 +149,23 @@ def test_directory_without_socket_support_falls_back_to_the_runtime_directory(
             real(self, address)
 
     monkeypatch.setattr("procguard.guard.control.socket_file.socket.socket", Socket)
-    listener, path = open_listener(short / "state" / "s.json", [short / "run"])
+    listener, path = open_listener(short_dir / "state" / "s.json", [short_dir / "run"])
     with closing(listener):
-        assert path.parent == short / "run"
+        assert path.parent == short_dir / "run"
 
 
-def test_non_private_directories_are_not_used(short: Path) -> None:
-    deep = short / ("d" * PATH_BYTES_MAX)
-    (short / "open").mkdir(mode=0o777)
-    (short / "open").chmod(0o777)
-    (short / "mine").mkdir(mode=0o700)
-    (short / "link").symlink_to(short / "mine")
-    assert not make_private(short / "open")
-    assert not make_private(short / "link")
-    assert not make_private(short / "missing" / "run")
-    assert make_private(short / "mine")
-    assert make_private(short / "new")
-    assert stat.S_IMODE((short / "new").stat().st_mode) == 0o700
-    assert not is_private(short / "nothing")
+def test_non_private_directories_are_not_used(short_dir: Path) -> None:
+    deep = short_dir / ("d" * PATH_BYTES_MAX)
+    (short_dir / "open").mkdir(mode=0o777)
+    (short_dir / "open").chmod(0o777)
+    (short_dir / "mine").mkdir(mode=0o700)
+    (short_dir / "link").symlink_to(short_dir / "mine")
+    assert not make_private(short_dir / "open")
+    assert not make_private(short_dir / "link")
+    assert not make_private(short_dir / "missing" / "run")
+    assert make_private(short_dir / "mine")
+    assert make_private(short_dir / "new")
+    assert stat.S_IMODE((short_dir / "new").stat().st_mode) == 0o700
+    assert not is_private(short_dir / "nothing")
     with pytest.raises(StateError, match="0700"):
-        open_listener(deep / "s.json", [short / "open"])
+        open_listener(deep / "s.json", [short_dir / "open"])

@@ -28,8 +28,8 @@ def test_each_worker_is_in_exactly_one_category(
     before: dict[str, int], after: dict[str, int], running: set[str], outdated: set[str]
 ) -> None:
     change = change_between(before, after, running=running, outdated=outdated)
-    told = [worker_id for ids in change for worker_id in ids]
-    assert sorted(told) == sorted({*before, *after})
+    listed = [worker_id for ids in change for worker_id in ids]
+    assert sorted(listed) == sorted({*before, *after})
     assert set(change.stopped) == before.keys() - after.keys()
     assert all(before[w] == after[w] and w not in outdated for w in change.unchanged)
     assert set(change.restarted) <= running

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from procguard.process.exits import StopReason
-from tests.guard.recovery.world import Guard, Killed, Scissors, World, by_id, worker
+from tests.guard.recovery.world import Guard, Killed, KillPoints, World, by_id, worker
 
 CHAIN = by_id(
     worker("a"), worker("b", depends_on=["a"]), worker("c", depends_on=["b"]), worker("gone"), worker("other")
@@ -56,17 +56,17 @@ def test_stop_for_reload_returns_the_unkillable_workers(guard: Guard) -> None:
         assert desired.stop_for_reload(["b"], ["a"]) == {"b"}
 
 
-@pytest.mark.parametrize("cut", range(20))
+@pytest.mark.parametrize("kill_point", range(20))
 def test_next_guard_starts_the_right_workers_after_an_interrupted_reload(
-    world: World, tmp_path: Path, cut: int
+    world: World, tmp_path: Path, kill_point: int
 ) -> None:
     path = tmp_path / "state.json"
     first = Guard(world, path, CHAIN, lambda place: None, {})
     first.failures.resume(CHAIN)
     first.state.close()
     other = world.living["other"]
-    scissors = Scissors(cut)
-    guard = Guard(world, path, CHAIN, scissors, {})
+    kill_points = KillPoints(kill_point)
+    guard = Guard(world, path, CHAIN, kill_points, {})
     try:
         with guard.failures.between_recoveries() as desired:
             desired.stop_for_reload(["gone"], ["a", "c"])
@@ -79,5 +79,5 @@ def test_next_guard_starts_the_right_workers_after_an_interrupted_reload(
     last.failures.resume(after)
     last.state.close()
     assert world.living.keys() >= after.keys()
-    assert world.living["other"] == other, "nobody takes those who made way for failed"
+    assert world.living["other"] == other, "workers stopped for a reload do not trigger a recovery"
     assert last.state.document.chains_count == 0

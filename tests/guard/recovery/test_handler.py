@@ -20,14 +20,14 @@ from procguard.guard.recovery.hooks import call_with_timeout
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.workers import tasks_path
 from procguard.process.exits import Stop, StopReason, WorkerState
-from tests.guard.recovery.world import FakeManager, Guard, World, by_id, named, worker
+from tests.guard.recovery.world import FakeManager, Guard, World, by_id, worker, workers_with_tasks
 
-ALONE = {"stop_all_on_failure": False}
-MOVES = {"task_reassignment": True}
-ABC = named("abc")
+NO_STOP_ALL = {"stop_all_on_failure": False}
+REASSIGN = {"task_reassignment": True}
+ABC = workers_with_tasks("abc")
 
 
-class Town:
+class Machine:
     """A World and the successive guards that supervise it."""
 
     def __init__(self, path: Path) -> None:
@@ -61,10 +61,10 @@ class Town:
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Iterator[Town]:
-    town = Town(tmp_path / "state.json")
-    yield town
-    town.end()
+def machine(tmp_path: Path) -> Iterator[Machine]:
+    machine = Machine(tmp_path / "state.json")
+    yield machine
+    machine.end()
 
 
 # --- recovery sequence
@@ -87,96 +87,96 @@ def test_basic_failure_handler_usage(tmp_path: Path) -> None:
     state.close()
 
 
-def test_all_workers_stop_before_any_restarts(town: Town) -> None:
-    guard = town.running()
-    assert town.fail(guard, "b").kind is OutcomeKind.RECOVERED
-    asked = [said.split()[0] for said in guard.manager.asked]
+def test_all_workers_stop_before_any_restarts(machine: Machine) -> None:
+    guard = machine.running()
+    assert machine.fail(guard, "b").kind is OutcomeKind.RECOVERED
+    asked = [reported.split()[0] for reported in guard.manager.asked]
     assert asked == ["stop"] * 3 + ["start"] * 3
     assert not guard.failures.in_progress
     assert [outcome.failed for outcome in guard.failures.history] == [("b",)]
 
 
-def test_without_stop_all_only_the_failed_worker_restarts(town: Town) -> None:
-    guard = town.running(**ALONE)
-    assert town.fail(guard, "b").restarted == ("b",)
+def test_without_stop_all_only_the_failed_worker_restarts(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
+    assert machine.fail(guard, "b").restarted == ("b",)
     assert guard.manager.asked == ["stop b", "start b"]
-    assert town.world.stops == {}
+    assert machine.world.stops == {}
 
 
-def test_simultaneous_failures_cause_one_recovery(town: Town) -> None:
-    guard = town.running()
-    outcome = town.fail(guard, "a", "c")
+def test_simultaneous_failures_cause_one_recovery(machine: Machine) -> None:
+    guard = machine.running()
+    outcome = machine.fail(guard, "a", "c")
     assert (outcome.failed, outcome.restarted) == (("a", "c"), ("a", "b", "c"))
-    assert town.world.starts == {"a": 1, "b": 1, "c": 1}
+    assert machine.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_failure_during_the_stop_phase_joins_the_recovery(town: Town) -> None:
-    guard = town.running(**ALONE)
+def test_failure_during_the_stop_phase_joins_the_recovery(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
 
     def die_too(worker_id: str) -> None:
-        if worker_id == "a" and "b" in town.world.living:
-            town.world.end("b")
+        if worker_id == "a" and "b" in machine.world.living:
+            machine.world.end("b")
             call_with_timeout(lambda: guard.failures.handle_failure(["b"]), 10.0)
 
     guard.manager.on_stop = die_too
-    outcome = town.fail(guard, "a")
+    outcome = machine.fail(guard, "a")
     assert (outcome.failed, outcome.restarted) == (("a", "b"), ("a", "b"))
     assert len(guard.failures.history) == 1
 
 
 @pytest.mark.parametrize(
-    ("settings", "chains", "starts"),
-    [({}, [("b", "a")], {"a": 2, "b": 2, "c": 2}), (ALONE, [("b",), ("a",)], {"a": 1, "b": 1})],
-    ids=["all stop once more", "the next chain"],
+    ("settings", "recoveries", "starts"),
+    [({}, [("b", "a")], {"a": 2, "b": 2, "c": 2}), (NO_STOP_ALL, [("b",), ("a",)], {"a": 1, "b": 1})],
+    ids=["all workers stop again", "a separate recovery"],
 )
 def test_failure_during_the_start_phase_is_recovered(
-    town: Town, settings: dict[str, Any], chains: list[Any], starts: dict[str, int]
+    machine: Machine, settings: dict[str, Any], recoveries: list[Any], starts: dict[str, int]
 ) -> None:
-    guard = town.running(**settings)
+    guard = machine.running(**settings)
 
     def crash(worker_id: str) -> None:
         guard.manager.on_start = lambda worker_id: None
-        town.world.end("a")
+        machine.world.end("a")
         call_with_timeout(lambda: guard.failures.handle_failure(["a"]), 10.0)
 
     guard.manager.on_start = crash
-    town.fail(guard, "b")
-    assert [outcome.failed for outcome in guard.failures.history] == chains
-    assert set(town.world.living) == set("abc")
-    assert town.world.starts == starts
+    machine.fail(guard, "b")
+    assert [outcome.failed for outcome in guard.failures.history] == recoveries
+    assert set(machine.world.living) == set("abc")
+    assert machine.world.starts == starts
     assert guard.state.get_worker_state("b")["restarts"] == 1
 
 
-def test_a_worker_that_hangs_is_stopped_and_started(town: Town) -> None:
-    guard = town.running(**ALONE)
-    before = town.world.living["b"].pid
+def test_a_worker_that_hangs_is_stopped_and_started(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
+    before = machine.world.living["b"].pid
     assert guard.failures.handle_failure(["b"]).restarted == ("b",)
-    assert town.world.living["b"].pid != before
+    assert machine.world.living["b"].pid != before
 
 
-def test_only_the_hung_worker_is_stopped_with_the_watchdog_reason(town: Town) -> None:
-    guard = town.running()
+def test_only_the_hung_worker_is_stopped_with_the_watchdog_reason(machine: Machine) -> None:
+    guard = machine.running()
     why = "no heartbeat for 10.0 s"
     assert guard.failures.handle_failure(["b", "c"], hung={"b": why})
     stopped = Stop(StopReason.RECOVERY)
     assert guard.manager.reasons == {"a": stopped, "b": Stop(StopReason.WATCHDOG, why), "c": stopped}
-    assert town.fail(guard, "a")
+    assert machine.fail(guard, "a")
     assert guard.manager.reasons == {"a": stopped, "b": stopped, "c": stopped}
 
 
-def test_hang_during_the_stop_phase_keeps_the_watchdog_reason(town: Town) -> None:
-    guard = town.running(**ALONE)
+def test_hang_during_the_stop_phase_keeps_the_watchdog_reason(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
 
     def hang(worker_id: str) -> None:
         guard.manager.on_stop = lambda worker_id: None
         guard.failures.report_failure(["b"], hung={"b": "no heartbeat"})
 
     guard.manager.on_stop = hang
-    assert town.fail(guard, "a").failed == ("a", "b")
+    assert machine.fail(guard, "a").failed == ("a", "b")
     assert guard.manager.reasons["b"] == Stop(StopReason.WATCHDOG, "no heartbeat")
 
 
-def test_hang_during_the_checkpoint_hook_keeps_the_watchdog_reason(town: Town) -> None:
+def test_hang_during_the_checkpoint_hook_keeps_the_watchdog_reason(machine: Machine) -> None:
     class Checkpoints:
         def before_stop(self, worker_ids: Sequence[str]) -> None:
             guard.failures.handle_failure(["b"], hung={"b": "no heartbeat"})
@@ -184,109 +184,109 @@ def test_hang_during_the_checkpoint_hook_keeps_the_watchdog_reason(town: Town) -
         def after_restart(self, worker_ids: Sequence[str]) -> None:
             pass
 
-    guard = town.running(checkpoint=Checkpoints())
-    assert town.fail(guard, "a").failed == ("a", "b")
+    guard = machine.running(checkpoint=Checkpoints())
+    assert machine.fail(guard, "a").failed == ("a", "b")
     assert guard.manager.reasons["b"] == Stop(StopReason.WATCHDOG, "no heartbeat")
 
 
-def test_a_report_of_a_process_that_was_replaced_since_is_dropped(town: Town) -> None:
-    guard = town.running()
-    before = town.world.living["b"].pid
+def test_a_report_of_a_process_that_was_replaced_since_is_dropped(machine: Machine) -> None:
+    guard = machine.running()
+    before = machine.world.living["b"].pid
     guard.failures.restart(["b"])
-    town.world.starts.clear()
+    machine.world.starts.clear()
     outcome = guard.failures.handle_failure(["b"], pids={"b": before})
     assert outcome.kind is OutcomeKind.NOTHING_TO_DO
-    assert town.world.starts == {}
+    assert machine.world.starts == {}
 
 
-def test_failure_report_is_ignored_during_the_restart_delay(town: Town) -> None:
-    guard = town.running(**ALONE)
-    town.fail(guard, "b")
-    town.fail(guard, "b")
+def test_failure_report_is_ignored_during_the_restart_delay(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
+    machine.fail(guard, "b")
+    machine.fail(guard, "b")
     assert guard.manager.get_worker_status("b").state is WorkerState.WAITING
     assert guard.failures.handle_failure(["b"]).kind is OutcomeKind.NOTHING_TO_DO
 
 
-def test_without_auto_recovery_no_worker_is_stopped_or_started(town: Town) -> None:
-    guard = town.running(enable_auto_recovery=False)
-    outcome = town.fail(guard, "b")
+def test_without_auto_recovery_no_worker_is_stopped_or_started(machine: Machine) -> None:
+    guard = machine.running(enable_auto_recovery=False)
+    outcome = machine.fail(guard, "b")
     assert not outcome
     assert outcome.kind is OutcomeKind.DISABLED
     assert guard.manager.asked == []
 
 
 def test_without_auto_recovery_a_clean_exit_is_not_logged_as_a_failure(
-    town: Town, caplog: pytest.LogCaptureFixture
+    machine: Machine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    guard = town.running(enable_auto_recovery=False)
-    town.world.end("b", WorkerState.FINISHED)
+    guard = machine.running(enable_auto_recovery=False)
+    machine.world.end("b", WorkerState.FINISHED)
     assert guard.failures.handle_end(["b"]).kind is OutcomeKind.DISABLED
     assert "b exited successfully; enable_auto_recovery is off" in caplog.text
     assert "failed" not in caplog.text
 
 
-def test_errors_name_the_unknown_workers(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    guard = town.running(**ALONE)
+def test_errors_name_the_unknown_workers(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
+    guard = machine.running(**NO_STOP_ALL)
     with pytest.raises(UsageError, match="failed_workers: 'x', 'y': not registered"):
         guard.failures.handle_failure(["x", "y"])
     with pytest.raises(UsageError, match="no worker 'x'; known workers: a, b, c"):
         guard.failures.start(["x"])
     # The unknown ID does not prevent the recovery of the known worker.
-    assert town.fail(guard, "a", "x").restarted == ("a",)
+    assert machine.fail(guard, "a", "x").restarted == ("a",)
     assert "'x'" in caplog.text
     assert guard.failures.handle_failure([]).kind is OutcomeKind.NOTHING_TO_DO
 
 
-def test_dependencies_start_first(town: Town) -> None:
+def test_dependencies_start_first(machine: Machine) -> None:
     configs = by_id(worker("a", depends_on=["b"]), worker("b", depends_on=["c"]), worker("c"), worker("d"))
-    guard = town.guard(configs)
+    guard = machine.guard(configs)
     guard.failures.resume(configs)
     assert guard.manager.asked == ["start c", "start d", "start b", "start a"]
     guard.manager.asked.clear()
-    town.fail(guard, "c")
+    machine.fail(guard, "c")
     assert guard.manager.asked[4:] == ["start c", "start d", "start b", "start a"]
 
 
-def test_a_dependent_waits_for_the_delayed_start_of_its_dependency(town: Town) -> None:
+def test_a_dependent_waits_for_the_delayed_start_of_its_dependency(machine: Machine) -> None:
     configs = by_id(worker("a", depends_on=["b"]), worker("b", restart_delay=8.0), worker("c"))
-    guard = town.running(configs)
-    town.fail(guard, "b")
-    began = town.world.now
+    guard = machine.running(configs)
+    machine.fail(guard, "b")
+    began = machine.world.now
     seen: dict[str, float] = {}
-    guard.manager.on_start = lambda worker_id: seen.update({worker_id: town.world.now - began})
-    town.fail(guard, "b")
+    guard.manager.on_start = lambda worker_id: seen.update({worker_id: machine.world.now - began})
+    machine.fail(guard, "b")
     assert seen == {"c": 0.0, "b": pytest.approx(8.0, abs=0.1), "a": pytest.approx(8.0, abs=0.1)}
 
 
 def test_dependent_that_starts_with_unready_dependencies_is_logged_once(
-    town: Town, caplog: pytest.LogCaptureFixture
+    machine: Machine, caplog: pytest.LogCaptureFixture
 ) -> None:
     slow = worker("c", restart_delay=8.0, start_period=9.0)
     configs = by_id(worker("a", depends_on=["b", "c"]), worker("b", start_period=1.0), slow)
-    guard = town.running(configs)
+    guard = machine.running(configs)
     starting = guard.manager.get_worker_status
     guard.manager.get_worker_status = lambda w: (  # type: ignore[method-assign]
         replace(starting(w), state=WorkerState.STARTING)
-        if w in ("b", "c") and w in town.world.living
+        if w in ("b", "c") and w in machine.world.living
         else starting(w)
     )
     caplog.clear()
-    town.fail(guard, "a")
-    assert set(town.world.living) == {"a", "b", "c"}
-    [said] = [record.message for record in caplog.records if "depends_on" in record.message]
-    assert "b, c" in said
+    machine.fail(guard, "a")
+    assert set(machine.world.living) == {"a", "b", "c"}
+    [reported] = [record.message for record in caplog.records if "depends_on" in record.message]
+    assert "b, c" in reported
 
 
 # --- tasks
 
 
-def test_a_failed_worker_restarts_with_its_own_tasks(town: Town) -> None:
-    guard = town.running()
+def test_a_failed_worker_restarts_with_its_own_tasks(machine: Machine) -> None:
+    guard = machine.running()
     guard.state.add_task("more", payload={"shard": 7}, worker_id="b")
-    town.fail(guard, "b")
-    process = town.world.living["b"]
+    machine.fail(guard, "b")
+    process = machine.world.living["b"]
     assert process.tasks == ("tb", "more")
-    path = tasks_path(town.path, "b")
+    path = tasks_path(machine.path, "b")
     assert process.environment["PROCGUARD_TASKS_FILE"] == str(path)
     assert path.read_text(encoding="utf-8").count("task_id") == 2
     assert '"shard": 7' in path.read_text(encoding="utf-8")
@@ -298,396 +298,404 @@ def test_state_files_in_one_directory_have_separate_task_files() -> None:
     assert tasks_path(Path("run/job"), "a") == Path("run/job.d/tasks/a.json")
 
 
-def test_tasks_move_to_the_least_loaded_worker_and_the_failed_one_stays_down(town: Town) -> None:
-    guard = town.running(**MOVES)
+def test_tasks_move_to_the_least_loaded_worker_and_the_failed_one_stays_down(machine: Machine) -> None:
+    guard = machine.running(**REASSIGN)
     guard.state.add_task("more", worker_id="b")
-    outcome = town.fail(guard, "a")
+    outcome = machine.fail(guard, "a")
     assert outcome.kind is OutcomeKind.DEGRADED
     assert outcome.left_out == (("a", "its tasks were reassigned to c"),)
     assert guard.state.tasks_of("c") == ["ta", "tc"]
-    assert town.world.holders() == {"tb": ["b"], "more": ["b"], "tc": ["c"], "ta": ["c"]}
+    assert machine.world.holders() == {"tb": ["b"], "more": ["b"], "tc": ["c"], "ta": ["c"]}
     assert guard.failures.start(["a"]) == {"a": True}
-    assert town.world.living["a"].tasks == ()
+    assert machine.world.living["a"].tasks == ()
     assert guard.state.get_worker_state("a")["left_out"] == ""
 
 
-def test_worker_that_receives_a_task_is_restarted_without_stop_all(town: Town) -> None:
-    guard = town.running(**MOVES, **ALONE)
-    town.fail(guard, "c")
+def test_worker_that_receives_a_task_is_restarted_without_stop_all(machine: Machine) -> None:
+    guard = machine.running(**REASSIGN, **NO_STOP_ALL)
+    machine.fail(guard, "c")
     assert guard.manager.asked == ["stop a", "stop c", "start a"]
-    assert town.world.living["a"].tasks == ("ta", "tc")
+    assert machine.world.living["a"].tasks == ("ta", "tc")
 
 
-def test_a_worker_without_tasks_restarts_even_if_tasks_may_move(town: Town) -> None:
-    guard = town.running(by_id(worker("a"), worker("b")), **MOVES)
-    assert town.fail(guard, "a").restarted == ("a", "b")
+def test_a_worker_without_tasks_restarts_even_if_tasks_may_move(machine: Machine) -> None:
+    guard = machine.running(by_id(worker("a"), worker("b")), **REASSIGN)
+    assert machine.fail(guard, "a").restarted == ("a", "b")
 
 
-def test_failed_workers_keep_their_tasks_if_no_worker_is_healthy(town: Town) -> None:
-    guard = town.running(**MOVES)
-    outcome = town.fail(guard, "a", "b", "c")
+def test_failed_workers_keep_their_tasks_if_no_worker_is_healthy(machine: Machine) -> None:
+    guard = machine.running(**REASSIGN)
+    outcome = machine.fail(guard, "a", "b", "c")
     assert (outcome.moves, outcome.restarted) == ((), ("a", "b", "c"))
-    assert town.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
+    assert machine.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
 
 
-def test_tasks_are_queued_for_the_next_start_if_no_worker_remains(town: Town) -> None:
-    guard = town.running(named("ab", restart="never"), **MOVES, **ALONE)
-    town.fail(guard, "a", "b")
+def test_tasks_are_queued_for_the_next_start_if_no_worker_remains(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("ab", restart="never"), **REASSIGN, **NO_STOP_ALL)
+    machine.fail(guard, "a", "b")
     assert guard.state.task_queue() == ["ta", "tb"]
     guard.failures.start(["b"])
-    assert town.world.living["b"].tasks == ("ta", "tb")
+    assert machine.world.living["b"].tasks == ("ta", "tb")
     assert guard.state.task_queue() == []
 
 
-def test_tasks_of_a_removed_worker_go_to_the_next_recovered_worker(town: Town) -> None:
-    guard = town.running(named("ab"), **ALONE)
+def test_tasks_of_a_removed_worker_go_to_the_next_recovered_worker(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("ab"), **NO_STOP_ALL)
     guard.state.add_task("left", worker_id="gone")
     guard.state.forget_worker("gone")
     guard.state.full = True
-    town.fail(guard, "a")
+    machine.fail(guard, "a")
     assert guard.state.task_queue() == ["left"], "no task moves while the disk is full"
     guard.state.full = False
-    town.fail(guard, "b")
-    assert town.world.living["b"].tasks == ("tb", "left")
+    machine.fail(guard, "b")
+    assert machine.world.living["b"].tasks == ("tb", "left")
     assert guard.state.task_queue() == []
 
 
-def test_user_queued_tasks_are_not_assigned_by_a_recovery(town: Town) -> None:
-    guard = town.running()
+def test_user_queued_tasks_are_not_assigned_by_a_recovery(machine: Machine) -> None:
+    guard = machine.running()
     guard.state.enqueue_task("later")
-    town.fail(guard, "a")
+    machine.fail(guard, "a")
     assert guard.state.task_queue() == ["later"]
-    assert "later" not in town.world.holders()
+    assert "later" not in machine.world.holders()
 
 
-def test_tasks_do_not_move_while_the_disk_is_full(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    guard = town.running(**MOVES)
+def test_tasks_do_not_move_while_the_disk_is_full(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
+    guard = machine.running(**REASSIGN)
     guard.state.full = True
-    outcome = town.fail(guard, "a")
+    outcome = machine.fail(guard, "a")
     assert (outcome.kind, outcome.moves) == (OutcomeKind.RECOVERED, ())
-    assert town.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
+    assert machine.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
     assert "not reassigned" in caplog.text
 
 
-def test_tasks_too_large_for_the_environment_are_passed_only_by_file(town: Town) -> None:
-    guard = town.running()
+def test_tasks_too_large_for_the_environment_are_passed_only_by_file(machine: Machine) -> None:
+    guard = machine.running()
     guard.state._auto_save = False  # Avoids 6000 writes.
     for number in range(6000):
         guard.state.add_task(f"a task with quite a long name {number}", worker_id="b")
     guard.state._auto_save = True
-    town.fail(guard, "b")
-    environment = town.world.living["b"].environment
+    machine.fail(guard, "b")
+    environment = machine.world.living["b"].environment
     assert "PROCGUARD_TASKS" not in environment
-    assert tasks_path(town.path, "b").read_text(encoding="utf-8").count("task_id") == 6001
+    assert tasks_path(machine.path, "b").read_text(encoding="utf-8").count("task_id") == 6001
 
 
 # --- restarts
 
 
-def test_restarts_back_off_until_the_restart_limit(town: Town) -> None:
-    guard = town.running(named("ab", max_restarts=3, restart_delay=2.0))
+def test_restarts_back_off_until_the_restart_limit(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("ab", max_restarts=3, restart_delay=2.0))
     delays = []
     for _ in range(3):
-        began = town.world.now
-        town.fail(guard, "a")
-        while "a" not in town.world.living:
+        began = machine.world.now
+        machine.fail(guard, "a")
+        while "a" not in machine.world.living:
             guard.advance(0.25)
-        delays.append(town.world.now - began)
+        delays.append(machine.world.now - began)
     assert delays == [0.0, 2.0, 4.0]
-    outcome = town.fail(guard, "a")
+    outcome = machine.fail(guard, "a")
     assert (outcome.kind, outcome.exit_code) == (OutcomeKind.GAVE_UP, EXIT_GAVE_UP)
     assert outcome.reason == "a failed again after 3 restarts within 300 s (max_restarts)"
-    assert town.world.living == {}
+    assert machine.world.living == {}
     assert guard.failures.handle_failure(["b"]).kind is OutcomeKind.GAVE_UP
     assert guard.failures.gave_up is not None
     assert guard.failures.gave_up.reason == outcome.reason
 
 
-def test_restarts_of_healthy_workers_do_not_count_toward_their_limit(town: Town) -> None:
-    guard = town.running(named("ab", max_restarts=2))
+def test_restarts_of_healthy_workers_do_not_count_toward_their_limit(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("ab", max_restarts=2))
     for victim in ("a", "b", "a", "b"):
-        assert town.fail(guard, victim).kind is OutcomeKind.RECOVERED
+        assert machine.fail(guard, victim).kind is OutcomeKind.RECOVERED
         guard.advance(5.0)
     assert guard.state.get_worker_state("b")["restarts"] == 2
 
 
-def test_stable_uptime_resets_the_restart_limit(town: Town) -> None:
-    guard = town.running(named("a", max_restarts=1, restart_window=100.0))
+def test_stable_uptime_resets_the_restart_limit(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("a", max_restarts=1, restart_window=100.0))
     for _ in range(4):
-        assert town.fail(guard, "a").kind is OutcomeKind.RECOVERED
-        assert "a" in town.world.living
+        assert machine.fail(guard, "a").kind is OutcomeKind.RECOVERED
+        assert "a" in machine.world.living
         guard.advance(100.0)
 
 
-def test_without_stop_all_only_the_worker_at_its_restart_limit_stays_down(town: Town) -> None:
-    guard = town.running(named("ab", max_restarts=0), **ALONE)
-    outcome = town.fail(guard, "a")
+def test_without_stop_all_only_the_worker_at_its_restart_limit_stays_down(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("ab", max_restarts=0), **NO_STOP_ALL)
+    outcome = machine.fail(guard, "a")
     assert outcome.kind is OutcomeKind.DEGRADED
     assert outcome.left_out == (("a", "failed, and restarts are disabled (max_restarts 0)"),)
     assert guard.state.get_worker_state("a")["exhausted"]
-    assert set(town.world.living) == {"b"}
+    assert set(machine.world.living) == {"b"}
     guard.failures.start(["a"])
-    assert set(town.world.living) == {"a", "b"}
+    assert set(machine.world.living) == {"a", "b"}
     assert not guard.state.get_worker_state("a")["exhausted"]
 
 
-def test_restart_never_leaves_the_failed_worker_stopped(town: Town) -> None:
-    guard = town.running(by_id(worker("a", restart="never"), worker("b")))
-    outcome = town.fail(guard, "a")
+def test_restart_never_leaves_the_failed_worker_stopped(machine: Machine) -> None:
+    guard = machine.running(by_id(worker("a", restart="never"), worker("b")))
+    outcome = machine.fail(guard, "a")
     assert outcome.left_out == (("a", "configured with restart: never"),)
-    assert set(town.world.living) == {"b"}
+    assert set(machine.world.living) == {"b"}
 
 
-def test_restart_always_reruns_only_that_worker_after_a_clean_exit(town: Town) -> None:
-    guard = town.running()
-    town.world.end("a", WorkerState.FINISHED)
+def test_restart_always_reruns_only_that_worker_after_a_clean_exit(machine: Machine) -> None:
+    guard = machine.running()
+    machine.world.end("a", WorkerState.FINISHED)
     assert guard.failures.handle_end(["a"]).restarted == ("a",)
     assert guard.manager.asked == ["stop a", "start a"]
-    town.world.end("a", WorkerState.FINISHED)
+    machine.world.end("a", WorkerState.FINISHED)
     guard.failures.handle_end(["a"])
     assert guard.manager.get_worker_status("a").state is WorkerState.WAITING
 
 
-def test_clean_exit_during_a_recovery_does_not_stop_other_workers(town: Town) -> None:
+def test_clean_exit_during_a_recovery_does_not_stop_other_workers(machine: Machine) -> None:
     slow = worker("b", restart_delay=8.0)
     configs = by_id(worker("a", depends_on=["b"]), slow, worker("h", restart="always"))
-    guard = town.running(configs)
-    town.fail(guard, "b")
-    town.world.starts.clear()
+    guard = machine.running(configs)
+    machine.fail(guard, "b")
+    machine.world.starts.clear()
 
     def finish(worker_id: str) -> None:
         guard.manager.on_start = lambda worker_id: None
-        town.world.end("h", WorkerState.FINISHED)
+        machine.world.end("h", WorkerState.FINISHED)
         call_with_timeout(lambda: guard.failures.handle_end(["h"]), 10.0)
 
     guard.manager.on_start = finish
-    town.fail(guard, "b")  # Worker "a" waits 8 s for "b".
+    machine.fail(guard, "b")  # Worker "a" waits 8 s for "b".
     assert [outcome.failed for outcome in guard.failures.history] == [("b",), ("b",), ("h",)]
-    assert town.world.starts == {"a": 1, "b": 1, "h": 2}
+    assert machine.world.starts == {"a": 1, "b": 1, "h": 2}
 
 
-def test_restart_always_worker_is_started_only_once_by_a_recovery(town: Town) -> None:
-    guard = town.running(named("a", restart="always") | named("b"))
-    town.world.end("a", WorkerState.FINISHED)
-    assert town.fail(guard, "b").restarted == ("a", "b")
+def test_restart_always_worker_is_started_only_once_by_a_recovery(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("a", restart="always") | workers_with_tasks("b"))
+    machine.world.end("a", WorkerState.FINISHED)
+    assert machine.fail(guard, "b").restarted == ("a", "b")
     assert guard.failures.handle_end(["a"]).kind is OutcomeKind.NOTHING_TO_DO
-    assert town.world.starts == {"a": 1, "b": 1}
+    assert machine.world.starts == {"a": 1, "b": 1}
 
 
-def test_failure_during_a_rerun_after_a_clean_exit_gets_its_own_recovery(town: Town) -> None:
-    guard = town.running(named("a", restart="always") | named("bc"))
+def test_failure_during_a_rerun_after_a_clean_exit_gets_its_own_recovery(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("a", restart="always") | workers_with_tasks("bc"))
 
     def crash(worker_id: str) -> None:
         guard.manager.on_stop = lambda worker_id: None
-        town.world.end("b")
+        machine.world.end("b")
         call_with_timeout(lambda: guard.failures.handle_failure(["b"]), 10.0)
 
     guard.manager.on_stop = crash
-    town.world.end("a", WorkerState.FINISHED)
+    machine.world.end("a", WorkerState.FINISHED)
     guard.failures.handle_end(["a"])
     assert [outcome.failed for outcome in guard.failures.history] == [("a",), ("b",)]
-    assert town.world.starts == {"a": 2, "b": 1, "c": 1}
+    assert machine.world.starts == {"a": 2, "b": 1, "c": 1}
 
 
-def test_recovery_does_not_restart_finished_workers(town: Town) -> None:
-    guard = town.running()
-    town.world.end("a", WorkerState.FINISHED)
-    assert town.fail(guard, "b").restarted == ("b", "c")
+def test_recovery_does_not_restart_finished_workers(machine: Machine) -> None:
+    guard = machine.running()
+    machine.world.end("a", WorkerState.FINISHED)
+    assert machine.fail(guard, "b").restarted == ("b", "c")
 
 
 # --- attempts, timeouts and failed recoveries
 
 
-def test_failed_start_is_retried_up_to_max_recovery_attempts(town: Town) -> None:
-    guard = town.running(max_recovery_attempts=3)
+def test_failed_start_is_retried_up_to_max_recovery_attempts(machine: Machine) -> None:
+    guard = machine.running(max_recovery_attempts=3)
     guard.manager.unstartable = {"b"}
-    outcome = town.fail(guard, "b")
+    outcome = machine.fail(guard, "b")
     assert (outcome.kind, outcome.attempts, outcome.exit_code) == (OutcomeKind.GAVE_UP, 3, EXIT_GAVE_UP)
     assert outcome.reason == "b could not be started; reached max_recovery_attempts (3)"
     assert guard.manager.asked.count("start b") == 3
-    assert town.world.starts == {"a": 1, "c": 1}
-    assert town.world.living == {}
+    assert machine.world.starts == {"a": 1, "c": 1}
+    assert machine.world.living == {}
 
 
 @pytest.mark.parametrize(
     ("settings", "kind", "living"),
     [
         ({}, OutcomeKind.GAVE_UP, set()),
-        (ALONE, OutcomeKind.DEGRADED, {"a", "c"}),
+        (NO_STOP_ALL, OutcomeKind.DEGRADED, {"a", "c"}),
         ({"enable_auto_recovery": False}, OutcomeKind.DISABLED, {"a", "c"}),
     ],
 )
 def test_failed_initial_start_counts_as_a_failure(
-    town: Town, settings: dict[str, Any], kind: OutcomeKind, living: set[str]
+    machine: Machine, settings: dict[str, Any], kind: OutcomeKind, living: set[str]
 ) -> None:
-    guard = town.guard(**settings)
+    guard = machine.guard(**settings)
     guard.manager.unstartable = {"b"}
     outcome = guard.failures.resume(ABC)
     assert (outcome.kind, outcome.failed) == (kind, ("b",))
     assert bool(outcome) == (kind is OutcomeKind.DEGRADED)
     if kind is not OutcomeKind.GAVE_UP:
         assert outcome.left_out == (("b", "could not be started"),)
-    assert set(town.world.living) == living
+    assert set(machine.world.living) == living
 
 
-def test_failed_initial_start_is_retried(town: Town) -> None:
-    guard = town.guard(**ALONE)
+def test_failed_initial_start_is_retried(machine: Machine) -> None:
+    guard = machine.guard(**NO_STOP_ALL)
     guard.manager.unstartable = {"b"}
     guard.manager.on_start = lambda worker_id: guard.manager.unstartable.clear() if worker_id == "c" else None
     outcome = guard.failures.resume(ABC)
     assert (outcome.kind, outcome.failed, outcome.restarted) == (OutcomeKind.RECOVERED, ("b",), ("b",))
-    assert set(town.world.living) == {"a", "b", "c"}
+    assert set(machine.world.living) == {"a", "b", "c"}
 
 
-def test_without_stop_all_others_continue_if_a_worker_cannot_start(town: Town) -> None:
-    guard = town.running(**ALONE)
+def test_without_stop_all_others_continue_if_a_worker_cannot_start(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
     guard.manager.unstartable = {"b"}
-    outcome = town.fail(guard, "b")
+    outcome = machine.fail(guard, "b")
     assert (outcome.kind, outcome.left_out) == (OutcomeKind.DEGRADED, (("b", "could not be started"),))
-    assert set(town.world.living) == {"a", "c"}
+    assert set(machine.world.living) == {"a", "c"}
 
 
-def test_start_that_fails_once_succeeds_on_the_second_attempt(town: Town) -> None:
-    guard = town.running()
+def test_start_that_fails_once_succeeds_on_the_second_attempt(machine: Machine) -> None:
+    guard = machine.running()
     guard.manager.unstartable = {"b"}
     guard.failures._clock.sleep = lambda s: guard.manager.unstartable.clear()
-    outcome = town.fail(guard, "b")
+    outcome = machine.fail(guard, "b")
     assert (outcome.kind, outcome.attempts) == (OutcomeKind.RECOVERED, 2)
-    assert town.world.starts == {"a": 1, "b": 1, "c": 1}
+    assert machine.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_tasks_do_not_move_if_the_failed_worker_cannot_be_killed(town: Town) -> None:
-    guard = town.running(**MOVES, **ALONE)
+def test_tasks_do_not_move_if_the_failed_worker_cannot_be_killed(machine: Machine) -> None:
+    guard = machine.running(**REASSIGN, **NO_STOP_ALL)
     guard.manager.unkillable = {"a"}
     outcome = guard.failures.handle_failure(["a"])
     assert (outcome.moves, outcome.left_out) == ((), (("a", "it could not be killed"),))
-    assert town.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
-    assert town.world.starts == {"b": 1}  # b was stopped to receive the task, and restarted without it
+    assert machine.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
+    assert machine.world.starts == {"b": 1}  # b was stopped to receive the task, and restarted without it
 
 
-def test_stop_all_recovery_fails_if_a_worker_cannot_be_killed(town: Town) -> None:
-    guard = town.running()
+def test_stop_all_recovery_fails_if_a_worker_cannot_be_killed(machine: Machine) -> None:
+    guard = machine.running()
     guard.manager.unkillable = {"c"}
-    outcome = town.fail(guard, "a")
+    outcome = machine.fail(guard, "a")
     assert outcome.reason == "c could not be stopped; reached max_recovery_attempts (3)"
-    assert set(town.world.living) == {"c"}
+    assert set(machine.world.living) == {"c"}
 
 
-def test_slow_stop_costs_one_attempt_and_the_recovery_continues(town: Town) -> None:
-    guard = town.running(recovery_timeout=20.0)
+def test_slow_stop_costs_one_attempt_and_the_recovery_continues(machine: Machine) -> None:
+    guard = machine.running(recovery_timeout=20.0)
     guard.manager.on_stop = lambda worker_id: guard.advance(10.0)
-    outcome = town.fail(guard, "b")
+    outcome = machine.fail(guard, "b")
     assert (outcome.kind, outcome.attempts) == (OutcomeKind.RECOVERED, 2)
-    assert town.world.starts == {"a": 1, "b": 1, "c": 1}
+    assert machine.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_recovery_fails_if_its_last_attempt_times_out(town: Town) -> None:
-    guard = town.running(recovery_timeout=20.0, max_recovery_attempts=1)
+def test_recovery_fails_if_its_last_attempt_times_out(machine: Machine) -> None:
+    guard = machine.running(recovery_timeout=20.0, max_recovery_attempts=1)
     guard.manager.on_stop = lambda worker_id: guard.advance(10.0)
-    outcome = town.fail(guard, "b")
+    outcome = machine.fail(guard, "b")
     assert outcome.reason == "took longer than recovery_timeout (20 s); reached max_recovery_attempts (1)"
-    assert town.world.living == {}
+    assert machine.world.living == {}
 
 
-@pytest.mark.parametrize("settings", [{}, ALONE])
+@pytest.mark.parametrize("settings", [{}, NO_STOP_ALL])
 def test_process_manager_exception_counts_as_a_failed_stop(
-    town: Town, settings: dict[str, Any], caplog: pytest.LogCaptureFixture
+    machine: Machine, settings: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
-    guard = town.running(**settings)
+    guard = machine.running(**settings)
 
     def raises(worker_id: str) -> None:
         guard.manager.on_stop = lambda worker_id: None
-        raise RuntimeError("a bug of ours")
+        raise RuntimeError("injected error")
 
     guard.manager.on_stop = raises
-    outcome = town.fail(guard, "a", "b")
+    outcome = machine.fail(guard, "a", "b")
     assert (outcome.kind, outcome.attempts) == (OutcomeKind.RECOVERED, 2)
-    assert "a bug of ours" in caplog.text
+    assert "injected error" in caplog.text
 
 
-class Quorum:
+class SlowQuorumAdapter:
     """A communication adapter whose workers become ready after ``ready_after_s`` of waiting."""
 
-    def __init__(self, town: Town, ready_after_s: float) -> None:
-        self.town = town
+    def __init__(self, machine: Machine, ready_after_s: float) -> None:
+        self.machine = machine
         self.ready_after_s = ready_after_s
         self.asked: list[tuple[str, ...]] = []
-        self.meanwhile: Callable[[], object] = lambda: None
+        self.on_wait: Callable[[], object] = lambda: None
 
     def environment(self, worker_id: str) -> dict[str, str]:
-        return {"WAY_BACK": worker_id}
+        return {"FROM_ADAPTER": worker_id}
 
     def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
         self.asked.append(tuple(worker_ids))
-        self.town.guards[-1].advance(timeout_s)
+        self.machine.guards[-1].advance(timeout_s)
         self.ready_after_s -= timeout_s
-        self.meanwhile()
+        self.on_wait()
         return self.ready_after_s <= 0
 
 
-def test_recovery_waits_for_the_quorum(town: Town) -> None:
-    quorum = Quorum(town, ready_after_s=0.0)
-    guard = town.running(adapter=quorum)
+def test_recovery_waits_for_the_quorum(machine: Machine) -> None:
+    quorum = SlowQuorumAdapter(machine, ready_after_s=0.0)
+    guard = machine.running(adapter=quorum)
     quorum.ready_after_s = 12.0
-    began = town.world.now
-    assert town.fail(guard, "b").kind is OutcomeKind.RECOVERED
-    assert town.world.now - began == 12.0
+    began = machine.world.now
+    assert machine.fail(guard, "b").kind is OutcomeKind.RECOVERED
+    assert machine.world.now - began == 12.0
     assert set(quorum.asked) == {("a", "b", "c")}
-    assert town.world.living["c"].environment["WAY_BACK"] == "c"
+    assert machine.world.living["c"].environment["FROM_ADAPTER"] == "c"
 
 
-def test_missing_quorum_restarts_all_workers_up_to_the_attempt_limit(town: Town) -> None:
-    guard = town.running(adapter=Quorum(town, 10_000.0), recovery_timeout=20.0, max_recovery_attempts=2)
-    outcome = town.fail(guard, "b")
+def test_missing_quorum_restarts_all_workers_up_to_the_attempt_limit(machine: Machine) -> None:
+    guard = machine.running(
+        adapter=SlowQuorumAdapter(machine, 10_000.0), recovery_timeout=20.0, max_recovery_attempts=2
+    )
+    outcome = machine.fail(guard, "b")
     why = "the workers were not ready within recovery_timeout (20 s); reached max_recovery_attempts (2)"
     assert (outcome.kind, outcome.reason) == (OutcomeKind.GAVE_UP, why)
-    assert town.world.starts == {"a": 2, "b": 2, "c": 2}
+    assert machine.world.starts == {"a": 2, "b": 2, "c": 2}
     # A second attempt does not count as a second failure.
     assert guard.state.get_worker_state("b")["restarts"] == 1
     assert 40.0 <= outcome.duration_s <= 42.0
 
 
-def test_failure_during_the_quorum_wait_restarts_the_recovery(town: Town) -> None:
-    quorum = Quorum(town, 3.0)
-    guard = town.running(adapter=quorum)
+def test_failure_during_the_quorum_wait_restarts_the_recovery(machine: Machine) -> None:
+    quorum = SlowQuorumAdapter(machine, 3.0)
+    guard = machine.running(adapter=quorum)
 
     def crash() -> None:
-        quorum.meanwhile = lambda: None
-        town.world.end("a")
+        quorum.on_wait = lambda: None
+        machine.world.end("a")
         guard.failures.handle_failure(["a"])
 
-    quorum.ready_after_s, quorum.meanwhile = 3.0, crash
-    outcome = town.fail(guard, "b")
+    quorum.ready_after_s, quorum.on_wait = 3.0, crash
+    outcome = machine.fail(guard, "b")
     assert (outcome.kind, outcome.failed, outcome.attempts) == (OutcomeKind.RECOVERED, ("b", "a"), 1)
-    assert town.world.starts == {"a": 2, "b": 2, "c": 2}
+    assert machine.world.starts == {"a": 2, "b": 2, "c": 2}
     assert guard.state.get_worker_state("b")["restarts"] == 1
 
 
 @pytest.mark.parametrize("may_restart", [True, False])
 def test_clean_exit_during_the_quorum_wait_is_handled_in_the_same_recovery(
-    town: Town, may_restart: bool
+    machine: Machine, may_restart: bool
 ) -> None:
-    quorum = Quorum(town, 0.0)
-    always = named("a", restart="always", max_restarts=5 if may_restart else 0)
-    guard = town.running(always | named("bc"), adapter=quorum)
+    quorum = SlowQuorumAdapter(machine, 0.0)
+    always = workers_with_tasks("a", restart="always", max_restarts=5 if may_restart else 0)
+    guard = machine.running(always | workers_with_tasks("bc"), adapter=quorum)
 
     def finish() -> None:
-        quorum.meanwhile = lambda: None
-        town.world.end("a", WorkerState.FINISHED)
+        quorum.on_wait = lambda: None
+        machine.world.end("a", WorkerState.FINISHED)
         call_with_timeout(lambda: guard.failures.handle_end(["a"]), 10.0)
 
-    quorum.ready_after_s, quorum.meanwhile = 3.0, finish
-    began = town.world.now
-    outcome = town.fail(guard, "b")
-    assert (outcome.attempts, town.world.now - began) == (1, 3.0)
+    quorum.ready_after_s, quorum.on_wait = 3.0, finish
+    began = machine.world.now
+    outcome = machine.fail(guard, "b")
+    assert (outcome.attempts, machine.world.now - began) == (1, 3.0)
     if may_restart:
-        assert (outcome.kind, town.world.starts["a"], quorum.asked[-1]) == ("recovered", 2, ("a", "b", "c"))
+        assert (outcome.kind, machine.world.starts["a"], quorum.asked[-1]) == (
+            "recovered",
+            2,
+            ("a", "b", "c"),
+        )
         assert guard.state.get_worker_state("a")["restarts"] == 1
     else:
         assert (outcome.kind, outcome.restarted, quorum.asked[-1]) == ("degraded", ("b", "c"), ("b", "c"))
         assert [worker_id for worker_id, _ in outcome.left_out] == ["a"]
-    assert (town.world.starts["b"], town.world.starts["c"]) == (1, 1), "nobody is stopped for it"
-    assert len(guard.failures.history) == 1, "no chain of its own follows"
+    assert (machine.world.starts["b"], machine.world.starts["c"]) == (1, 1), (
+        "a clean exit stops no other worker"
+    )
+    assert len(guard.failures.history) == 1, "no separate recovery follows"
 
 
 class RaisingHooks:
@@ -701,13 +709,15 @@ class RaisingHooks:
         raise OSError("no lighthouse")
 
 
-def test_adapter_exceptions_do_not_block_the_recovery(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    guard = town.running(adapter=RaisingHooks(), checkpoint=RaisingHooks())
-    assert town.fail(guard, "b").kind is OutcomeKind.RECOVERED
+def test_adapter_exceptions_do_not_block_the_recovery(
+    machine: Machine, caplog: pytest.LogCaptureFixture
+) -> None:
+    guard = machine.running(adapter=RaisingHooks(), checkpoint=RaisingHooks())
+    assert machine.fail(guard, "b").kind is OutcomeKind.RECOVERED
     assert all(text in caplog.text for text in ("no space for a checkpoint", "model", "no lighthouse"))
 
 
-def test_hanging_hook_times_out(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+def test_hanging_hook_times_out(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
     over = threading.Event()
 
     class Hanging(RaisingHooks):
@@ -717,88 +727,88 @@ def test_hanging_hook_times_out(town: Town, caplog: pytest.LogCaptureFixture) ->
         def after_restart(self, worker_ids: Sequence[str]) -> None:
             pass
 
-    guard = town.running(checkpoint=Hanging(), recovery_timeout=0.1)
-    assert town.fail(guard, "b").kind is OutcomeKind.RECOVERED
+    guard = machine.running(checkpoint=Hanging(), recovery_timeout=0.1)
+    assert machine.fail(guard, "b").kind is OutcomeKind.RECOVERED
     assert "before_stop timed out" in caplog.text
     over.set()
 
 
-def test_a_hook_may_report_a_failure_but_not_start_a_worker(town: Town) -> None:
-    said: list[Any] = []
+def test_a_hook_may_report_a_failure_but_not_start_a_worker(machine: Machine) -> None:
+    reported: list[Any] = []
 
     class Hook(RaisingHooks):
         def before_stop(self, worker_ids: Sequence[str]) -> None:
-            town.world.end("c")
-            said.append(guard.failures.handle_failure(["c"]))
+            machine.world.end("c")
+            reported.append(guard.failures.handle_failure(["c"]))
             with pytest.raises(UsageError, match="from another thread"):
                 guard.failures.start(["a"])
 
-    guard = town.running(checkpoint=Hook())
-    outcome = town.fail(guard, "b")
+    guard = machine.running(checkpoint=Hook())
+    outcome = machine.fail(guard, "b")
     assert outcome.failed == ("b", "c")
-    assert [answer.kind for answer in said] == [OutcomeKind.JOINED]
+    assert [answer.kind for answer in reported] == [OutcomeKind.JOINED]
 
 
 # --- operator commands
 
 
-def test_stopped_worker_stays_stopped_across_recoveries_and_guard_restarts(town: Town) -> None:
-    guard = town.running()
+def test_stopped_worker_stays_stopped_across_recoveries_and_guard_restarts(machine: Machine) -> None:
+    guard = machine.running()
     assert guard.failures.stop(["c"]) == {"c": True}
     assert guard.failures.stop("c") == {"c": True}
-    town.fail(guard, "b")
-    assert set(town.world.living) == {"a", "b"}
-    guard = town.guard()
+    machine.fail(guard, "b")
+    assert set(machine.world.living) == {"a", "b"}
+    guard = machine.guard()
     guard.failures.resume(ABC)
-    assert set(town.world.living) == {"a", "b"}
+    assert set(machine.world.living) == {"a", "b"}
     assert guard.failures.handle_failure(["c"]).kind is OutcomeKind.NOTHING_TO_DO
     assert guard.failures.start(["c", "a"]) == {"c": True, "a": True}
-    assert set(town.world.living) == {"a", "b", "c"}
+    assert set(machine.world.living) == {"a", "b", "c"}
 
 
 @pytest.mark.parametrize("when", ["on_stop", "on_start"])
-def test_operator_stop_during_a_recovery_is_honored(town: Town, when: str) -> None:
-    guard = town.running()
+def test_operator_stop_during_a_recovery_is_honored(machine: Machine, when: str) -> None:
+    guard = machine.running()
 
     def operator(worker_id: str) -> None:
         setattr(guard.manager, when, lambda worker_id: None)
         assert guard.failures.stop(["c"]) == {"c": True}
 
     setattr(guard.manager, when, operator)
-    assert town.fail(guard, "b").kind is OutcomeKind.RECOVERED
-    assert set(town.world.living) == {"a", "b"}
+    assert machine.fail(guard, "b").kind is OutcomeKind.RECOVERED
+    assert set(machine.world.living) == {"a", "b"}
 
 
-def test_next_guard_completes_an_interrupted_stop(town: Town) -> None:
-    guard = town.running()
+def test_next_guard_completes_an_interrupted_stop(machine: Machine) -> None:
+    guard = machine.running()
     guard.state.update_worker("c", wanted=False)
-    town.guard().failures.resume(ABC)
-    assert set(town.world.living) == {"a", "b"}
+    machine.guard().failures.resume(ABC)
+    assert set(machine.world.living) == {"a", "b"}
 
 
-def test_next_guard_honors_a_start_that_a_full_disk_did_not_record(town: Town) -> None:
-    never = named("a", restart="never") | named("b")
-    guard = town.running(never, **ALONE)
-    town.fail(guard, "a")
+def test_next_guard_honors_a_start_that_a_full_disk_did_not_record(machine: Machine) -> None:
+    never = workers_with_tasks("a", restart="never") | workers_with_tasks("b")
+    guard = machine.running(never, **NO_STOP_ALL)
+    machine.fail(guard, "a")
     guard.state.full = True
     guard.failures.start(["a"])
-    guard = town.guard(never, **ALONE)
+    guard = machine.guard(never, **NO_STOP_ALL)
     assert guard.state.get_worker_state("a")["left_out"]
     guard.failures.resume(never)
     assert guard.state.get_worker_state("a")["left_out"] == ""
-    assert set(town.world.living) == {"a", "b"}
+    assert set(machine.world.living) == {"a", "b"}
 
 
-def test_operator_restart_does_not_count_toward_the_limit(town: Town) -> None:
-    guard = town.running(named("ab", max_restarts=1))
+def test_operator_restart_does_not_count_toward_the_limit(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("ab", max_restarts=1))
     for _ in range(5):
         assert guard.failures.restart(["a"]) == {"a": True}
-    assert town.world.starts == {"a": 5}
+    assert machine.world.starts == {"a": 5}
     assert guard.state.get_worker_state("a")["restarts"] == 0
 
 
-def test_commands_return_false_for_each_worker_that_failed(town: Town) -> None:
-    guard = town.running()
+def test_commands_return_false_for_each_worker_that_failed(machine: Machine) -> None:
+    guard = machine.running()
     guard.manager.unkillable = {"a"}
     assert guard.failures.stop(["a", "b"]) == {"a": False, "b": True}
     assert guard.failures.restart(["a"]) == {"a": False}
@@ -806,151 +816,151 @@ def test_commands_return_false_for_each_worker_that_failed(town: Town) -> None:
     assert guard.failures.start(["b", "c"]) == {"b": False, "c": True}
 
 
-def test_guard_that_is_shutting_down_rejects_starts(town: Town) -> None:
-    guard = town.running()
+def test_guard_that_is_shutting_down_rejects_starts(machine: Machine) -> None:
+    guard = machine.running()
     guard.failures.stop(["a"])
     guard.failures.close()
     for ask in (guard.failures.start, guard.failures.restart):
         with pytest.raises(GuardError, match="shutting down"):
             ask(["a"])
-    assert guard.state.get_worker_state("a")["wanted"] is False, "the next guard does not do it either"
+    assert guard.state.get_worker_state("a")["wanted"] is False, "the request was not saved"
     with pytest.raises(GuardError, match="shutting down"), guard.failures.between_recoveries() as desired:
         desired.start(["a"])
     assert guard.manager.asked == ["stop a"]
 
 
-def test_operator_start_clears_a_permanent_recovery_failure(town: Town) -> None:
-    guard = town.running(named("ab", max_restarts=0))
-    town.fail(guard, "a")
+def test_operator_start_clears_a_permanent_recovery_failure(machine: Machine) -> None:
+    guard = machine.running(workers_with_tasks("ab", max_restarts=0))
+    machine.fail(guard, "a")
     assert guard.failures.gave_up
     guard.failures.start(["a", "b"])
     assert guard.failures.gave_up is None
-    assert set(town.world.living) == {"a", "b"}
+    assert set(machine.world.living) == {"a", "b"}
 
 
 # --- guard restarts
 
 
-def test_next_guard_performs_a_pending_delayed_start(town: Town) -> None:
-    guard = town.running(**ALONE)
-    town.fail(guard, "b")
-    town.fail(guard, "b")
-    town.world.now += 0.25
-    guard = town.guard(**ALONE)
+def test_next_guard_performs_a_pending_delayed_start(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
+    machine.fail(guard, "b")
+    machine.fail(guard, "b")
+    machine.world.now += 0.25
+    guard = machine.guard(**NO_STOP_ALL)
     guard.failures.resume(ABC)
     assert guard.manager.get_worker_status("b").state is WorkerState.WAITING
     guard.advance(0.5)
-    assert "b" not in town.world.living
+    assert "b" not in machine.world.living
     guard.advance(0.25)
-    assert "b" in town.world.living
+    assert "b" in machine.world.living
 
 
-def test_exit_without_a_guard_is_a_failure_if_other_workers_still_run(town: Town) -> None:
-    town.running()
-    town.world.end("b")
-    guard = town.guard()
+def test_exit_without_a_guard_is_a_failure_if_other_workers_still_run(machine: Machine) -> None:
+    machine.running()
+    machine.world.end("b")
+    guard = machine.guard()
     assert guard.failures.resume(ABC).failed == ("b",)
-    assert town.world.starts == {"a": 1, "b": 1, "c": 1}
+    assert machine.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-@pytest.mark.parametrize("c_is_away", [False, True])
+@pytest.mark.parametrize("c_is_unreachable", [False, True])
 def test_worker_stopped_by_a_shutdown_is_not_a_failure_if_another_survives(
-    town: Town, c_is_away: bool
+    machine: Machine, c_is_unreachable: bool
 ) -> None:
-    configs = named("ab", restart="never") | named("c")
-    guard = town.running(configs)
-    if c_is_away:  # Otherwise, "c" was slow to exit and the guard was killed first.
-        town.world.away["c"] = {}
+    configs = workers_with_tasks("ab", restart="never") | workers_with_tasks("c")
+    guard = machine.running(configs)
+    if c_is_unreachable:  # Otherwise, "c" was slow to exit and the guard was killed first.
+        machine.world.unreachable["c"] = {}
     guard.failures.close()
     for worker_id in "ab":
-        town.world.end(worker_id, WorkerState.STOPPED)
-    guard = town.guard(configs)
+        machine.world.end(worker_id, WorkerState.STOPPED)
+    guard = machine.guard(configs)
     assert guard.failures.resume(configs).kind is OutcomeKind.NOTHING_TO_DO
-    assert town.world.starts == dict.fromkeys("ab" if c_is_away else "abc", 1)
+    assert machine.world.starts == dict.fromkeys("ab" if c_is_unreachable else "abc", 1)
     assert all(record.start_due is None for record in guard.state.document.workers.values())
 
 
-def test_worker_adopted_only_to_complete_a_shutdown_has_not_failed(town: Town) -> None:
+def test_worker_adopted_only_to_complete_a_shutdown_has_not_failed(machine: Machine) -> None:
     """Another worker keeps running on a remote machine."""
-    guard = town.running()
-    town.world.away["a"] = {}
+    guard = machine.running()
+    machine.world.unreachable["a"] = {}
     guard.failures.close()
-    town.world.end("b", WorkerState.STOPPED)  # Worker "c" is still running when the guard is killed.
-    guard = town.guard()
+    machine.world.end("b", WorkerState.STOPPED)  # Worker "c" is still running when the guard is killed.
+    guard = machine.guard()
     guard.failures.worker_started("c")  # The process manager reports every adopted worker as started.
-    settle(guard)
+    join_background_threads(guard)
     assert guard.failures.resume(ABC).kind is OutcomeKind.NOTHING_TO_DO
-    assert town.world.starts == {"b": 1, "c": 1}
+    assert machine.world.starts == {"b": 1, "c": 1}
 
 
-def test_ending_flag_is_cleared_on_disk_without_auto_save(town: Town) -> None:
+def test_ending_flag_is_cleared_on_disk_without_auto_save(machine: Machine) -> None:
     """Without auto_save, the state is written once all workers run and at a graceful shutdown.
 
     Otherwise, the third guard would mistake the running workers for those that the first guard was stopping.
     """
     for _ in range(2):
-        guard = town.guard()
+        guard = machine.guard()
         guard.state._auto_save = False
         guard.failures.resume(ABC)
         guard.failures.close()
         for worker_id in "abc":
-            town.world.end(worker_id, WorkerState.STOPPED)
+            machine.world.end(worker_id, WorkerState.STOPPED)
         guard.failures.closed()
         assert not guard.state.document.ending
-    killed = town.guard()
+    killed = machine.guard()
     killed.state._auto_save = False
     killed.failures.resume(ABC)
     # Prevents close() from saving, as after a SIGKILL.
     killed.state._saved_count = killed.state._changes_count
-    town.world.end("b")
-    town.world.starts.clear()
-    assert town.guard().failures.resume(ABC).failed == ("b",)
-    assert town.world.starts == {"a": 1, "b": 1, "c": 1}
+    machine.world.end("b")
+    machine.world.starts.clear()
+    assert machine.guard().failures.resume(ABC).failed == ("b",)
+    assert machine.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_shutdown_before_adoption_does_not_hide_later_failures(town: Town) -> None:
-    town.running()
-    town.end()
-    blind = Guard(World(), town.path, ABC, lambda place: None, {})
+def test_shutdown_before_adoption_does_not_hide_later_failures(machine: Machine) -> None:
+    machine.running()
+    machine.end()
+    blind = Guard(World(), machine.path, ABC, lambda place: None, {})
     blind.failures.close()
     blind.state.close()
-    town.world.end("b")
-    assert town.guard().failures.resume(ABC).failed == ("b",)
+    machine.world.end("b")
+    assert machine.guard().failures.resume(ABC).failed == ("b",)
 
 
-def settle(guard: Guard) -> None:
+def join_background_threads(guard: Guard) -> None:
     """Wait for the handler's background threads."""
     for thread in tuple(guard.failures._background):
         thread.join(30.0)
 
 
-@pytest.mark.parametrize("orderly", [True, False])
-def test_finished_worker_runs_again_only_after_a_graceful_shutdown(town: Town, orderly: bool) -> None:
-    guard = town.running()
-    town.world.end("c", WorkerState.FINISHED)
+@pytest.mark.parametrize("graceful", [True, False])
+def test_finished_worker_runs_again_only_after_a_graceful_shutdown(machine: Machine, graceful: bool) -> None:
+    guard = machine.running()
+    machine.world.end("c", WorkerState.FINISHED)
     guard.failures.worker_finished("c")
-    settle(guard)
-    if orderly:
+    join_background_threads(guard)
+    if graceful:
         guard.failures.close()
-    town.world.ended.clear()  # The next process manager does not know about the exit.
-    town.guard().failures.resume(ABC)
-    assert ("c" in town.world.living) == orderly
+    machine.world.ended.clear()  # The next process manager does not know about the exit.
+    machine.guard().failures.resume(ABC)
+    assert ("c" in machine.world.living) == graceful
 
 
-def test_operator_start_wins_over_a_late_finished_record(town: Town) -> None:
-    guard = town.running(**ALONE)
+def test_operator_start_wins_over_a_late_finished_record(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
     with guard.failures._desired._starting:  # Holding this lock delays recording the worker as finished.
-        town.world.end("c", WorkerState.FINISHED)
+        machine.world.end("c", WorkerState.FINISHED)
         guard.failures.worker_finished("c")
         assert guard.failures.start(["c"]) == {"c": True}
-    settle(guard)
+    join_background_threads(guard)
     assert guard.state.get_worker_state("c")["left_out"] == ""
-    assert town.fail(guard, "c").restarted == ("c",)
+    assert machine.fail(guard, "c").restarted == ("c",)
 
 
-def test_start_in_progress_wins_over_a_finished_record(town: Town) -> None:
-    guard = town.running()
-    town.world.end("c", WorkerState.FINISHED)
+def test_start_in_progress_wins_over_a_finished_record(machine: Machine) -> None:
+    guard = machine.running()
+    machine.world.end("c", WorkerState.FINISHED)
 
     def noted(worker_id: str) -> None:
         guard.manager.on_start = lambda worker_id: None
@@ -958,187 +968,189 @@ def test_start_in_progress_wins_over_a_finished_record(town: Town) -> None:
         guard.failures._desired.record_finished(["c"])
 
     guard.manager.on_start = noted
-    town.world.end("b")
+    machine.world.end("b")
     guard.failures.start(["b", "c"])
-    assert "c" in town.world.living
+    assert "c" in machine.world.living
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_stale_clean_exit_is_not_recorded_after_a_later_failure(town: Town) -> None:
-    guard = town.running()
+def test_stale_clean_exit_is_not_recorded_after_a_later_failure(machine: Machine) -> None:
+    guard = machine.running()
     with guard.failures._desired._starting:
-        town.world.end("c", WorkerState.FINISHED)
+        machine.world.end("c", WorkerState.FINISHED)
         guard.failures.worker_finished("c")
         guard.failures.start(["c"])
-        town.world.end("c")
-    settle(guard)
+        machine.world.end("c")
+    join_background_threads(guard)
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_close_waits_for_pending_records_and_ignores_later_ones(town: Town) -> None:
-    guard = town.running()
+def test_close_waits_for_pending_records_and_ignores_later_ones(machine: Machine) -> None:
+    guard = machine.running()
     closing = threading.Thread(target=guard.failures.close, daemon=True)
     with guard.failures._desired._starting:
-        town.world.end("b", WorkerState.FINISHED)
+        machine.world.end("b", WorkerState.FINISHED)
         guard.failures.worker_finished("b")
         closing.start()
         closing.join(0.05)
         assert closing.is_alive()
     closing.join(30.0)
     assert guard.state.get_worker_state("b")["left_out"] == "", "the next guard starts it again"
-    town.world.end("c", WorkerState.FINISHED)
+    machine.world.end("c", WorkerState.FINISHED)
     guard.failures.worker_finished("c")
-    settle(guard)
+    join_background_threads(guard)
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_remote_workers_that_return_together_are_handled_in_one_batch(town: Town) -> None:
-    guard = town.running(**ALONE)
+def test_remote_workers_that_return_together_are_handled_in_one_batch(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
     for worker_id in ABC:
-        town.world.away[worker_id] = {}
+        machine.world.unreachable[worker_id] = {}
         guard.failures.handle_failure([worker_id], hung={worker_id: "no heartbeat from its launcher"})
-    with guard.failures._turn:  # Simulates a recovery in progress.
+    with guard.failures._recovery_lock:  # Simulates a recovery in progress.
         for worker_id in ABC:
-            town.world.come_back(worker_id)
+            machine.world.reconnect(worker_id)
             guard.failures.worker_returned(worker_id)
         (thread,) = [each for each in guard.failures._background if each.is_alive()]
     thread.join(30.0)
-    assert set(town.world.living) == set(ABC)
+    assert set(machine.world.living) == set(ABC)
     assert not guard.failures._returned
 
 
-def test_completed_delayed_start_clears_start_due(town: Town) -> None:
-    guard = town.running()
-    guard.state.update_worker("a", start_due=town.world.now + 5.0)
+def test_completed_delayed_start_clears_start_due(machine: Machine) -> None:
+    guard = machine.running()
+    guard.state.update_worker("a", start_due=machine.world.now + 5.0)
     guard.failures.worker_started("a")
-    settle(guard)
+    join_background_threads(guard)
     assert guard.state.document.workers["a"].start_due is not None
-    town.world.now += 5.0
+    machine.world.now += 5.0
     guard.failures.worker_started("a")
     guard.failures.worker_started("nobody")
-    settle(guard)
+    join_background_threads(guard)
     assert guard.state.document.workers["a"].start_due is None
 
 
-def test_delayed_restart_is_not_logged_as_complete(town: Town, caplog: pytest.LogCaptureFixture) -> None:
-    guard = town.running(named("ab", restart_delay=8.0))
+def test_delayed_restart_is_not_logged_as_complete(
+    machine: Machine, caplog: pytest.LogCaptureFixture
+) -> None:
+    guard = machine.running(workers_with_tasks("ab", restart_delay=8.0))
     with caplog.at_level(logging.INFO):
-        assert town.fail(guard, "b").delays_s == ()
+        assert machine.fail(guard, "b").delays_s == ()
         assert "Recovery 1 is over: a, b restarted" in caplog.text
-        outcome = town.fail(guard, "b")
+        outcome = machine.fail(guard, "b")
     assert (outcome.delays_s, outcome.text) == ((("b", 8.0),), "recovery of b: b restarts in 8.0 s")
     assert "Recovery 2 is over: a restarted, b restarts in 8.0 s" in caplog.text
 
 
-def test_operator_start_skips_the_restart_delay(town: Town) -> None:
-    guard = town.running(**ALONE)
-    town.fail(guard, "b")
-    town.fail(guard, "b")
+def test_operator_start_skips_the_restart_delay(machine: Machine) -> None:
+    guard = machine.running(**NO_STOP_ALL)
+    machine.fail(guard, "b")
+    machine.fail(guard, "b")
     assert guard.failures.start(["b"]) == {"b": True}
-    assert "b" in town.world.living
+    assert "b" in machine.world.living
 
 
-def test_worker_killed_by_on_supervisor_death_is_not_a_failure(town: Town) -> None:
-    configs = named("a", on_supervisor_death="kill") | named("b")
-    town.running(configs)
-    town.world.end("a")
-    assert town.guard(configs).failures.resume(configs).kind is OutcomeKind.NOTHING_TO_DO
-    assert town.world.starts == {"a": 1}
+def test_worker_killed_by_on_supervisor_death_is_not_a_failure(machine: Machine) -> None:
+    configs = workers_with_tasks("a", on_supervisor_death="kill") | workers_with_tasks("b")
+    machine.running(configs)
+    machine.world.end("a")
+    assert machine.guard(configs).failures.resume(configs).kind is OutcomeKind.NOTHING_TO_DO
+    assert machine.world.starts == {"a": 1}
 
 
-@pytest.mark.parametrize("away", [False, True])
-def test_reboot_starts_all_workers_with_a_reset_restart_history(town: Town, away: bool) -> None:
-    configs = named("ab", max_restarts=1) | named("c")
-    guard = town.running(configs)
-    town.fail(guard, "a")
+@pytest.mark.parametrize("unreachable", [False, True])
+def test_reboot_starts_all_workers_with_a_reset_restart_history(machine: Machine, unreachable: bool) -> None:
+    configs = workers_with_tasks("ab", max_restarts=1) | workers_with_tasks("c")
+    guard = machine.running(configs)
+    machine.fail(guard, "a")
     for worker_id in "ab":
-        town.world.end(worker_id)
-    if away:  # Worker "c" runs on another machine, which did not reboot.
-        town.world.away["c"] = {}
+        machine.world.end(worker_id)
+    if unreachable:  # Worker "c" runs on another machine, which did not reboot.
+        machine.world.unreachable["c"] = {}
     else:
-        town.world.end("c")
-    town.end()
-    state = StateManager(town.path, boot_id="another boot")
-    town.world.now = 5.0  # The monotonic clock restarts at boot.
-    manager = FakeManager(town.world, configs, lambda place: None)
-    outcome = FailureHandler(state, manager, clock=lambda: town.world.now).resume("abc")
+        machine.world.end("c")
+    machine.end()
+    state = StateManager(machine.path, boot_id="another boot")
+    machine.world.now = 5.0  # The monotonic clock restarts at boot.
+    manager = FakeManager(machine.world, configs, lambda place: None)
+    outcome = FailureHandler(state, manager, clock=lambda: machine.world.now).resume("abc")
     assert outcome.kind is OutcomeKind.NOTHING_TO_DO
-    assert set(town.world.living) == {"a", "b", "c"}
+    assert set(machine.world.living) == {"a", "b", "c"}
     assert state.get_worker_state("a")["restarts"] == 0
     state.close()
 
 
 def test_next_guard_starts_all_workers_after_a_failed_recovery(
-    town: Town, caplog: pytest.LogCaptureFixture
+    machine: Machine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    guard = town.running(named("ab", max_restarts=0))
-    town.fail(guard, "a")
-    guard = town.guard(named("ab", max_restarts=0))
+    guard = machine.running(workers_with_tasks("ab", max_restarts=0))
+    machine.fail(guard, "a")
+    guard = machine.guard(workers_with_tasks("ab", max_restarts=0))
     guard.failures.resume("ab")
-    assert set(town.world.living) == {"a", "b"}
+    assert set(machine.world.living) == {"a", "b"}
     assert guard.failures.gave_up is None
     assert "previous guard: a failed" in caplog.text
 
 
-def test_worker_removed_from_the_config_does_not_block_a_resumed_recovery(town: Town) -> None:
-    guard = town.running()
+def test_worker_removed_from_the_config_does_not_block_a_resumed_recovery(machine: Machine) -> None:
+    guard = machine.running()
     guard.manager.unkillable = {"c"}
     guard.failures._clock.sleep = lambda s: guard.failures._closing.set()
-    assert town.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
+    assert machine.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
     fewer = {name: config for name, config in ABC.items() if name != "b"}
-    guard = town.guard(fewer)
+    guard = machine.guard(fewer)
     assert guard.failures.resume(fewer).kind is OutcomeKind.RECOVERED
-    assert set(town.world.living) == {"a", "c"}
+    assert set(machine.world.living) == {"a", "c"}
 
 
-def test_next_guard_resumes_a_recovery_interrupted_by_close(town: Town) -> None:
-    quorum = Quorum(town, 1000.0)
-    guard = town.running(adapter=quorum)
-    quorum.meanwhile = guard.failures._closing.set
-    assert town.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
+def test_next_guard_resumes_a_recovery_interrupted_by_close(machine: Machine) -> None:
+    quorum = SlowQuorumAdapter(machine, 1000.0)
+    guard = machine.running(adapter=quorum)
+    quorum.on_wait = guard.failures._closing.set
+    assert machine.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
     guard.failures.close()
     assert guard.failures.in_progress
     assert guard.failures.handle_failure(["a"]).kind is OutcomeKind.INTERRUPTED
     quorum.ready_after_s = 0.0
-    guard = town.guard(adapter=quorum)
+    guard = machine.guard(adapter=quorum)
     assert guard.failures.resume(ABC).kind is OutcomeKind.RECOVERED
     assert not guard.failures.in_progress
 
 
-def test_resumed_quorum_wait_first_restarts_workers_stopped_by_the_shutdown(town: Town) -> None:
-    class Together(Quorum):
+def test_resumed_quorum_wait_first_restarts_workers_stopped_by_the_shutdown(machine: Machine) -> None:
+    class Together(SlowQuorumAdapter):
         def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
             super().wait_ready(worker_ids, timeout_s)
-            return set(worker_ids) <= set(town.world.living) and self.ready_after_s <= 0
+            return set(worker_ids) <= set(machine.world.living) and self.ready_after_s <= 0
 
-    quorum = Together(town, 1000.0)
-    guard = town.running(adapter=quorum)
-    quorum.meanwhile = guard.failures._closing.set
-    assert town.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
+    quorum = Together(machine, 1000.0)
+    guard = machine.running(adapter=quorum)
+    quorum.on_wait = guard.failures._closing.set
+    assert machine.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
     guard.failures.close()
     for worker_id in ABC:
-        town.world.end(worker_id, WorkerState.STOPPED)
+        machine.world.end(worker_id, WorkerState.STOPPED)
     quorum.ready_after_s = 0.0
-    outcome = town.guard(adapter=quorum).failures.resume(ABC)
+    outcome = machine.guard(adapter=quorum).failures.resume(ABC)
     assert (outcome.kind, outcome.attempts) == (OutcomeKind.RECOVERED, 1)
-    assert set(town.world.living) == set(ABC)
+    assert set(machine.world.living) == set(ABC)
 
 
-def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wait(town: Town) -> None:
-    quorum = Quorum(town, 1000.0)
-    guard = town.running(adapter=quorum)
+def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wait(machine: Machine) -> None:
+    quorum = SlowQuorumAdapter(machine, 1000.0)
+    guard = machine.running(adapter=quorum)
 
     def finish_and_die() -> None:
-        town.world.end("c", WorkerState.FINISHED)
+        machine.world.end("c", WorkerState.FINISHED)
         guard.failures._desired.record_finished(["c"])
         guard.failures._closing.set()
 
-    quorum.meanwhile = finish_and_die
-    assert town.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
-    town.world.ended.clear()  # The next process manager does not know about the exit.
-    quorum.ready_after_s, quorum.meanwhile = 0.0, lambda: None
-    assert town.guard(adapter=quorum).failures.resume(ABC).kind is OutcomeKind.RECOVERED
-    assert set(town.world.living) == {"a", "b"}
+    quorum.on_wait = finish_and_die
+    assert machine.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
+    machine.world.ended.clear()  # The next process manager does not know about the exit.
+    quorum.ready_after_s, quorum.on_wait = 0.0, lambda: None
+    assert machine.guard(adapter=quorum).failures.resume(ABC).kind is OutcomeKind.RECOVERED
+    assert set(machine.world.living) == {"a", "b"}
     assert quorum.asked[-1] == ("a", "b")
 
 
@@ -1146,7 +1158,7 @@ def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wa
 
 
 @pytest.mark.parametrize(
-    ("config", "said"),
+    ("config", "reported"),
     [
         ({"stop_all": True}, "recovery.stop_all: unknown key; valid keys: enable_auto_recovery"),
         ({"recovery_timeout": "soon"}, "recovery.recovery_timeout: 'soon': "),
@@ -1156,10 +1168,10 @@ def test_next_guard_does_not_restart_a_worker_that_finished_during_the_quorum_wa
         ({"task_reassignment": "yes"}, "recovery.task_reassignment: 'yes': "),
     ],
 )
-def test_invalid_settings_are_rejected(config: dict[str, Any], said: str) -> None:
+def test_invalid_settings_are_rejected(config: dict[str, Any], reported: str) -> None:
     with pytest.raises(UsageError) as caught:
         FailureHandler(StateManager(), FakeManager(World(), ABC, lambda place: None), config)
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(reported)
 
 
 def test_recovery_without_a_state_file(caplog: pytest.LogCaptureFixture) -> None:

@@ -34,17 +34,17 @@ from tests.guard.recovery.test_handler_processes import CONFIGS, SETTINGS
 class Dying(StateManager):
     left = None
     def _write(self, content, durable):
-        self.cut()
+        self.kill_point()
         super()._write(content, durable)
-        self.cut()
-    def cut(self):
+        self.kill_point()
+    def kill_point(self):
         if self.left is not None:
             self.left -= 1
             if self.left < 0:
                 os.kill(os.getpid(), signal.SIGKILL)
 
-folder = Path(sys.argv[1])
-state, manager = Dying(folder / "state.json"), ProcessManager(folder)
+directory = Path(sys.argv[1])
+state, manager = Dying(directory / "state.json"), ProcessManager(directory)
 for name, config in CONFIGS.items():
     manager.register_worker_config(name, config)
 failures = FailureHandler(state, manager, SETTINGS, worker_config=CONFIGS.get)
@@ -60,13 +60,13 @@ def tasks_of_process(pid: int) -> list[str]:
     """Return the tasks in a running process's environment."""
     variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     found = [line for line in variables if line.startswith(b"PROCGUARD_TASKS=")]
-    told = json.loads(found[0].partition(b"=")[2])
-    assert isinstance(told, list)
-    return told
+    task_ids = json.loads(found[0].partition(b"=")[2])
+    assert isinstance(task_ids, list)
+    return task_ids
 
 
-def sleepers(folder: Path) -> dict[str, list[int]]:
-    """Return the PIDs of each running worker, identified by its task file in ``folder``."""
+def worker_pids(directory: Path) -> dict[str, list[int]]:
+    """Return the PIDs of each running worker, identified by its task file in ``directory``."""
     found: dict[str, list[int]] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
@@ -75,44 +75,44 @@ def sleepers(folder: Path) -> dict[str, list[int]]:
             except OSError:
                 continue
             for name in CONFIGS:
-                if f"PROCGUARD_TASKS_FILE={folder}/state.json.d/tasks/{name}.json\0".encode() in words:
+                if f"PROCGUARD_TASKS_FILE={directory}/state.json.d/tasks/{name}.json\0".encode() in words:
                     found.setdefault(name, []).append(int(entry.name))
     return found
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Iterator[Path]:
+def directory(tmp_path: Path) -> Iterator[Path]:
     """Yield a directory, and afterward kill the workers that a failed test left running."""
     yield tmp_path
-    for pids in sleepers(tmp_path).values():
+    for pids in worker_pids(tmp_path).values():
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("place", [1, 3, 4, 5])
-def test_next_guard_completes_the_recovery(folder: Path, place: int) -> None:
-    code = [sys.executable, "-c", FIRST_GUARD, str(folder), str(place)]
+def test_next_guard_completes_the_recovery(directory: Path, place: int) -> None:
+    code = [sys.executable, "-c", FIRST_GUARD, str(directory), str(place)]
     guard = subprocess.run(
         code, timeout=DEADLINE_S, check=False, env={**os.environ, "PYTHONPATH": ":".join(sys.path)}
     )
     assert guard.returncode == -9
-    state = StateManager(folder / "state.json")
+    state = StateManager(directory / "state.json")
     state.lock()
-    with ProcessManager(folder) as manager:
+    with ProcessManager(directory) as manager:
         for name, config in CONFIGS.items():
             manager.register_worker_config(name, config)
         manager.adopt()
         failures = FailureHandler(state, manager, SETTINGS, worker_config=CONFIGS.get)
         failures.resume(CONFIGS)
         assert not failures.in_progress
-        living = sleepers(folder)
+        living = worker_pids(directory)
         assert {name: len(pids) for name, pids in living.items()} == {"b": 1, "c": 1}
         held = [task for pids in living.values() for task in tasks_of_process(pids[0])]
         assert sorted(held) == ["ta", "tb", "tc"]
         assert state.get_worker_state("a")["left_out"] == "its tasks were reassigned to b"
     state.close()
     deadline = time.monotonic() + DEADLINE_S
-    while sleepers(folder) and time.monotonic() < deadline:
+    while worker_pids(directory) and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert sleepers(folder) == {}
+    assert worker_pids(directory) == {}

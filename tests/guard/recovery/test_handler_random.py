@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from procguard.guard.recovery.hooks import call_with_timeout
 from procguard.process.exits import WorkerState
-from tests.guard.recovery.world import Guard, Killed, Scissors, World, by_id, worker
+from tests.guard.recovery.world import Guard, Killed, KillPoints, World, by_id, worker
 
 NAMES = "abcd"
 WORKERS = by_id(
@@ -35,11 +35,11 @@ one = st.sampled_from(NAMES)
 some = st.lists(one, min_size=1, max_size=3, unique=True)
 EVENTS = st.one_of(
     st.tuples(st.just("die"), some),
-    st.tuples(st.just("die apart"), some),
+    st.tuples(st.just("die one by one"), some),
     st.tuples(st.just("hang"), some),
     st.tuples(st.just("finish"), one),
-    st.tuples(st.just("fall silent"), one),
-    st.tuples(st.just("come back"), one),
+    st.tuples(st.just("disconnect"), one),
+    st.tuples(st.just("reconnect"), one),
     st.tuples(st.just("stop"), some),
     st.tuples(st.just("start"), some),
     st.tuples(st.just("restart"), some),
@@ -50,42 +50,41 @@ EVENTS = st.one_of(
     st.tuples(st.just("die while others stop"), st.dictionaries(one, one, max_size=2)),
     st.tuples(st.just("wait"), st.floats(0.0, 100.0)),
     st.tuples(st.just("kill the guard"), st.none()),
-    st.tuples(st.just("end the guard"), st.frozensets(one, max_size=2)),
+    st.tuples(st.just("shut down the guard"), st.frozensets(one, max_size=2)),
 )
 
 
-class RudeHooks:
+class FlakyHooks:
     """Adapters that periodically raise or report that the workers are not ready."""
 
     def __init__(self) -> None:
         self.count = 0
-        self.patience = 0
 
     def before_stop(self, worker_ids: Sequence[str]) -> None:
-        self._perhaps()
+        self._maybe_raise()
 
     def after_restart(self, worker_ids: Sequence[str]) -> None:
-        self._perhaps()
+        self._maybe_raise()
 
     def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
-        self._perhaps()
+        self._maybe_raise()
         return self.count % 2 == 0
 
-    def _perhaps(self) -> None:
+    def _maybe_raise(self) -> None:
         self.count += 1
         if self.count % 5 == 0:
-            raise RuntimeError("somebody else's bug")
+            raise RuntimeError("injected hook error")
 
 
-class Drama:
+class Simulation:
     """Applies events in order and replaces the guard whenever it is killed."""
 
-    def __init__(self, path: Path, recovery: dict[str, Any], hooks: bool, cuts: Sequence[int]) -> None:
+    def __init__(self, path: Path, recovery: dict[str, Any], hooks: bool, kill_at: Sequence[int]) -> None:
         self.path = path
         self.recovery = recovery
-        self.hooks = RudeHooks() if hooks else None
+        self.hooks = FlakyHooks() if hooks else None
         self.world = World()
-        self.cut = Scissors(*cuts)
+        self.kill_point = KillPoints(*kill_at)
         self.start_victims: dict[str, str] = {}
         self.stop_victims: dict[str, str] = {}
         self.full = False
@@ -102,37 +101,37 @@ class Drama:
                     self.world,
                     self.path,
                     WORKERS,
-                    self.cut,
+                    self.kill_point,
                     self.recovery,
                     adapter=self.hooks,
                     checkpoint=self.hooks,
                 )
-                self.guard.manager.on_start = lambda w: self.strike(self.start_victims.pop(w, None))
-                self.guard.manager.on_stop = lambda w: self.strike(self.stop_victims.pop(w, None))
-                self.obey()
+                self.guard.manager.on_start = lambda w: self.crash_worker(self.start_victims.pop(w, None))
+                self.guard.manager.on_stop = lambda w: self.crash_worker(self.stop_victims.pop(w, None))
+                self.apply_faults()
                 self.guard.failures.resume(NAMES)
                 return self.guard
             except Killed:
                 self.guard.state.close()
 
-    def obey(self) -> None:
+    def apply_faults(self) -> None:
         self.once_unkillable |= self.unkillable
         self.guard.state.full = self.full
         self.guard.manager.unkillable = set(self.unkillable)
         self.guard.manager.unstartable = set(self.unstartable)
 
-    def strike(self, victim: str | None) -> None:
+    def crash_worker(self, victim: str | None) -> None:
         """Kill a worker during a recovery, and report the failure as the monitor would."""
-        if victim is not None and victim in self.world.living and victim not in self.world.away:
+        if victim is not None and victim in self.world.living and victim not in self.world.unreachable:
             self.world.end(victim)
             failures = self.guard.failures
             call_with_timeout(
                 lambda: failures.handle_failure([victim]), 10.0
             )  # Does not wait, like a call from another thread.
 
-    def in_touch(self, worker_ids: Sequence[str]) -> list[str]:
+    def reachable(self, worker_ids: Sequence[str]) -> list[str]:
         """Return the workers that are running and reachable."""
-        return [w for w in worker_ids if w in self.world.living and w not in self.world.away]
+        return [w for w in worker_ids if w in self.world.living and w not in self.world.unreachable]
 
     def play(self, kind: str, what: Any) -> None:
         try:
@@ -144,21 +143,21 @@ class Drama:
     def perform(self, kind: str, what: Any) -> None:
         failures = self.guard.failures
         if kind == "die":
-            died = self.in_touch(what)
+            died = self.reachable(what)
             for worker_id in died:
                 self.world.end(worker_id)
             failures.handle_failure(died)
-        elif kind == "die apart":
+        elif kind == "die one by one":
             for worker_id in what:
-                if self.in_touch([worker_id]):
+                if self.reachable([worker_id]):
                     self.world.end(worker_id)
                     failures.handle_failure([worker_id])
         elif kind == "hang":
-            failures.handle_failure(self.in_touch(what))
+            failures.handle_failure(self.reachable(what))
         elif kind == "finish":
             self.finish(what)
-        elif kind in ("fall silent", "come back"):
-            self.reach(what, kind == "come back")
+        elif kind in ("disconnect", "reconnect"):
+            self.reach(what, kind == "reconnect")
         elif kind in ("stop", "start", "restart"):
             getattr(failures, kind)(what)
         elif kind == "wait":
@@ -174,56 +173,56 @@ class Drama:
                 "die while others stop": "stop_victims",
             }[kind]
             setattr(self, attribute, what)
-            self.obey()
+            self.apply_faults()
 
     def end_guard(self, outlived_by: frozenset[str] | None) -> None:
         """Kill the guard after its shutdown has stopped all but ``outlived_by``, or immediately if None."""
         if outlived_by is not None:
             self.guard.failures.close()
-            for worker_id in set(self.in_touch(NAMES)) - outlived_by:
+            for worker_id in set(self.reachable(NAMES)) - outlived_by:
                 self.world.end(worker_id, WorkerState.STOPPED)
         raise Killed
 
     def finish(self, worker_id: str) -> None:
-        is_to_run = WORKERS[worker_id].restart == "always" and self.in_touch([worker_id])
+        is_to_run = WORKERS[worker_id].restart == "always" and self.reachable([worker_id])
         self.world.end(worker_id, WorkerState.FINISHED)
         if is_to_run:
             self.guard.failures.handle_end([worker_id])
 
     def reach(self, worker_id: str, again: bool) -> None:
         """Reconnect a worker's remote agent if ``again`` is true, and otherwise disconnect it."""
-        if again and worker_id in self.world.away:
-            self.world.come_back(worker_id)
+        if again and worker_id in self.world.unreachable:
+            self.world.reconnect(worker_id)
             self.guard.failures.bring_back(worker_id)
-        elif not again and self.in_touch([worker_id]):
-            self.world.away[worker_id] = {}
+        elif not again and self.reachable([worker_id]):
+            self.world.unreachable[worker_id] = {}
             self.guard.failures.handle_failure(
                 [worker_id], hung={worker_id: "no heartbeat from its launcher"}
             )
 
-    def check_at_rest(self) -> None:
+    def check_idle(self) -> None:
         """Check the invariants of an idle guard."""
         state = self.guard.state
         assert state.document.recovery is None
-        assert self.world.doubles == []
+        assert self.world.duplicated_tasks == []
         for worker_id, process in self.world.living.items():
             assert sorted(process.tasks) == sorted(state.tasks_of(worker_id))
         if state.document.gave_up:
-            assert set(self.world.living) <= self.once_unkillable | set(self.world.away)
+            assert set(self.world.living) <= self.once_unkillable | set(self.world.unreachable)
 
-    def check_at_last(self) -> None:
+    def check_final_state(self) -> None:
         """Clear all faults, let time pass, and check that exactly the intended workers run."""
         self.perform("unkillable", frozenset())
         self.perform("unstartable", frozenset())
         self.perform("full disk", False)
         self.perform("die while others start", {})
         self.perform("die while others stop", {})
-        self.cut.cuts.clear()
-        for worker_id in list(self.world.away):
-            self.perform("come back", worker_id)
+        self.kill_point.kill_at.clear()
+        for worker_id in list(self.world.unreachable):
+            self.perform("reconnect", worker_id)
         self.new_guard()
         self.guard.advance(100.0)
-        self.check_at_rest()
+        self.check_idle()
         document = self.guard.state.document
         if document.gave_up:
             return
@@ -238,7 +237,7 @@ class Drama:
 
 
 @contextmanager
-def memory_folder() -> Iterator[Path]:
+def memory_directory() -> Iterator[Path]:
     """Yield a directory, in memory if possible, and disable fsync: writes survive a SIGKILL without it."""
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=memory) as made, mock.patch.object(os, "fsync", lambda fd: None):
@@ -252,20 +251,20 @@ def memory_folder() -> Iterator[Path]:
         {"stop_all_on_failure": st.booleans(), "task_reassignment": st.booleans()}
     ),
     hooks=st.booleans(),
-    cuts=st.lists(st.integers(0, 200), max_size=4),
+    kill_at=st.lists(st.integers(0, 200), max_size=4),
 )
 @example(
-    events=[("unkillable", frozenset("b")), ("fall silent", "a"), ("come back", "a")],
+    events=[("unkillable", frozenset("b")), ("disconnect", "a"), ("reconnect", "a")],
     recovery={"stop_all_on_failure": True, "task_reassignment": False},
     hooks=False,
-    cuts=[],
+    kill_at=[],
 )
 def test_invariants_hold_for_any_event_sequence(
-    events: list[tuple[str, Any]], recovery: dict[str, Any], hooks: bool, cuts: list[int]
+    events: list[tuple[str, Any]], recovery: dict[str, Any], hooks: bool, kill_at: list[int]
 ) -> None:
-    with memory_folder() as folder:
-        drama = Drama(folder / "state.json", recovery, hooks, cuts)
+    with memory_directory() as directory:
+        simulation = Simulation(directory / "state.json", recovery, hooks, kill_at)
         for kind, what in events:
-            drama.play(kind, what)
-            drama.check_at_rest()
-        drama.check_at_last()
+            simulation.play(kind, what)
+            simulation.check_idle()
+        simulation.check_final_state()

@@ -9,14 +9,16 @@ from random import Random
 import pytest
 
 from procguard.guard.recovery.failures import OutcomeKind, RecoveryOutcome
-from tests.guard.recovery.test_handler_random import memory_folder
-from tests.guard.recovery.world import Guard, World, named
+from tests.guard.recovery.test_handler_random import memory_directory
+from tests.guard.recovery.world import Guard, World, workers_with_tasks
 
 DEADLINE_S = 30.0
 
 
 def guard_of(world: World, configs: str = "abcd", **hooks: object) -> Guard:
-    guard = Guard(world, None, named(configs, max_restarts=1000), lambda place: None, {}, **hooks)
+    guard = Guard(
+        world, None, workers_with_tasks(configs, max_restarts=1000), lambda place: None, {}, **hooks
+    )
     guard.failures.start(list(configs))
     return guard
 
@@ -24,10 +26,12 @@ def guard_of(world: World, configs: str = "abcd", **hooks: object) -> Guard:
 @pytest.mark.parametrize("seed", range(4))
 def test_concurrent_failures_and_commands_keep_the_state_consistent(seed: int) -> None:
     print(f"seed {seed}")
-    with memory_folder() as folder:
+    with memory_directory() as directory:
         world = World()
-        configs = named("abcd", max_restarts=1000, restart_delay=0.0)
-        guard = Guard(world, folder / "state.json", configs, lambda place: None, {"task_reassignment": True})
+        configs = workers_with_tasks("abcd", max_restarts=1000, restart_delay=0.0)
+        guard = Guard(
+            world, directory / "state.json", configs, lambda place: None, {"task_reassignment": True}
+        )
         guard.failures.start(configs)
         guard.manager.on_start = guard.manager.on_stop = lambda worker_id: switch.wait(0.0005)
         switch = threading.Event()
@@ -57,7 +61,7 @@ def test_concurrent_failures_and_commands_keep_the_state_consistent(seed: int) -
         guard.failures.resume()
         document = guard.state.document
         assert document.recovery is None
-        assert world.doubles == []
+        assert world.duplicated_tasks == []
         for worker_id, record in document.workers.items():
             assert (worker_id in world.living) == (record.wanted is not False and not record.left_out)
             if worker_id in world.living:
@@ -66,23 +70,23 @@ def test_concurrent_failures_and_commands_keep_the_state_consistent(seed: int) -
 
 
 def test_report_failure_returns_immediately_and_delivers_the_outcome_later() -> None:
-    world, entered, go_on = World(), threading.Event(), threading.Event()
+    world, entered, release = World(), threading.Event(), threading.Event()
 
     class Slow:
         def before_stop(self, worker_ids: Sequence[str]) -> None:
             entered.set()
-            assert go_on.wait(DEADLINE_S)
+            assert release.wait(DEADLINE_S)
 
         def after_restart(self, worker_ids: Sequence[str]) -> None:
             pass
 
     guard = guard_of(world, checkpoint=Slow())
-    told, outcomes = threading.Event(), []
+    delivered, outcomes = threading.Event(), []
 
     def then(outcome: RecoveryOutcome) -> None:
         outcomes.append(outcome)
         if len(outcomes) == 2:
-            told.set()
+            delivered.set()
 
     world.end("a")
     guard.failures.report_failure(["a"], then=then)
@@ -90,8 +94,8 @@ def test_report_failure_returns_immediately_and_delivers_the_outcome_later() -> 
     world.end("b")
     guard.failures.report_failure(["b"], then=then)
     assert guard.failures.in_progress
-    go_on.set()
-    assert told.wait(DEADLINE_S)
+    release.set()
+    assert delivered.wait(DEADLINE_S)
     assert [(outcome.kind, outcome.failed) for outcome in outcomes] == [
         (OutcomeKind.RECOVERED, ("a", "b"))
     ] * 2

@@ -13,7 +13,7 @@ from procguard.guard.recovery.plan import Journal, Rules, Step, WorkerView, star
 from procguard.guard.recovery.tasks import Task, TaskTable
 from procguard.process.exits import WorkerState
 
-RUNS = WorkerView(WorkerState.RUNNING, wanted=True)
+RUNNING = WorkerView(WorkerState.RUNNING, wanted=True)
 DEAD = WorkerView(WorkerState.FAILED, wanted=True)
 
 
@@ -21,7 +21,7 @@ def table(**owners: str) -> TaskTable:
     return TaskTable({name: Task(worker_id=owner) for name, owner in owners.items()})
 
 
-def begun(
+def journal_for(
     views: dict[str, WorkerView], *failed: str, tasks: TaskTable | None = None, **rules: bool
 ) -> Journal:
     return plan.new_journal(1, failed, views, tasks or TaskTable(), Rules(**rules))
@@ -48,19 +48,19 @@ def test_to_run_follows_the_worker_state_and_record(view: WorkerView, runs: bool
 def test_stop_set_depends_on_stop_all_and_reassignment() -> None:
     views = {
         "a": DEAD,
-        "b": RUNS,
+        "b": RUNNING,
         "c": WorkerView(WorkerState.STOPPED, wanted=False),
         "d": WorkerView(WorkerState.FINISHED, True),
     }
-    assert begun(views, "a").stop == ("a", "b")
-    assert begun(views, "a", stop_all=False).stop == ("a",)
+    assert journal_for(views, "a").stop == ("a", "b")
+    assert journal_for(views, "a", stop_all=False).stop == ("a",)
     tasks = table(t1="a", t2="b")
-    assert begun(views, "a", tasks=tasks, stop_all=False, reassign=True).stop == ("a", "b")
+    assert journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True).stop == ("a", "b")
 
 
 def test_optional_steps_are_planned_only_on_request() -> None:
     views = {"a": DEAD}
-    assert begun(views, "a").steps == (Step.STOP, Step.RESTART)
+    assert journal_for(views, "a").steps == (Step.STOP, Step.RESTART)
     full = plan.new_journal(1, ["a"], views, TaskTable(), Rules(), saves=True, ready=True)
     assert full.steps == (Step.CHECKPOINT, Step.STOP, Step.RESTART, Step.READY, Step.RESUME)
     assert (full.step, plan.next_step(full).step) == (Step.CHECKPOINT, Step.STOP)
@@ -71,9 +71,9 @@ def test_optional_steps_are_planned_only_on_request() -> None:
 
 
 def test_joining_failure_extends_the_stop_set_with_new_task_targets() -> None:
-    views = {"a": DEAD, "b": RUNS, "c": RUNS}
+    views = {"a": DEAD, "b": RUNNING, "c": RUNNING}
     tasks = table(t1="a", t2="b")
-    first = begun(views, "a", tasks=tasks, stop_all=False, reassign=True)
+    first = journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
     assert first.stop == ("a", "c")
     both = plan.with_failures(first, ["c"], views, tasks)
     assert (both.failed, both.stop) == (("a", "c"), ("a", "b", "c"))
@@ -84,42 +84,42 @@ def decided(journal: Journal, views: dict[str, WorkerView], tasks: TaskTable, **
 
 
 def test_second_attempt_does_not_count_restarts_twice() -> None:
-    views = {"a": DEAD, "b": RUNS}
-    first = decided(begun(views, "a"), views, TaskTable())
+    views = {"a": DEAD, "b": RUNNING}
+    first = decided(journal_for(views, "a"), views, TaskTable())
     assert set(first.restarts) == {"a"}
-    second = decided(plan.next_attempt(first.journal, "why", from_the_stop=True), views, TaskTable())
+    second = decided(plan.next_attempt(first.journal, "why", from_stop_step=True), views, TaskTable())
     assert (second.restarts, second.due) == ({}, {"a": 100.0, "b": 100.0})
-    anew = plan.back_to_stop(first.journal, ["b"], views, TaskTable())
-    assert set(decided(anew, views, TaskTable()).restarts) == {"b"}
+    rewound = plan.back_to_stop(first.journal, ["b"], views, TaskTable())
+    assert set(decided(rewound, views, TaskTable()).restarts) == {"b"}
 
 
 def test_pending_start_keeps_its_due_time() -> None:
     views = {"a": DEAD, "b": WorkerView(WorkerState.WAITING, wanted=True, start_due=130.0)}
-    assert decided(begun(views, "a"), views, TaskTable()).due == {"a": 100.0, "b": 130.0}
+    assert decided(journal_for(views, "a"), views, TaskTable()).due == {"a": 100.0, "b": 130.0}
 
 
 def test_restart_limit_fails_the_recovery_only_if_the_worker_is_required() -> None:
     never = WorkerView(WorkerState.FAILED, wanted=True, policy=plan.RestartPolicy(0))
-    views = {"a": never, "b": RUNS}
-    assert decided(begun(views, "a"), views, TaskTable()).journal.hopeless.startswith("a failed")
-    assert not decided(begun(views, "a", stop_all=False), views, TaskTable()).journal.hopeless
-    assert not decided(begun(views, "a", reassign=True), views, table(t1="a")).journal.hopeless
+    views = {"a": never, "b": RUNNING}
+    assert decided(journal_for(views, "a"), views, TaskTable()).journal.hopeless.startswith("a failed")
+    assert not decided(journal_for(views, "a", stop_all=False), views, TaskTable()).journal.hopeless
+    assert not decided(journal_for(views, "a", reassign=True), views, table(t1="a")).journal.hopeless
     both = {"a": never, "b": never}
-    assert decided(begun(both, "a", "b", reassign=True), both, table(t1="a")).journal.hopeless
+    assert decided(journal_for(both, "a", "b", reassign=True), both, table(t1="a")).journal.hopeless
 
 
 def test_tasks_move_only_to_workers_with_takes_tasks() -> None:
-    server = RUNS._replace(takes_tasks=False)
-    views = {"a": DEAD, "b": RUNS, "server": server}
+    server = RUNNING._replace(takes_tasks=False)
+    views = {"a": DEAD, "b": RUNNING, "server": server}
     tasks = table(t1="a", t2="b")
-    journal = begun(views, "a", tasks=tasks, stop_all=False, reassign=True)
-    assert journal.stop == ("a", "b"), "b has a task, the server none, and takes none"
+    journal = journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
+    assert journal.stop == ("a", "b"), "the idle server is not a target"
     (move,) = decided(journal, views, tasks).moves
     assert move.target == "b"
     alone = {"a": DEAD, "server": server}
-    after = decided(begun(alone, "a", stop_all=False, reassign=True), alone, table(t1="a"))
+    after = decided(journal_for(alone, "a", stop_all=False, reassign=True), alone, table(t1="a"))
     assert after.moves == ()
-    assert "a" in after.due, "nobody takes its task, so it goes on itself"
+    assert "a" in after.due, "no worker can take the task, so a restarts"
 
 
 # --- start order

@@ -9,7 +9,7 @@ import pytest
 
 from procguard.errors import GuardError
 from procguard.guard.recovery.failures import OutcomeKind
-from tests.guard.recovery.world import Guard, World, named
+from tests.guard.recovery.world import Guard, World, workers_with_tasks
 
 TIMEOUT_S = 30
 
@@ -21,7 +21,9 @@ class SlowRestart:
         self.world = World()
         self.needs_quorum = False
         settings = {"stop_all_on_failure": False}
-        self.guard = Guard(self.world, None, named("ab"), lambda place: None, settings, adapter=self)
+        self.guard = Guard(
+            self.world, None, workers_with_tasks("ab"), lambda place: None, settings, adapter=self
+        )
         self.recovery = self.guard.failures
         self.recovery.start(["a", "b"])
         self.signaled, self.exit = threading.Event(), threading.Event()

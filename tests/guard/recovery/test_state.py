@@ -84,7 +84,7 @@ def test_without_a_file_the_state_is_kept_in_memory() -> None:
 def test_without_auto_save_close_writes_pending_changes(path: Path) -> None:
     state = StateManager(path, auto_save=False)
     state.close()
-    assert not path.exists(), "there was nothing to keep"
+    assert not path.exists(), "there were no changes to save"
     state.add_task("t1")
     state.close()
     assert StateManager(path).task_queue() == ["t1"]
@@ -314,12 +314,12 @@ def test_concurrent_updates_are_all_saved(path: Path) -> None:
 
 
 def test_reads_do_not_wait_for_a_slow_write(path: Path) -> None:
-    writing, go_on = threading.Event(), threading.Event()
+    writing, release = threading.Event(), threading.Event()
 
     class SlowDisk(StateManager):
         def _write(self, content: bytes, durable: bool) -> None:
             writing.set()
-            assert go_on.wait(30.0)
+            assert release.wait(30.0)
             super()._write(content, durable)
 
     state = SlowDisk(path)
@@ -334,7 +334,7 @@ def test_reads_do_not_wait_for_a_slow_write(path: Path) -> None:
     while len(state.task_queue()) < 6 and time.monotonic() < deadline:
         time.sleep(0.001)  # The tasks are in memory while their threads wait for the write.
     assert len(state.task_queue()) == 6
-    go_on.set()
+    release.set()
     for thread in (first, *others):
         thread.join(30.0)
         assert not thread.is_alive()

@@ -54,13 +54,13 @@ class Read:
     """The result of reading a state file, with any reported corruption."""
 
     def __init__(self, path: Path) -> None:
-        self.asides: list[Path] = []
-        self.wrongs: list[str] = []
+        self.renamed_to: list[Path] = []
+        self.problems: list[str] = []
         self.document = StateFile(path).read(self.on_broken)
 
     def on_broken(self, aside: Path, wrong: str) -> None:
-        self.asides.append(aside)
-        self.wrongs.append(wrong)
+        self.renamed_to.append(aside)
+        self.problems.append(wrong)
 
 
 @pytest.fixture
@@ -81,19 +81,19 @@ def test_missing_file_reads_as_none(path: Path) -> None:
 
 BROKEN = {
     "empty": b"",
-    "cut off": encoded(FULL)[:-200],
+    "truncated": encoded(FULL)[:-200],
     "not text": b"\x00\xff\xfe\x80",
     "not an object": b"17",
     "no version": b"{}",
     "a version that is true": b'{"version": true}',
     "version 0": b'{"version": 0}',
-    "nested for ever": b"[" * 100_000,
+    "nested too deeply": b"[" * 100_000,
     "a worker that is a number": b'{"version": 1, "workers": {"a": 3}}',
-    "a time that is none": b'{"version": 1, "workers": {"a": {"start_due": NaN}}}',
-    "a task on two places": b'{"version": 1, "tasks": {"t": {"worker_id": "a"}}, "task_queue": ["t"]}',
-    "a task nowhere": b'{"version": 1, "tasks": {"t": {}}}',
-    "a queue of strangers": b'{"version": 1, "task_queue": ["t"]}',
-    "a step that nobody knows": encoded(FULL).replace(b'"checkpoint"', b'"check"'),
+    "a NaN timestamp": b'{"version": 1, "workers": {"a": {"start_due": NaN}}}',
+    "a task in two places": b'{"version": 1, "tasks": {"t": {"worker_id": "a"}}, "task_queue": ["t"]}',
+    "an unqueued task without an owner": b'{"version": 1, "tasks": {"t": {}}}',
+    "an unknown task in the queue": b'{"version": 1, "task_queue": ["t"]}',
+    "an unknown step": encoded(FULL).replace(b'"checkpoint"', b'"check"'),
     "a step beyond the last": encoded(FULL).replace(b'"at": 1,', b'"at": 9,'),
 }
 
@@ -104,9 +104,9 @@ def test_a_corrupt_file_is_renamed_and_reported(path: Path, content: bytes) -> N
     path.write_bytes(content)
     read = Read(path)
     assert read.document is None
-    assert read.asides == [path.with_name("state.json.broken-1")]
-    assert read.asides[0].read_bytes() == content
-    assert read.wrongs[0]
+    assert read.renamed_to == [path.with_name("state.json.broken-1")]
+    assert read.renamed_to[0].read_bytes() == content
+    assert read.problems[0]
     assert not path.exists()
 
 
@@ -124,7 +124,7 @@ def test_an_oversized_file_is_treated_as_corrupt(path: Path) -> None:
     with open(path, "wb") as file:
         file.truncate(FILE_BYTES_MAX + 1)  # A sparse file, which takes no disk space.
     try:
-        assert Read(path).wrongs == [f"longer than {FILE_BYTES_MAX} bytes"]
+        assert Read(path).problems == [f"longer than {FILE_BYTES_MAX} bytes"]
     finally:
         path.with_name("state.json.broken-1").unlink()
 

@@ -49,7 +49,7 @@ def test_tasks_without_a_healthy_target_are_queued_and_assigned_later() -> None:
     }
     assert given.tasks["t2"].worker_id == "b"  # The task returns to its previous owner.
     assert tasks.assign_orphans(after, [], []) is after
-    assert tasks.assign_orphans(after, ["c"], []) is after, "c takes none"
+    assert tasks.assign_orphans(after, ["c"], []) is after, "c does not accept tasks"
 
 
 def test_orphans_go_to_the_configured_worker_unless_their_previous_owner_starts() -> None:
@@ -86,7 +86,7 @@ def test_completed_tasks_are_remembered_up_to_a_limit(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "reported"),
     [
         (lambda b: tasks.add(b, "t1", None, "b"), "task 't1' already exists"),
         (lambda b: tasks.assign(b, "t9", "b"), "unknown task 't9'"),
@@ -94,10 +94,10 @@ def test_completed_tasks_are_remembered_up_to_a_limit(monkeypatch: pytest.Monkey
         (lambda b: tasks.assign(tasks.complete(b, "t1"), "t1", "b"), "task 't1' is completed"),
     ],
 )
-def test_invalid_task_operations_are_rejected(change: Any, said: str) -> None:
+def test_invalid_task_operations_are_rejected(change: Any, reported: str) -> None:
     with pytest.raises(UsageError) as caught:
         change(table(t1="a"))
-    assert str(caught.value).startswith(said)
+    assert str(caught.value).startswith(reported)
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_inconsistent_task_table_is_detected(broken: TaskTable) -> None:
         tasks.check(broken)
 
 
-class Bookkeeping(RuleBasedStateMachine):
+class TaskOperations(RuleBasedStateMachine):
     """Applies random task operations in any order."""
 
     names = st.sampled_from(["t1", "t2", "t3", "t4"])
@@ -163,4 +163,4 @@ class Bookkeeping(RuleBasedStateMachine):
         assert set(self.table.tasks) == self.ever
 
 
-TestBookkeeping = Bookkeeping.TestCase
+TestTaskOperations = TaskOperations.TestCase

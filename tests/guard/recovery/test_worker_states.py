@@ -13,7 +13,7 @@ from procguard.process.exits import WorkerState
 from procguard.process.health.events import HealthStatus
 
 
-def seen(state: WorkerState, health: HealthStatus) -> WorkerState:
+def combined_state(state: WorkerState, health: HealthStatus) -> WorkerState:
     class Manager:
         def statuses(self) -> dict[str, WorkerStatus]:
             return {"a": WorkerStatus("a", state, pid=7)}
@@ -31,14 +31,14 @@ def seen(state: WorkerState, health: HealthStatus) -> WorkerState:
 def test_running_worker_not_known_to_be_ready_is_starting(
     health: HealthStatus,
 ) -> None:
-    assert seen(WorkerState.RUNNING, health) is WorkerState.STARTING
+    assert combined_state(WorkerState.RUNNING, health) is WorkerState.STARTING
 
 
 @pytest.mark.parametrize("health", [HealthStatus.HEALTHY, HealthStatus.UNHEALTHY, HealthStatus.UNRESPONSIVE])
 def test_healthy_or_hung_worker_is_running(health: HealthStatus) -> None:
-    assert seen(WorkerState.RUNNING, health) is WorkerState.RUNNING
+    assert combined_state(WorkerState.RUNNING, health) is WorkerState.RUNNING
 
 
 @pytest.mark.parametrize("state", [WorkerState.FAILED, WorkerState.WAITING, WorkerState.STOPPING])
 def test_health_does_not_override_states_other_than_running(state: WorkerState) -> None:
-    assert seen(state, HealthStatus.STARTING) is state
+    assert combined_state(state, HealthStatus.STARTING) is state

@@ -25,31 +25,31 @@ class Killed(BaseException):
     """Simulates SIGKILL of the guard. ``except Exception`` does not catch it."""
 
 
-class Scissors:
+class KillPoints:
     """Counts the points at which a guard can be killed, and raises Killed at the given indices."""
 
-    def __init__(self, *cuts: int) -> None:
-        self.cuts = set(cuts)
+    def __init__(self, *kill_at: int) -> None:
+        self.kill_at = set(kill_at)
         self.places: list[str] = []
 
     def __call__(self, place: str) -> None:
         self.places.append(place)
-        if len(self.places) - 1 in self.cuts:
+        if len(self.places) - 1 in self.kill_at:
             raise Killed(place)
 
 
-class Life:
-    """Wraps Scissors for one guard. Once that guard is killed, every later call from any thread raises."""
+class GuardKillPoints:
+    """Wraps KillPoints for one guard. Once that guard is killed, every later call from any thread raises."""
 
-    def __init__(self, scissors: Callable[[str], None]) -> None:
-        self.scissors = scissors
+    def __init__(self, kill_points: Callable[[str], None]) -> None:
+        self.kill_points = kill_points
         self.dead = False
 
     def __call__(self, place: str) -> None:
         if self.dead:
             raise Killed(place)
         try:
-            self.scissors(place)
+            self.kill_points(place)
         except Killed:
             self.dead = True
             raise
@@ -71,16 +71,16 @@ class World:
         self.pids = 100
         self.starts: Counter[str] = Counter()
         self.stops: Counter[str] = Counter()
-        self.away: dict[str, dict[str, Mapping[str, str]]] = {}
+        self.unreachable: dict[str, dict[str, Mapping[str, str]]] = {}
         """Workers whose remote agent is unreachable, with the pending commands: ``stop``, then ``start``."""
-        self.doubles: list[str] = []
+        self.duplicated_tasks: list[str] = []
         """Tasks that were on two running workers at the same time. This list must stay empty."""
 
     def spawn(self, worker_id: str, environment: Mapping[str, str]) -> None:
         assert worker_id not in self.living, "started twice"
         tasks = tuple(json.loads(environment.get("PROCGUARD_TASKS", "[]")))
         for other in self.living.values():
-            self.doubles += set(other.tasks) & set(tasks)
+            self.duplicated_tasks += set(other.tasks) & set(tasks)
         self.pids += 1
         self.living[worker_id] = Process(self.pids, tasks, dict(environment))
         self.starts[worker_id] += 1
@@ -91,9 +91,9 @@ class World:
         if self.living.pop(worker_id, None) is not None:
             self.ended[worker_id] = state
 
-    def come_back(self, worker_id: str) -> None:
+    def reconnect(self, worker_id: str) -> None:
         """Reconnect the worker's remote agent and run its pending commands."""
-        for verb, environment in self.away.pop(worker_id).items():
+        for verb, environment in self.unreachable.pop(worker_id).items():
             if verb == "stop":
                 self.end(worker_id, WorkerState.STOPPED)
             elif worker_id not in self.living:
@@ -111,10 +111,12 @@ class World:
 class FakeManager:
     """One guard's ``ProcessManager``. Running workers count as adopted."""
 
-    def __init__(self, world: World, configs: Mapping[str, WorkerConfig], cut: Callable[[str], None]) -> None:
+    def __init__(
+        self, world: World, configs: Mapping[str, WorkerConfig], kill_point: Callable[[str], None]
+    ) -> None:
         self.world = world
         self.configs = configs
-        self.cut = cut
+        self.kill_point = kill_point
         self.waiting: dict[str, tuple[float, Mapping[str, str]]] = {}
         self.unkillable: set[str] = set()
         self.unstartable: set[str] = set()
@@ -131,7 +133,7 @@ class FakeManager:
         return {worker_id: self.get_worker_status(worker_id) for worker_id in self.configs}
 
     def get_worker_status(self, worker_id: str) -> WorkerStatus:
-        if worker_id in self.world.away:
+        if worker_id in self.world.unreachable:
             return WorkerStatus(worker_id, WorkerState.UNREACHABLE, host="far")
         if worker_id in self.world.living:
             return WorkerStatus(worker_id, WorkerState.RUNNING, self.world.living[worker_id].pid)
@@ -142,10 +144,10 @@ class FakeManager:
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
-        self.cut(f"before start {worker_id}")
+        self.kill_point(f"before start {worker_id}")
         self.asked.append(f"start {worker_id}")
-        if worker_id in self.world.away:
-            self.world.away[worker_id]["start"] = environment or {}
+        if worker_id in self.world.unreachable:
+            self.world.unreachable[worker_id]["start"] = environment or {}
             return True
         if worker_id in self.unstartable:
             return False
@@ -156,7 +158,7 @@ class FakeManager:
                 self.waiting.pop(worker_id, None)
                 self.world.spawn(worker_id, environment or {})
                 self.on_start(worker_id)
-        self.cut(f"after start {worker_id}")
+        self.kill_point(f"after start {worker_id}")
         return True
 
     def stop_workers(self, stops: Mapping[str, Stop], force: bool = False) -> dict[str, bool]:
@@ -164,19 +166,19 @@ class FakeManager:
         return {worker_id: self._stop(worker_id) for worker_id in stops}
 
     def _stop(self, worker_id: str) -> bool:
-        self.cut(f"before stop {worker_id}")
+        self.kill_point(f"before stop {worker_id}")
         self.asked.append(f"stop {worker_id}")
         self.waiting.pop(worker_id, None)
         self.on_stop(worker_id)
-        if worker_id in self.world.away:
-            self.world.away[worker_id] = {"stop": {}}
+        if worker_id in self.world.unreachable:
+            self.world.unreachable[worker_id] = {"stop": {}}
             return False
         if worker_id in self.unkillable and worker_id in self.world.living:
             return False
         if worker_id in self.world.living:
             self.world.stops[worker_id] += 1
             self.world.end(worker_id, WorkerState.STOPPED)
-        self.cut(f"after stop {worker_id}")
+        self.kill_point(f"after stop {worker_id}")
         return True
 
     def tick(self) -> None:
@@ -188,20 +190,20 @@ class FakeManager:
                 self.on_start(worker_id)
 
 
-class CutState(StateManager):
+class KillableState(StateManager):
     """A StateManager with a kill point before and after each write."""
 
-    def __init__(self, path: Path | None, cut: Callable[[str], None]) -> None:
-        self.cut = cut
+    def __init__(self, path: Path | None, kill_point: Callable[[str], None]) -> None:
+        self.kill_point = kill_point
         self.full = False
         super().__init__(path, boot_id="this boot")
 
     def _write(self, content: bytes, durable: bool) -> None:
-        self.cut("before write")
+        self.kill_point("before write")
         if self.full:
             raise StateError(f"{self.path}: cannot be written (No space left on device)")
         super()._write(content, durable)
-        self.cut("after write")
+        self.kill_point("after write")
 
 
 class Guard:
@@ -212,14 +214,14 @@ class Guard:
         world: World,
         path: Path | None,
         configs: Mapping[str, WorkerConfig],
-        cut: Callable[[str], None],
+        kill_point: Callable[[str], None],
         settings: Mapping[str, Any],
         **more: Any,
     ) -> None:
-        cut = Life(cut)
+        kill_point = GuardKillPoints(kill_point)
         self.world = world
-        self.state = CutState(path, cut)
-        self.manager = FakeManager(world, configs, cut)
+        self.state = KillableState(path, kill_point)
+        self.manager = FakeManager(world, configs, kill_point)
         self.failures = FailureHandler(
             self.state,
             self.manager,
@@ -245,6 +247,6 @@ def by_id(*workers: WorkerConfig) -> dict[str, WorkerConfig]:
     return {config.worker_id: config for config in workers}
 
 
-def named(names: Iterable[str], **keys: Any) -> dict[str, WorkerConfig]:
+def workers_with_tasks(names: Iterable[str], **keys: Any) -> dict[str, WorkerConfig]:
     """Return identically configured workers with one task each: worker "a" has task "ta"."""
     return by_id(*(worker(name, tasks=[f"t{name}"], **keys) for name in names))

@@ -41,7 +41,7 @@ web: {enabled: true, port: 0}
 class FakeLauncher:
     """A remote agent that runs commands immediately on a simulated process."""
 
-    def __init__(self, launchers: Launchers, worker_id: str = "far", name: str = "a") -> None:
+    def __init__(self, launchers: Launchers, worker_id: str = "remote", name: str = "a") -> None:
         self.launchers = launchers
         self.worker_id = worker_id
         self.launcher_id = name * 32
@@ -52,7 +52,7 @@ class FakeLauncher:
         self.received = 0
         self.done: list[RemoteCommand] = []
         self.silent = False
-        self.one_at_a_time = threading.RLock()
+        self.lock = threading.RLock()
         launchers.on_command(lambda worker_id: self.beat() if worker_id == self.worker_id else None)
 
     def register(self, **settings: Any) -> None:
@@ -76,7 +76,7 @@ class FakeLauncher:
 
     def beat(self, *results: CommandResult) -> None:
         """Send a heartbeat, unless ``silent`` is set, and run the commands in the response."""
-        with self.one_at_a_time:
+        with self.lock:
             if not self.silent:
                 self._beat(*results)
 
@@ -94,9 +94,9 @@ class FakeLauncher:
         )
         for command in answer.commands:
             self.received = command.number
-            self.beat(self.obey(command))
+            self.beat(self.execute(command))
 
-    def obey(self, command: RemoteCommand) -> CommandResult:
+    def execute(self, command: RemoteCommand) -> CommandResult:
         self.done.append(command)
         if command.verb is CommandVerb.START and self.pid is None:
             self.pids += 1
@@ -122,11 +122,11 @@ class FakeLauncher:
         return [command.verb.value for command in self.done]
 
 
-MakesGuards = Callable[..., ProcGuard]
+GuardFactory = Callable[..., ProcGuard]
 
 
 @pytest.fixture
-def new_guard(tmp_path: Path) -> Iterator[MakesGuards]:
+def new_guard(tmp_path: Path) -> Iterator[GuardFactory]:
     guards = []
 
     def new(timeout_s: float = 60.0, config: str = CONFIG) -> ProcGuard:
@@ -145,62 +145,62 @@ def pid_of(guard: ProcGuard, worker_id: str) -> int | None:
     return guard.process_manager.get_worker_status(worker_id).pid
 
 
-def test_a_remote_workers_crash_restarts_all_workers(new_guard: MakesGuards, tmp_path: Path) -> None:
+def test_a_remote_workers_crash_restarts_all_workers(new_guard: GuardFactory, tmp_path: Path) -> None:
     guard = new_guard()
-    far = FakeLauncher(guard.remote_workers.launchers)
-    far.register()
+    agent = FakeLauncher(guard.remote_workers.launchers)
+    agent.register()
     before = pid_of(guard, "here")
-    far.die()
-    until(lambda: far.verbs in (["stop", "start"], ["start"]))
+    agent.die()
+    until(lambda: agent.verbs in (["stop", "start"], ["start"]))
     until(lambda: pid_of(guard, "here") not in (None, before))
     with ControlClient(tmp_path / "state.json.sock") as client:
         here, there = client.ask("status")["workers"]
         assert (here["worker_id"], here["host"]) == ("here", "")
-        assert (there["worker_id"], there["host"], there["pid"]) == ("far", "node7", 1001)
+        assert (there["worker_id"], there["host"], there["pid"]) == ("remote", "node7", 1001)
         until(lambda: client.ask("status")["guard"]["state"] == "running")
-    until(lambda: (guard.process_monitor.reports.newest("far") or {}).get("stderr") == "out of memory")
+    until(lambda: (guard.process_monitor.reports.newest("remote") or {}).get("stderr") == "out of memory")
 
 
-def test_a_local_workers_crash_restarts_the_remote_worker(new_guard: MakesGuards) -> None:
+def test_a_local_workers_crash_restarts_the_remote_worker(new_guard: GuardFactory) -> None:
     guard = new_guard()
-    far = FakeLauncher(guard.remote_workers.launchers)
-    far.register()
+    agent = FakeLauncher(guard.remote_workers.launchers)
+    agent.register()
     guard.process_manager.kill_worker("here", "SIGKILL")
-    until(lambda: far.verbs == ["stop", "start"])
-    assert far.done[-1].environment["PROCGUARD_TASKS"] == "[]"
+    until(lambda: agent.verbs == ["stop", "start"])
+    assert agent.done[-1].environment["PROCGUARD_TASKS"] == "[]"
 
 
-def test_commands_reach_remote_workers(new_guard: MakesGuards, tmp_path: Path) -> None:
+def test_commands_reach_remote_workers(new_guard: GuardFactory, tmp_path: Path) -> None:
     guard = new_guard()
-    far = FakeLauncher(guard.remote_workers.launchers)
-    far.register()
+    agent = FakeLauncher(guard.remote_workers.launchers)
+    agent.register()
     with ControlClient(tmp_path / "state.json.sock") as client:
-        assert client.ask("stop", ids=["far"]) == {"far": True}
-        assert client.ask("start", ids=["far"]) == {"far": True}
-        assert client.ask("restart", ids=["far"]) == {"far": True}
-        assert client.ask("kill", ids=["far"], signal="USR1") == {"far": True}
-    assert far.verbs == ["stop", "start", "stop", "start", "signal"]
+        assert client.ask("stop", ids=["remote"]) == {"remote": True}
+        assert client.ask("start", ids=["remote"]) == {"remote": True}
+        assert client.ask("restart", ids=["remote"]) == {"remote": True}
+        assert client.ask("kill", ids=["remote"], signal="USR1") == {"remote": True}
+    assert agent.verbs == ["stop", "start", "stop", "start", "signal"]
 
 
 def test_unreachable_agent_does_not_block_recovery_and_gets_its_commands_later(
-    new_guard: MakesGuards,
+    new_guard: GuardFactory,
 ) -> None:
     guard = new_guard(timeout_s=0.5)
-    far = FakeLauncher(guard.remote_workers.launchers)
-    far.register()
+    agent = FakeLauncher(guard.remote_workers.launchers)
+    agent.register()
     before = pid_of(guard, "here")
-    far.silent = True
+    agent.silent = True
     until(lambda: pid_of(guard, "here") not in (None, before))
     until(lambda: not guard.failure_handler.in_progress)
-    assert guard.remote_workers.statuses()["far"].state is WorkerState.UNREACHABLE
-    far.silent = False
-    until(lambda: far.beat() or far.pid == 1001)
-    assert far.verbs[:2] == ["stop", "start"]
+    assert guard.remote_workers.statuses()["remote"].state is WorkerState.UNREACHABLE
+    agent.silent = False
+    until(lambda: agent.beat() or agent.pid == 1001)
+    assert agent.verbs[:2] == ["stop", "start"]
 
 
-def test_guard_that_loses_all_agents_restarts_no_worker(new_guard: MakesGuards) -> None:
+def test_guard_that_loses_all_agents_restarts_no_worker(new_guard: GuardFactory) -> None:
     guard = new_guard(timeout_s=0.5, config=CONFIG.replace("{worker_id: here, command: sleep 1000}", ""))
-    pair = [FakeLauncher(guard.remote_workers.launchers, worker_id) for worker_id in ("far", "away")]
+    pair = [FakeLauncher(guard.remote_workers.launchers, worker_id) for worker_id in ("remote", "other")]
     for one in pair:
         one.register()
     for one in pair:
@@ -209,68 +209,70 @@ def test_guard_that_loses_all_agents_restarts_no_worker(new_guard: MakesGuards) 
     for one in pair:
         one.silent = False
         one.beat()
-    assert guard.failure_handler.stop(["far"]) == {"far": True}
+    assert guard.failure_handler.stop(["remote"]) == {"remote": True}
     # The stop can be sent twice if the guard is handling the agent's return at that moment.
     assert [{*one.verbs} for one in pair] == [{"stop"}, set()]
 
 
 def test_guard_keeps_serving_its_agents_after_a_failed_recovery(
-    new_guard: MakesGuards, tmp_path: Path
+    new_guard: GuardFactory, tmp_path: Path
 ) -> None:
     guard = new_guard()
-    far, away = (FakeLauncher(guard.remote_workers.launchers, worker_id) for worker_id in ("far", "away"))
-    far.register(max_restarts=0)
-    away.register()
-    far.die()
+    agent, other = (
+        FakeLauncher(guard.remote_workers.launchers, worker_id) for worker_id in ("remote", "other")
+    )
+    agent.register(max_restarts=0)
+    other.register()
+    agent.die()
     until(lambda: guard.failure_handler.history)
-    assert away.done[-1].reason is StopReason.GAVE_UP, "else its launcher would start it once we are gone"
-    assert not guard._stop_asked.is_set()
+    assert other.done[-1].reason is StopReason.GAVE_UP, "otherwise, its launcher would restart it later"
+    assert not guard._stop_requested.is_set()
     with ControlClient(tmp_path / "state.json.sock") as client:
         assert client.ask("status")["guard"]["state"] == "gave_up"
-        assert client.ask("start", ids=["away"]) == {"away": True}
-    assert away.pid is not None
+        assert client.ask("start", ids=["other"]) == {"other": True}
+    assert other.pid is not None
 
 
-def test_next_guard_expects_known_agents_and_enforces_earlier_stops(new_guard: MakesGuards) -> None:
+def test_next_guard_expects_known_agents_and_enforces_earlier_stops(new_guard: GuardFactory) -> None:
     guard = new_guard()
-    far = FakeLauncher(guard.remote_workers.launchers)
-    far.register()
-    assert guard.failure_handler.stop(["far"]) == {"far": True}
+    agent = FakeLauncher(guard.remote_workers.launchers)
+    agent.register()
+    assert guard.failure_handler.stop(["remote"]) == {"remote": True}
     # The agent starts the worker while no guard is running.
-    far.obey(RemoteCommand(number=9, verb=CommandVerb.START))
+    agent.execute(RemoteCommand(number=9, verb=CommandVerb.START))
     guard.close()
-    assert far.pid is not None, "a guard that ends leaves the workers of other machines alone"
+    assert agent.pid is not None, "shutdown does not stop remote workers"
 
     guard = new_guard()
-    far.launchers = guard.remote_workers.launchers
-    assert "far" in guard.remote_workers
+    agent.launchers = guard.remote_workers.launchers
+    assert "remote" in guard.remote_workers
     with pytest.raises(NotRegistered, match="register again"):
-        far.beat()
-    far.launchers.on_command(lambda worker_id: far.beat())
-    far.register()
-    until(lambda: far.pid is None)
+        agent.beat()
+    agent.launchers.on_command(lambda worker_id: agent.beat())
+    agent.register()
+    until(lambda: agent.pid is None)
 
 
-def test_unreachable_remote_worker_can_be_forgotten(new_guard: MakesGuards) -> None:
+def test_unreachable_remote_worker_can_be_forgotten(new_guard: GuardFactory) -> None:
     guard = new_guard(
         timeout_s=0.5, config=CONFIG.replace("stop_all_on_failure: true", "stop_all_on_failure: false")
     )
-    far = FakeLauncher(guard.remote_workers.launchers)
-    far.register(tasks=["shard-0"])
-    assert guard.failure_handler.start(["far"]) == {"far": True}
-    assert guard.state_manager.tasks_of("far") == ["shard-0"]
+    agent = FakeLauncher(guard.remote_workers.launchers)
+    agent.register(tasks=["shard-0"])
+    assert guard.failure_handler.start(["remote"]) == {"remote": True}
+    assert guard.state_manager.tasks_of("remote") == ["shard-0"]
     with pytest.raises(Conflict, match="still connected"):
-        guard.remote_workers.launchers.forget("far")
-    far.silent = True
-    until(lambda: guard.remote_workers.statuses()["far"].state is WorkerState.UNREACHABLE)
+        guard.remote_workers.launchers.forget("remote")
+    agent.silent = True
+    until(lambda: guard.remote_workers.statuses()["remote"].state is WorkerState.UNREACHABLE)
     until(lambda: not guard.failure_handler.in_progress)
-    guard.remote_workers.launchers.forget("far")
+    guard.remote_workers.launchers.forget("remote")
     until(lambda: guard.state_manager.task_queue() == ["shard-0"])
-    with pytest.raises(UsageError, match="no worker 'far' on another machine"):
-        guard.remote_workers.launchers.forget("far")
+    with pytest.raises(UsageError, match="no worker 'remote' on another machine"):
+        guard.remote_workers.launchers.forget("remote")
 
 
-def test_duplicate_worker_id_is_rejected(new_guard: MakesGuards) -> None:
+def test_duplicate_worker_id_is_rejected(new_guard: GuardFactory) -> None:
     guard = new_guard()
     with pytest.raises(Conflict, match=r"'here' .*local worker"):
         FakeLauncher(guard.remote_workers.launchers, "here").register()

@@ -10,11 +10,11 @@ import pytest
 from procguard.errors import Conflict, NotRegistered
 from procguard.guard.remote.session import (
     CommandDone,
-    HasFailed,
     HealthChanged,
-    LauncherBack,
+    LauncherConnected,
     Publish,
     RemoteSession,
+    WorkerFailed,
 )
 from procguard.process.events import WorkerEnded, WorkerStarted
 from procguard.process.exits import Exit, ExitKind, WorkerState
@@ -33,15 +33,17 @@ from procguard.process.remote_messages import (
 
 TIMEOUT_S = 10.0
 LAUNCHER, OTHER = "a" * 32, "b" * 32
-RUNS = WorkerReport(state=WorkerState.RUNNING, health=HealthStatus.HEALTHY, pid=7, started_at=5.0)
+RUNNING = WorkerReport(state=WorkerState.RUNNING, health=HealthStatus.HEALTHY, pid=7, started_at=5.0)
 DOWN = WorkerReport(state=WorkerState.STOPPED, health=HealthStatus.STOPPED, stays_down=True)
 START = RemoteCommand(number=1, verb=CommandVerb.START)
 STOP = RemoteCommand(number=1, verb=CommandVerb.STOP)
 SIGNAL = RemoteCommand(number=1, verb=CommandVerb.SIGNAL, signal=10)
-SILENCE = "no heartbeat from its launcher on node7 for 10 s"
+TIMEOUT_TEXT = "no heartbeat from its launcher on node7 for 10 s"
 
 
-def registration(worker: WorkerReport = RUNS, launcher: str = LAUNCHER, next_event: int = 1) -> Registration:
+def registration(
+    worker: WorkerReport = RUNNING, launcher: str = LAUNCHER, next_event: int = 1
+) -> Registration:
     return Registration(
         worker_id="w",
         launcher_id=launcher,
@@ -53,11 +55,11 @@ def registration(worker: WorkerReport = RUNS, launcher: str = LAUNCHER, next_eve
     )
 
 
-def heartbeat(worker: WorkerReport = RUNS, launcher: str = LAUNCHER, **fields: Any) -> Heartbeat:
+def heartbeat(worker: WorkerReport = RUNNING, launcher: str = LAUNCHER, **fields: Any) -> Heartbeat:
     return Heartbeat(launcher_id=launcher, epoch=1, worker=worker, **fields)
 
 
-def session(worker: WorkerReport = RUNS) -> RemoteSession:
+def session(worker: WorkerReport = RUNNING) -> RemoteSession:
     return RemoteSession(registration(worker), TIMEOUT_S, now=0.0)
 
 
@@ -69,7 +71,7 @@ def test_events_are_published_once_and_in_order() -> None:
     assert remote.heartbeat(heartbeat(DOWN, events=(started,)), 1.0) == (Publish(WorkerStarted("w", 7, 1.0)),)
     assert remote.heartbeat(heartbeat(DOWN, events=(started, ended, failed)), 2.0) == (
         Publish(WorkerEnded("w", Exit(ExitKind.ERROR, 3), 2.0)),
-        HasFailed("w", None, "exit code 3", hung=False, at=2.0),
+        WorkerFailed("w", None, "exit code 3", hung=False, at=2.0),
     )
     assert remote.heartbeat(heartbeat(DOWN, events=(ended, failed)), 3.0) == ()
     assert remote.event_seq == 3
@@ -77,13 +79,13 @@ def test_events_are_published_once_and_in_order() -> None:
 
 def test_newer_report_wins_when_heartbeats_arrive_out_of_order() -> None:
     """Otherwise, a worker that was just stopped would appear to run until the next heartbeat."""
-    remote = session(RUNS.model_copy(update={"number": 4}))
+    remote = session(RUNNING.model_copy(update={"number": 4}))
     remote.heartbeat(heartbeat(DOWN.model_copy(update={"number": 6})), 1.0)
-    remote.heartbeat(heartbeat(RUNS.model_copy(update={"number": 5})), 2.0)
+    remote.heartbeat(heartbeat(RUNNING.model_copy(update={"number": 5})), 2.0)
     assert remote.status(0.0).state is WorkerState.STOPPED
     assert remote.next_deadline() == 2.0 + TIMEOUT_S  # The stale heartbeat still renews the deadline.
     # The agent's host has rebooted.
-    remote.register(registration(RUNS.model_copy(update={"number": 1})), 3.0)
+    remote.register(registration(RUNNING.model_copy(update={"number": 1})), 3.0)
     assert remote.status(0.0).state is WorkerState.RUNNING
 
 
@@ -111,33 +113,33 @@ def test_heartbeat_timeout_marks_the_remote_worker_as_failed() -> None:
     assert remote.time_passed(9.9) == ()
     assert remote.next_deadline() == 10.0
     assert remote.time_passed(10.0) == (
-        HealthChanged("w", HealthStatus.UNKNOWN, (SILENCE,)),
-        HasFailed("w", 7, SILENCE, hung=True, at=0.0, silent=True),
+        HealthChanged("w", HealthStatus.UNKNOWN, (TIMEOUT_TEXT,)),
+        WorkerFailed("w", 7, TIMEOUT_TEXT, hung=True, at=0.0, silent=True),
     )
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
     assert remote.time_passed(1000.0) == ()
     assert remote.heartbeat(heartbeat(), 1001.0)[:2] == (
         Publish(WorkerStarted("w", 7, 5.0, adopted=True)),
-        LauncherBack("w"),
+        LauncherConnected("w"),
     )
     assert remote.status(0.0).state is WorkerState.RUNNING
 
 
 def test_isolated_guard_defers_failures_until_another_agent_reconnects() -> None:
     remote = session()
-    assert [type(effect) for effect in remote.time_passed(10.0, hears_others=False)] == [HealthChanged]
+    assert [type(effect) for effect in remote.time_passed(10.0, reaches_others=False)] == [HealthChanged]
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
     assert remote.next_deadline() == inf
-    remote.hears_again(60.0)
-    remote.hears_again(65.0)
+    remote.isolation_ended(60.0)
+    remote.isolation_ended(65.0)
     assert remote.time_passed(69.9) == ()
-    assert remote.time_passed(70.0) == (HasFailed("w", 7, SILENCE, hung=True, at=0.0, silent=True),)
-    remote.hears_again(75.0)
+    assert remote.time_passed(70.0) == (WorkerFailed("w", 7, TIMEOUT_TEXT, hung=True, at=0.0, silent=True),)
+    remote.isolation_ended(75.0)
     assert remote.next_deadline() == inf
 
     remote.heartbeat(heartbeat(), 80.0)
-    remote.time_passed(90.0, hears_others=False)
-    remote.hears_again(100.0)
+    remote.time_passed(90.0, reaches_others=False)
+    remote.isolation_ended(100.0)
     remote.heartbeat(heartbeat(), 101.0)
     assert remote.next_deadline() == 111.0
 
@@ -154,7 +156,7 @@ def test_a_lost_launchers_worker_is_unreachable_because_it_may_have_restarted(st
     remote = session(WorkerReport(state=state))
     remote.time_passed(10.0)
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
-    assert remote.command(STOP)[1] == (CommandDone("w", 1, False, SILENCE),)
+    assert remote.command(STOP)[1] == (CommandDone("w", 1, False, TIMEOUT_TEXT),)
 
     remote = session(DOWN)
     remote.time_passed(10.0)
@@ -183,9 +185,9 @@ def test_commands_for_a_lost_agent_do_not_accumulate() -> None:
     for _ in range(3):
         _, stopped = remote.command(STOP)
         _, started = remote.command(START)
-        assert stopped == (CommandDone("w", remote._number - 1, False, SILENCE),)
+        assert stopped == (CommandDone("w", remote._number - 1, False, TIMEOUT_TEXT),)
         assert started == (CommandDone("w", remote._number, True),)
-    assert remote.command(SIGNAL)[1] == (CommandDone("w", 7, False, SILENCE),)
+    assert remote.command(SIGNAL)[1] == (CommandDone("w", 7, False, TIMEOUT_TEXT),)
     assert [(c.number, c.verb) for c in remote.commands_after(0)] == [
         (5, CommandVerb.STOP),
         (6, CommandVerb.START),

@@ -4,30 +4,30 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.web.access.admission import GUESSES_COUNT_MAX, GUESSES_WINDOW_S, Admission, Visit
+from procguard.web.access.admission import GUESSES_COUNT_MAX, GUESSES_WINDOW_S, Admission, RequestInfo
 from procguard.web.api_errors import ApiError
 
 TOKEN = "a-token-of-this-guard"
-HERE, ELSEWHERE = "127.0.0.1", "10.0.0.7"
+LOOPBACK, REMOTE = "127.0.0.1", "10.0.0.7"
 
 
-def visit(
-    peer: str = HERE,
+def request_from(
+    peer: str = LOOPBACK,
     method: str = "GET",
     path: str = "/api/workers",
     *,
     url_token: str = "",
     cookie: str = "",
     **headers: str,
-) -> Visit:
+) -> RequestInfo:
     named = {name.replace("_", "-"): value for name, value in {"host": "localhost:5000", **headers}.items()}
-    return Visit(peer, method, path, "http", named, url_token, cookie)
+    return RequestInfo(peer, method, path, "http", named, url_token, cookie)
 
 
-def refused(admission: Admission, asked: Visit, now: float = 0.0) -> int:
+def rejection_status(admission: Admission, request: RequestInfo, now: float = 0.0) -> int:
     """Check that the request is rejected without revealing the token, and return the HTTP status."""
     with pytest.raises(ApiError) as caught:
-        admission.check(asked, now)
+        admission.check(request, now)
     assert TOKEN not in caught.value.body().decode()
     return caught.value.status
 
@@ -42,105 +42,135 @@ def admission() -> Admission:
     "host", ["localhost:5000", "127.0.0.1:5000", "[::1]:5000", "GPU7:5000", "a.localhost", ""]
 )
 def test_a_process_of_this_machine_needs_no_token(admission: Admission, peer: str, host: str) -> None:
-    assert admission.check(visit(peer, host=host), 0.0) is False
+    assert admission.check(request_from(peer, host=host), 0.0) is False
 
 
 def test_another_machine_needs_the_token(admission: Admission) -> None:
-    assert refused(admission, visit(ELSEWHERE)) == 401
-    assert refused(admission, visit(ELSEWHERE, authorization=f"Bearer {TOKEN}x")) == 401
-    assert refused(admission, visit(ELSEWHERE, authorization=f"Basic {TOKEN}")) == 401
-    admission.check(visit(ELSEWHERE, authorization=f"Bearer {TOKEN}"), 0.0)
-    admission.check(visit(ELSEWHERE, authorization=f"bearer {TOKEN}", host="any.name"), 0.0)
-    admission.check(visit(ELSEWHERE, cookie=TOKEN, host="any.name"), 0.0)
+    assert rejection_status(admission, request_from(REMOTE)) == 401
+    assert rejection_status(admission, request_from(REMOTE, authorization=f"Bearer {TOKEN}x")) == 401
+    assert rejection_status(admission, request_from(REMOTE, authorization=f"Basic {TOKEN}")) == 401
+    admission.check(request_from(REMOTE, authorization=f"Bearer {TOKEN}"), 0.0)
+    admission.check(request_from(REMOTE, authorization=f"bearer {TOKEN}", host="any.name"), 0.0)
+    admission.check(request_from(REMOTE, cookie=TOKEN, host="any.name"), 0.0)
 
 
 def test_only_healthz_needs_no_token(admission: Admission) -> None:
-    admission.check(visit(ELSEWHERE, path="/healthz"), 0.0)
+    admission.check(request_from(REMOTE, path="/healthz"), 0.0)
     for path in ("/healthz/", "/readyz", "/metrics", "/", "/docs", "/openapi.json", "/static/page.js"):
-        assert refused(admission, visit(ELSEWHERE, path=path)) == 401
+        assert rejection_status(admission, request_from(REMOTE, path=path)) == 401
 
 
 def test_a_rejection_names_the_token_environment_variable(admission: Admission) -> None:
     with pytest.raises(ApiError) as caught:
-        admission.check(visit(ELSEWHERE), 0.0)
+        admission.check(request_from(REMOTE), 0.0)
     assert "PROCGUARD_TOKEN" in caught.value.fault.remedy
 
 
 def test_an_unknown_host_header_is_rejected(admission: Admission) -> None:
-    assert refused(admission, visit(host="rebound.example:5000")) == 403
-    assert refused(admission, visit(host="localhost.example:5000")) == 403
+    assert rejection_status(admission, request_from(host="rebound.example:5000")) == 403
+    assert rejection_status(admission, request_from(host="localhost.example:5000")) == 403
 
 
 @pytest.mark.parametrize("origin", ["http://example.org", "http://localhost:3000", "null", "http://["])
 def test_cross_origin_requests_are_rejected(admission: Admission, origin: str) -> None:
-    assert refused(admission, visit(method="POST", origin=origin)) == 403
-    assert refused(admission, visit(ELSEWHERE, "POST", cookie=TOKEN, host="gpu7:5000", origin=origin)) == 403
+    assert rejection_status(admission, request_from(method="POST", origin=origin)) == 403
+    assert (
+        rejection_status(
+            admission, request_from(REMOTE, "POST", cookie=TOKEN, host="gpu7:5000", origin=origin)
+        )
+        == 403
+    )
 
 
 def test_same_origin_requests_are_accepted(admission: Admission) -> None:
-    admission.check(visit(method="POST", origin="http://localhost:5000", sec_fetch_site="same-origin"), 0.0)
-    admission.check(visit(ELSEWHERE, "POST", cookie=TOKEN, host="gpu7", origin="http://gpu7"), 0.0)
+    admission.check(
+        request_from(method="POST", origin="http://localhost:5000", sec_fetch_site="same-origin"), 0.0
+    )
+    admission.check(request_from(REMOTE, "POST", cookie=TOKEN, host="gpu7", origin="http://gpu7"), 0.0)
 
 
 def test_cross_site_requests_are_rejected_except_for_links(admission: Admission) -> None:
-    assert refused(admission, visit(sec_fetch_site="cross-site", sec_fetch_mode="no-cors")) == 403
-    admission.check(visit(path="/", sec_fetch_site="cross-site", sec_fetch_mode="navigate"), 0.0)
-    form = visit(method="POST", sec_fetch_site="cross-site", sec_fetch_mode="navigate")
-    assert refused(admission, form) == 403
+    assert (
+        rejection_status(admission, request_from(sec_fetch_site="cross-site", sec_fetch_mode="no-cors"))
+        == 403
+    )
+    admission.check(request_from(path="/", sec_fetch_site="cross-site", sec_fetch_mode="navigate"), 0.0)
+    form = request_from(method="POST", sec_fetch_site="cross-site", sec_fetch_mode="navigate")
+    assert rejection_status(admission, form) == 403
 
 
 @pytest.mark.parametrize("header", ["x_forwarded_for", "forwarded", "via", "x_real_ip"])
 def test_proxied_requests_need_the_token(admission: Admission, header: str) -> None:
-    assert refused(admission, visit(**{header: "127.0.0.1"})) == 401
+    assert rejection_status(admission, request_from(**{header: "127.0.0.1"})) == 401
 
 
 def test_loopback_needs_the_token_if_it_is_not_trusted() -> None:
-    admission = Admission(TOKEN, trusts_machine=False)
-    assert refused(admission, visit()) == 401
-    admission.check(visit(authorization=f"Bearer {TOKEN}"), 0.0)
+    admission = Admission(TOKEN, trust_loopback=False)
+    assert rejection_status(admission, request_from()) == 401
+    admission.check(request_from(authorization=f"Bearer {TOKEN}"), 0.0)
 
 
 def test_a_token_in_the_url_is_accepted_only_for_pages(admission: Admission) -> None:
-    assert admission.check(visit(ELSEWHERE, path="/", url_token=TOKEN), 0.0) is True
-    assert refused(admission, visit(ELSEWHERE, path="/api/workers", url_token=TOKEN)) == 401
-    assert refused(admission, visit(ELSEWHERE, path="/", url_token="wrong")) == 401
+    assert admission.check(request_from(REMOTE, path="/", url_token=TOKEN), 0.0) is True
+    assert rejection_status(admission, request_from(REMOTE, path="/api/workers", url_token=TOKEN)) == 401
+    assert rejection_status(admission, request_from(REMOTE, path="/", url_token="wrong")) == 401
 
 
 def test_a_wrong_token_does_not_matter_where_none_is_needed(admission: Admission) -> None:
     for number in range(2 * GUESSES_COUNT_MAX):
         wrong = f"guess-{number}"
-        asked = visit(path="/", url_token=wrong, cookie=wrong, authorization=f"Bearer {wrong}")
-        assert admission.check(asked, 0.0) is False
+        request = request_from(path="/", url_token=wrong, cookie=wrong, authorization=f"Bearer {wrong}")
+        assert admission.check(request, 0.0) is False
 
 
 def test_a_valid_token_allows_any_host_header(admission: Admission) -> None:
-    admission.check(visit(host="any.name", cookie=TOKEN), 0.0)
-    admission.check(visit(host="any.name", authorization=f"Bearer {TOKEN}"), 0.0)
+    admission.check(request_from(host="any.name", cookie=TOKEN), 0.0)
+    admission.check(request_from(host="any.name", authorization=f"Bearer {TOKEN}"), 0.0)
 
 
 def test_only_distinct_wrong_tokens_are_rate_limited(admission: Admission) -> None:
     for _ in range(5 * GUESSES_COUNT_MAX):
-        assert refused(admission, visit(ELSEWHERE, authorization="Bearer an-old-token")) == 401
-    admission.check(visit(ELSEWHERE, authorization=f"Bearer {TOKEN}"), 0.0)
+        assert rejection_status(admission, request_from(REMOTE, authorization="Bearer an-old-token")) == 401
+    admission.check(request_from(REMOTE, authorization=f"Bearer {TOKEN}"), 0.0)
     for number in range(GUESSES_COUNT_MAX - 1):
-        assert refused(admission, visit(ELSEWHERE, authorization=f"Bearer guess-{number}")) == 401
-    another = visit(ELSEWHERE, authorization="Bearer another-guess")
-    assert refused(admission, another, GUESSES_WINDOW_S - 1) == 429
-    assert refused(admission, visit("10.0.0.8", authorization="Bearer another-guess"), 1.0) == 401
-    assert refused(admission, another, GUESSES_WINDOW_S) == 401
+        assert (
+            rejection_status(admission, request_from(REMOTE, authorization=f"Bearer guess-{number}")) == 401
+        )
+    another = request_from(REMOTE, authorization="Bearer another-guess")
+    assert rejection_status(admission, another, GUESSES_WINDOW_S - 1) == 429
+    assert (
+        rejection_status(admission, request_from("10.0.0.8", authorization="Bearer another-guess"), 1.0)
+        == 401
+    )
+    assert rejection_status(admission, another, GUESSES_WINDOW_S) == 401
 
 
 def test_a_valid_token_is_accepted_from_a_rate_limited_address(admission: Admission) -> None:
     for number in range(2 * GUESSES_COUNT_MAX):
-        refused(admission, visit(ELSEWHERE, authorization=f"Bearer guess-{number}"))
-    admission.check(visit(ELSEWHERE, authorization=f"Bearer {TOKEN}"), 0.0)
+        rejection_status(admission, request_from(REMOTE, authorization=f"Bearer guess-{number}"))
+    admission.check(request_from(REMOTE, authorization=f"Bearer {TOKEN}"), 0.0)
 
 
 def test_ipv6_clients_are_rate_limited_per_network(admission: Admission) -> None:
     for number in range(GUESSES_COUNT_MAX):
         peer = f"2001:db8:1:2:{number}:1:2:3"
-        refused(admission, visit(f"2001:db8::{number}:1", authorization=f"Bearer guess-{number}"))
-        assert refused(admission, visit(peer, authorization=f"Bearer guess-{number}")) == 401
-    assert refused(admission, visit("2001:db8:1:2:ffff:1:2:3", authorization="Bearer another-guess")) == 429
-    assert refused(admission, visit("2001:db8::ffff", authorization="Bearer another-guess")) == 429
-    assert refused(admission, visit("2001:db8:1:3:0:1:2:3", authorization="Bearer another-guess")) == 401
+        rejection_status(
+            admission, request_from(f"2001:db8::{number}:1", authorization=f"Bearer guess-{number}")
+        )
+        assert rejection_status(admission, request_from(peer, authorization=f"Bearer guess-{number}")) == 401
+    assert (
+        rejection_status(
+            admission, request_from("2001:db8:1:2:ffff:1:2:3", authorization="Bearer another-guess")
+        )
+        == 429
+    )
+    assert (
+        rejection_status(admission, request_from("2001:db8::ffff", authorization="Bearer another-guess"))
+        == 429
+    )
+    assert (
+        rejection_status(
+            admission, request_from("2001:db8:1:3:0:1:2:3", authorization="Bearer another-guess")
+        )
+        == 401
+    )

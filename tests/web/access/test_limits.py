@@ -28,7 +28,7 @@ def connect(url: str) -> socket.socket:
     return socket.create_connection((parts.host, parts.port), DEADLINE_S)
 
 
-def is_cut(connection: socket.socket) -> bool:
+def is_closed(connection: socket.socket) -> bool:
     """Wait on a connection, and return whether the server closed it without sending data."""
     try:
         return connection.recv(1) == b""
@@ -43,13 +43,13 @@ def url() -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    "said", [b"", b"GET /heal", b"POST /api/command HTTP/1.1\r\nContent-Length: 9\r\n\r\n{"]
+    "content", [b"", b"GET /heal", b"POST /api/command HTTP/1.1\r\nContent-Length: 9\r\n\r\n{"]
 )
-def test_an_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str, said: bytes) -> None:
+def test_an_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str, content: bytes) -> None:
     monkeypatch.setattr(connections, "RECEIVE_S", 0.1)
     with closing(connect(url)) as slow:
-        slow.sendall(said)
-        assert is_cut(slow)
+        slow.sendall(content)
+        assert is_closed(slow)
 
 
 def test_a_trickling_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
@@ -62,17 +62,17 @@ def test_a_trickling_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str
 
 
 def test_a_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "TAKE_S", 0.2)
+    monkeypatch.setattr(connections, "SEND_S", 0.2)
     guard = FakePageGuard()
     guard.written["w0", "stdout"] = b"x" * (1 << 20)
-    with fake_site(guard) as (url, _), closing(connect(url)) as deaf:
-        deaf.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        deaf.settimeout(0.5)
+    with fake_site(guard) as (url, _), closing(connect(url)) as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        client.settimeout(0.5)
         request = b"GET /api/workers/w0/logs?tail=1048576 HTTP/1.1\r\nHost: localhost\r\n\r\n"
         until = time.monotonic() + DEADLINE_S
         with pytest.raises(ConnectionError):
             while time.monotonic() < until:
-                deaf.sendall(request)
+                client.sendall(request)
                 time.sleep(0.02)
 
 
@@ -102,12 +102,12 @@ def test_connections_beyond_the_limit_are_closed_immediately(monkeypatch: pytest
     monkeypatch.setattr(connections, "CONNECTIONS_COUNT_MAX", 5)
     monkeypatch.setattr(connections, "RESERVED_COUNT", 0)
     with fake_site() as (url, _), ExitStack() as stack:
-        there = [stack.enter_context(closing(connect(url))) for _ in range(5)]
-        for each in there:
+        accepted = [stack.enter_context(closing(connect(url))) for _ in range(5)]
+        for each in accepted:
             each.sendall(b"GET /healthz HTTP/1.1\r\n\r\n")
             assert each.recv(100).startswith(b"HTTP/1.1 200")
-        assert is_cut(stack.enter_context(closing(connect(url))))
-        there[0].close()
+        assert is_closed(stack.enter_context(closing(connect(url))))
+        accepted[0].close()
         until = time.monotonic() + DEADLINE_S
         while time.monotonic() < until:
             try:
@@ -129,11 +129,11 @@ def test_a_cross_site_form_cannot_send_commands() -> None:
     text = {"Content-Type": "text/plain"}
     with fake_site() as (url, guard), httpx.Client(base_url=url, headers=text) as form:
         for origin in ("http://example.org", "http://127.0.0.1:1", "null"):
-            said = b'{"command": "kill", "signal": "KILL="}'
-            answer = form.post("/api/workers/w0/command", content=said, headers={"Origin": origin})
+            content = b'{"command": "kill", "signal": "KILL="}'
+            answer = form.post("/api/workers/w0/command", content=content, headers={"Origin": origin})
             assert answer.status_code == 403
-        said = b'{"command": "kill"}'
-        assert form.post("/api/workers/w0/command", content=said, headers={"Origin": url}).json()["ok"]
+        content = b'{"command": "kill"}'
+        assert form.post("/api/workers/w0/command", content=content, headers={"Origin": url}).json()["ok"]
     assert guard.told == [("kill", ["w0"], 9)]
 
 
@@ -148,12 +148,12 @@ def test_the_first_visit_leaves_the_token_in_a_cookie() -> None:
         assert browser.get("/api/workers").status_code == 200
 
 
-@pytest.mark.parametrize("neighbour", ["a=foo bar", 'p={"x":1}', "procguard=x", "alone", "a@b=1"])
-def test_unrelated_cookies_do_not_hide_the_token_cookie(neighbour: str) -> None:
+@pytest.mark.parametrize("other_cookie", ["a=foo bar", 'p={"x":1}', "procguard=x", "alone", "a@b=1"])
+def test_unrelated_cookies_do_not_hide_the_token_cookie(other_cookie: str) -> None:
     token = "a-token-of-this-guard"
     with fake_site(token=token, trust_loopback=False) as (url, _):
         kept = httpx.get(url, params={"token": token}).headers["set-cookie"].partition(";")[0]
-        for cookies in (f"{neighbour}; {kept}", f"{kept}; {neighbour}"):
+        for cookies in (f"{other_cookie}; {kept}", f"{kept}; {other_cookie}"):
             assert httpx.get(f"{url}/api/workers", headers={"Cookie": cookies}).status_code == 200
 
 
@@ -173,8 +173,8 @@ def test_https(tmp_path: Path) -> None:
 def test_an_invalid_or_missing_certificate_is_reported(tmp_path: Path) -> None:
     nothing = tmp_path / "nothing.pem"
     nothing.write_text("nothing")
-    for file, said in ((nothing, "invalid certificate"), (tmp_path / "missing", "cannot be read")):
-        with pytest.raises(ConfigError, match=f"web.certfile = '{file}'.*{said}"):
+    for file, content in ((nothing, "invalid certificate"), (tmp_path / "missing", "cannot be read")):
+        with pytest.raises(ConfigError, match=f"web.certfile = '{file}'.*{content}"):
             WebServer(WebConfig(certfile=str(file)), FakePageGuard()).start()
 
 

@@ -35,7 +35,7 @@ def test_workers_routes_return_the_status_snapshot(client: httpx.Client) -> None
 
 
 @pytest.mark.parametrize(
-    ("said", "told", "changed"),
+    ("body", "told", "changed"),
     [
         ({"command": "start"}, ("start", ["w0"]), False),
         ({"command": "stop"}, ("stop", ["w0"], False), True),
@@ -46,9 +46,9 @@ def test_workers_routes_return_the_status_snapshot(client: httpx.Client) -> None
     ],
 )
 def test_a_command_is_forwarded_to_the_guard(
-    client: httpx.Client, guard: FakePageGuard, said: object, told: object, changed: bool
+    client: httpx.Client, guard: FakePageGuard, body: object, told: object, changed: bool
 ) -> None:
-    answer = client.post("/api/workers/w0/command", json=said)
+    answer = client.post("/api/workers/w0/command", json=body)
     assert answer.status_code == 200
     assert (answer.json()["ok"], answer.json()["changed"]) == (True, changed)
     assert guard.told == [told]
@@ -177,7 +177,9 @@ def test_the_event_stream_resumes_from_the_last_event_id(client: httpx.Client, g
     with client.stream("GET", "/api/events", headers={"Last-Event-ID": last_id}) as answer:
         assert next(events(answer.iter_lines(), "happened"))[1]["seq"] == 4
     with client.stream("GET", "/api/events", headers={"Last-Event-ID": "123-3"}) as answer:
-        assert next(events(answer.iter_lines(), "happened"))[1]["seq"] == 1, "of an earlier guard"
+        assert next(events(answer.iter_lines(), "happened"))[1]["seq"] == 1, (
+            "an earlier guard's ID replays all events"
+        )
 
 
 def test_the_status_stream_sends_a_snapshot_and_then_changes(
@@ -195,10 +197,10 @@ def test_the_status_stream_sends_a_snapshot_and_then_changes(
 
 def test_the_status_is_collected_on_demand_and_cached(client: httpx.Client, guard: FakePageGuard) -> None:
     client.get("/healthz")
-    assert guard.looks_count == 0
+    assert guard.status_calls == 0
     for _ in range(20):
         client.get("/api/workers")
-    assert 1 <= guard.looks_count < 20
+    assert 1 <= guard.status_calls < 20
 
 
 @pytest.mark.parametrize("path", ["/", "/static/app.js", "/docs/assets/swagger-ui.css"])
@@ -221,10 +223,10 @@ def test_a_guard_at_its_restart_limit_is_not_ready() -> None:
     guard.guard.update(state="gave_up", reason="w0 failed 5 times")
     with fake_site(guard) as (url, _):
         answer = httpx.get(f"{url}/readyz")
-        strangers = httpx.get(f"{url}/readyz", headers={"X-Forwarded-For": "192.0.2.1"})
+        without_token = httpx.get(f"{url}/readyz", headers={"X-Forwarded-For": "192.0.2.1"})
     assert answer.status_code == 503
     assert answer.json()["error"]["why"] == "w0 failed 5 times"
-    assert (strangers.status_code, strangers.content) == (503, b"")
+    assert (without_token.status_code, without_token.content) == (503, b"")
 
 
 def test_only_health_probes_work_without_a_token(client: httpx.Client) -> None:

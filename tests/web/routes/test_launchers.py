@@ -64,7 +64,7 @@ def test_a_command_ends_the_long_poll(client: httpx.Client, remote: FakeRemote) 
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(beat, client, wait_s=60)
         until = time.monotonic() + DEADLINE_S
-        while not remote.heard and time.monotonic() < until:
+        while not remote.heartbeats and time.monotonic() < until:
             time.sleep(0.001)
         remote.command("another")
         remote.command("r0", CommandVerb.STOP)
@@ -113,7 +113,7 @@ def test_server_shutdown_answers_pending_long_polls(remote: FakeRemote) -> None:
             register(client)
             waiting = threads.submit(beat, client, wait_s=60)
             until = time.monotonic() + DEADLINE_S
-            while not remote.heard and time.monotonic() < until:
+            while not remote.heartbeats and time.monotonic() < until:
                 time.sleep(0.001)
             began = time.monotonic()
         assert waiting.result(DEADLINE_S).status_code == 200

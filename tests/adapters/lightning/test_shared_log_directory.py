@@ -20,7 +20,7 @@ from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
-from procguard.adapters.lightning.internals import share_folder
+from procguard.adapters.lightning.internals import share_log_directory
 from procguard.adapters.lightning.log_directories import LogDirectories
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
@@ -33,7 +33,7 @@ def writes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def shared(logger: Any) -> Any:
-    share_folder(SimpleNamespace(loggers=[logger], callbacks=[]))
+    share_log_directory(SimpleNamespace(loggers=[logger], callbacks=[]))
     return logger
 
 
@@ -68,7 +68,7 @@ def test_each_replica_can_save_the_lightning_cli_config(tmp_path: Path) -> None:
         training = lightning.Trainer(
             accelerator="cpu", default_root_dir=tmp_path, logger=False, callbacks=[saving]
         )
-        share_folder(training)
+        share_log_directory(training)
         saving.setup(training, None, "fit")
     assert (tmp_path / "config.yaml").read_text() == "layers: 3"
 

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 import pytest
 
 from procguard.config.worker import WorkerConfig
-from tests.guard.recovery.world import Guard, Killed, Scissors, World, by_id, named, worker
+from tests.guard.recovery.world import Guard, Killed, KillPoints, World, by_id, worker, workers_with_tasks
 
 
 @pytest.fixture
-def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+def directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Yield a directory, in memory if possible, and disable fsync: writes survive a SIGKILL without it."""
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
@@ -32,8 +32,8 @@ def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 class Hooks:
     """A combined checkpoint and communication adapter that all guards share."""
 
-    def __init__(self, cut: Scissors) -> None:
-        self.cut = cut
+    def __init__(self, kill_point: KillPoints) -> None:
+        self.kill_point = kill_point
         self.calls: Counter[str] = Counter()
 
     def before_stop(self, worker_ids: Sequence[str]) -> None:
@@ -43,13 +43,13 @@ class Hooks:
         self._called("after_restart")
 
     def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
-        self.cut("before wait_ready")
+        self.kill_point("before wait_ready")
         return True
 
     def _called(self, name: str) -> None:
-        self.cut(f"before {name}")
+        self.kill_point(f"before {name}")
         self.calls[name] += 1
-        self.cut(f"after {name}")
+        self.kill_point(f"after {name}")
 
 
 class Case(NamedTuple):
@@ -64,38 +64,38 @@ class Case(NamedTuple):
     extra_tasks: int = 0
 
 
-ABC = named("abc")
+ABC = workers_with_tasks("abc")
 CHAIN = by_id(
     worker("a", tasks=["ta"], depends_on=["b"]), worker("b", tasks=["tb"]), worker("c", tasks=["tc"])
 )
-MOVES = {"task_reassignment": True}
-ALONE = {"stop_all_on_failure": False}
+REASSIGN = {"task_reassignment": True}
+NO_STOP_ALL = {"stop_all_on_failure": False}
 CASES = {
     "all stop": Case(ABC, ("a",), {}, "bc"),
     "all stop, with hooks": Case(ABC, ("b",), {}, "ac", hooks=True),
     "all stop, all but one failed": Case(ABC, ("a", "c"), {}, "b"),
     "all stop, in order": Case(CHAIN, ("b",), {}, "ac"),
-    "only the failed": Case(ABC, ("a",), ALONE, ""),
-    "all stop, tasks move": Case(ABC, ("a",), MOVES, "bc", out="a", extra_tasks=3),
+    "only the failed worker stops": Case(ABC, ("a",), NO_STOP_ALL, ""),
+    "all stop, tasks move": Case(ABC, ("a",), REASSIGN, "bc", out="a", extra_tasks=3),
     "all stop, tasks of two move, with hooks": Case(
-        ABC, ("a", "b"), MOVES, "c", out="ab", hooks=True, extra_tasks=2
+        ABC, ("a", "b"), REASSIGN, "c", out="ab", hooks=True, extra_tasks=2
     ),
-    "tasks move to who runs": Case(ABC, ("a",), MOVES | ALONE, "bc", out="a", extra_tasks=3),
-    "a task moves to one who runs": Case(ABC, ("a",), MOVES | ALONE, "b", out="a"),
-    "everybody failed, tasks may move": Case(ABC, ("a", "b", "c"), MOVES, ""),
+    "tasks move to running workers": Case(ABC, ("a",), REASSIGN | NO_STOP_ALL, "bc", out="a", extra_tasks=3),
+    "one task moves to a running worker": Case(ABC, ("a",), REASSIGN | NO_STOP_ALL, "b", out="a"),
+    "all workers failed, tasks may move": Case(ABC, ("a", "b", "c"), REASSIGN, ""),
 }
 
 
-class Story:
+class Scenario:
     """Successive guards that share one state file and one World."""
 
-    def __init__(self, case: Case, path: Path, *cuts: int) -> None:
+    def __init__(self, case: Case, path: Path, *kill_at: int) -> None:
         self.case = case
         self.path = path
         self.world = World()
-        self.cut = Scissors(*cuts)
-        self.hooks = Hooks(self.cut)
-        begin = self.guard(cut=Scissors())
+        self.kill_point = KillPoints(*kill_at)
+        self.hooks = Hooks(self.kill_point)
+        begin = self.guard(kill_point=KillPoints())
         begin.failures.start(case.workers)
         for number in range(case.extra_tasks):
             begin.state.add_task(f"extra{number}", worker_id=case.failed[0])
@@ -104,9 +104,16 @@ class Story:
         self.world.starts.clear()
         self.world.stops.clear()
 
-    def guard(self, cut: Scissors | None = None) -> Guard:
+    def guard(self, kill_point: KillPoints | None = None) -> Guard:
         hooks = {"adapter": self.hooks, "checkpoint": self.hooks} if self.case.hooks else {}
-        return Guard(self.world, self.path, self.case.workers, cut or self.cut, self.case.settings, **hooks)
+        return Guard(
+            self.world,
+            self.path,
+            self.case.workers,
+            kill_point or self.kill_point,
+            self.case.settings,
+            **hooks,
+        )
 
     def fail(self) -> None:
         for worker_id in self.case.failed:
@@ -118,12 +125,12 @@ class Story:
         guard.failures.resume()
         return guard
 
-    def check_the_end(self, *, lives: int) -> None:
-        """Check the invariants after a recovery that took ``lives`` guards."""
-        guard = self.guard(cut=Scissors())
+    def check_final_state(self, *, guard_count: int) -> None:
+        """Check the invariants after a recovery that took ``guard_count`` guards."""
+        guard = self.guard(kill_point=KillPoints())
         document = guard.state.document
         assert document.recovery is None
-        assert self.world.doubles == []
+        assert self.world.duplicated_tasks == []
         case, world = self.case, self.world
         assert {worker_id for worker_id, record in document.workers.items() if record.left_out} == set(
             case.out
@@ -135,62 +142,65 @@ class Story:
         assert +world.starts == dict.fromkeys(started, 1)
         assert +world.stops == dict.fromkeys(case.stopped, 1)
         if self.case.hooks:
-            assert all(1 <= self.hooks.calls[name] <= lives for name in ("before_stop", "after_restart"))
+            assert all(
+                1 <= self.hooks.calls[name] <= guard_count for name in ("before_stop", "after_restart")
+            )
 
 
 def places(case: Case, path: Path) -> int:
     """Return the number of kill points in this case's recovery."""
-    story = Story(case, path)
-    story.fail()
-    story.check_the_end(lives=1)
-    return len(story.cut.places)
+    scenario = Scenario(case, path)
+    scenario.fail()
+    scenario.check_final_state(guard_count=1)
+    return len(scenario.kill_point.places)
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_recovery_killed_at_any_point_is_completed(name: str, folder: Path) -> None:
+def test_recovery_killed_at_any_point_is_completed(name: str, directory: Path) -> None:
     case = CASES[name]
-    count = places(case, folder / "whole.json")
+    count = places(case, directory / "whole.json")
     assert count >= 8
     for at in range(count):
-        story = Story(case, folder / f"{at}.json", at)
+        scenario = Scenario(case, directory / f"{at}.json", at)
         with pytest.raises(Killed):
-            story.fail()
-        story.resume()
-        story.check_the_end(lives=2)
+            scenario.fail()
+        scenario.resume()
+        scenario.check_final_state(guard_count=2)
 
 
 @pytest.mark.parametrize(
-    "name", ["all stop", "only the failed", "all stop, tasks move", "tasks move to who runs"]
+    "name",
+    ["all stop", "only the failed worker stops", "all stop, tasks move", "tasks move to running workers"],
 )
-def test_recovery_killed_with_a_full_disk_loses_and_duplicates_no_task(name: str, folder: Path) -> None:
+def test_recovery_killed_with_a_full_disk_loses_and_duplicates_no_task(name: str, directory: Path) -> None:
     """The recovery cannot save its progress, so the running tasks must match the saved state."""
     case = CASES[name]
-    count = places(case, folder / "whole.json")
+    count = places(case, directory / "whole.json")
     for at in range(count):
-        story = Story(case, folder / f"{at}.json", at)
-        guard = story.guard()
+        scenario = Scenario(case, directory / f"{at}.json", at)
+        guard = scenario.guard()
         guard.state.full = True
         for worker_id in case.failed:
-            story.world.end(worker_id)
+            scenario.world.end(worker_id)
         with contextlib.suppress(Killed):  # A full disk has fewer kill points.
             guard.failures.handle_failure(case.failed)
-        story.resume()
-        assert story.world.doubles == []
-        assert sorted(story.world.holders()) == sorted(story.resume().state.document.tasks)
+        scenario.resume()
+        assert scenario.world.duplicated_tasks == []
+        assert sorted(scenario.world.holders()) == sorted(scenario.resume().state.document.tasks)
 
 
-def test_recovery_killed_repeatedly_is_eventually_completed(folder: Path) -> None:
+def test_recovery_killed_repeatedly_is_eventually_completed(directory: Path) -> None:
     case = CASES["all stop, tasks of two move, with hooks"]
     for first in range(0, 40, 3):
-        story = Story(case, folder / f"{first}.json", *range(first, 300, first % 7 + 4))
+        scenario = Scenario(case, directory / f"{first}.json", *range(first, 300, first % 7 + 4))
         with contextlib.suppress(Killed):
-            story.fail()
-        lives = 1
+            scenario.fail()
+        guard_count = 1
         while True:
-            lives += 1
+            guard_count += 1
             try:
-                story.resume()
+                scenario.resume()
                 break
             except Killed:
-                assert lives < 100
-        story.check_the_end(lives=lives)
+                assert guard_count < 100
+        scenario.check_final_state(guard_count=guard_count)

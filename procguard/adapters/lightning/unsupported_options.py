@@ -18,15 +18,15 @@ COUNTED_IN_BATCHES = {
     "val_check_interval": "val_check_interval=100, check_val_every_n_epoch=None",
 }
 """``Trainer`` arguments that must not be a fraction of an epoch here, each with a valid example."""
-FIND_IT_ONCE = "run the search once without this strategy, then use the result on all replicas"
+SEARCH_HINT = "run the search once without this strategy, then use the result on all replicas"
 CALLBACKS = {
-    BatchSizeFinder: f"is not supported because all replicas must use the same batch size; {FIND_IT_ONCE}",
+    BatchSizeFinder: f"is not supported because all replicas must use the same batch size; {SEARCH_HINT}",
     GradientAccumulationScheduler: (
         "is not supported because data sharding requires a fixed number of batches per step; use one value "
         "for all epochs, such as Trainer(accumulate_grad_batches=4)"
     ),
     LearningRateFinder: (
-        f"is not supported because all replicas must use the same learning rate; {FIND_IT_ONCE}"
+        f"is not supported because all replicas must use the same learning rate; {SEARCH_HINT}"
     ),
     StochasticWeightAveraging: (
         "is not supported because a restarted replica cannot restore its schedule; use EMAWeightAveraging"
@@ -35,7 +35,7 @@ CALLBACKS = {
 """For each unsupported callback, the reason and the alternative."""
 
 
-def refuse_what_cannot_work(trainer: Any) -> None:
+def reject_unsupported_options(trainer: Any) -> None:
     """Raise ``UsageError`` for unsupported options that the trainer's arguments reveal."""
     for callback in trainer.callbacks:
         for kind, reason in CALLBACKS.items():
@@ -47,27 +47,27 @@ def refuse_what_cannot_work(trainer: Any) -> None:
             "continues where the previous one ended. Use a DataLoader over a subset, such as "
             "torch.utils.data.Subset(dataset, range(320))"
         )
-    _refuse_parts_of_an_epoch(trainer)
-    _refuse_parts_of_a_step(trainer)
+    _reject_epoch_fractions(trainer)
+    _reject_partial_steps(trainer)
 
 
-def _refuse_parts_of_an_epoch(trainer: Any) -> None:
+def _reject_epoch_fractions(trainer: Any) -> None:
     """Reject fractional intervals. Lightning would do so later, but blame an ``IterableDataset``."""
-    for name, instead in COUNTED_IN_BATCHES.items():
+    for name, example in COUNTED_IN_BATCHES.items():
         value = getattr(trainer, name, 1.0)  # a time-based val_check_interval leaves this unset
         if 0 < value < 1:
             raise UsageError(
                 f"Trainer({name}={value}) is a fraction of an epoch, but the epoch length depends on the "
-                f"number of replicas; specify a number of batches, such as Trainer({instead})"
+                f"number of replicas; specify a number of batches, such as Trainer({example})"
             )
 
 
-def _refuse_parts_of_a_step(trainer: Any) -> None:
+def _reject_partial_steps(trainer: Any) -> None:
     """Reject a batch limit that ends within a step, because Lightning would apply unaveraged gradients."""
-    limit, parts = trainer.limit_train_batches, trainer.accumulate_grad_batches
-    if isinstance(limit, int) and limit % parts:
+    limit, accumulation_steps = trainer.limit_train_batches, trainer.accumulate_grad_batches
+    if isinstance(limit, int) and limit % accumulation_steps:
         name = "fast_dev_run" if trainer.fast_dev_run else "limit_train_batches"
         raise UsageError(
-            f"Trainer({name}={limit}) must be a multiple of accumulate_grad_batches={parts}, such as "
-            f"{name}={limit + -limit % parts}"
+            f"Trainer({name}={limit}) must be a multiple of accumulate_grad_batches={accumulation_steps}, "
+            f"such as {name}={limit + -limit % accumulation_steps}"
         )
