@@ -104,7 +104,7 @@ class ConfigLoader:
         """Return ``(config, [])`` for a valid file, or ``(None, problems)`` for an invalid one."""
         self._problems, self.warnings = [], []
         try:
-            self._file = read_yaml(self.path, hint="check the path of the guard configuration file")
+            self._file = self._read()
         except ConfigError as error:
             return None, [Problem("", "", str(error))]
         content = dict(self._file.content)
@@ -135,7 +135,7 @@ class ConfigLoader:
         Raises:
             ConfigError: The file cannot be read, or ``state.state_file`` is invalid.
         """
-        content = dict(read_yaml(self.path, hint="check the path of the guard configuration file").content)
+        content = dict(self._read().content)
         self._problems = []
         self._expand(content, ("state", "state_file"), self._absolute)
         if self._problems:
@@ -152,10 +152,11 @@ class ConfigLoader:
         Raises:
             ConfigError: The file cannot be read.
         """
-        state = read_yaml(self.path, hint="check the path of the guard configuration file").content.get(
-            "state"
-        )
+        state = self._read().content.get("state")
         return isinstance(state, dict) and "${" in str(state.get("state_file"))
+
+    def _read(self) -> YamlFile:
+        return read_yaml(self.path, hint="check the path of the guard configuration file")
 
     def _reject_truncated(self, content: Mapping[str, object]) -> None:
         """Reject a reloaded file without workers, which a failed template or a full disk can cause."""

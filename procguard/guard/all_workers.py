@@ -7,7 +7,6 @@ provides both interfaces. If a name exists in both places, the local worker take
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Protocol
 
 from procguard.config.worker import WorkerConfig
 from procguard.guard.remote.workers import RemoteWorkers
@@ -18,19 +17,6 @@ from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.health.watched_worker import WorkerUsage
 from procguard.process.log_offsets import LogPart
 from procguard.process.manager import ProcessManager
-
-
-class WatchesWorkers(Protocol):
-    """The monitor methods that ``AllWorkers`` uses."""
-
-    def get_status(self, worker_id: str) -> HealthStatus:
-        """Return the worker's health status."""
-
-    def get_reasons(self, worker_id: str) -> list[str]:
-        """Return the reasons why the worker is not healthy."""
-
-    def get_usage(self, worker_id: str) -> WorkerUsage | None:
-        """Return the worker's CPU and memory usage."""
 
 
 class AllWorkers:
@@ -122,5 +108,5 @@ class AllWorkers:
         """Return the environment that a local worker needs to reach its monitor. Launchers add their own."""
         return self._monitor.environment(worker_id) if self.is_local(worker_id) else {}
 
-    def _monitor_of(self, worker_id: str) -> WatchesWorkers:
+    def _monitor_of(self, worker_id: str) -> ProcessMonitor | RemoteWorkers:
         return self._monitor if self.is_local(worker_id) else self._remote

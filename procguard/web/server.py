@@ -21,10 +21,10 @@ from procguard.config.tls import tls_context
 from procguard.guard.control.api import GuardApi
 from procguard.guard.remote.api import RemoteApi
 from procguard.system.servers import listening_socket
-from procguard.web.access.admission import Admission
+from procguard.web.access.admission import VARIABLE, Admission
 from procguard.web.access.connections import BoundedListener, BoundedProtocol, connections_max
 from procguard.web.access.gate import Gate
-from procguard.web.access.token import VARIABLE, find_token
+from procguard.web.access.token import find_token
 from procguard.web.app import HEADERS, make_app
 from procguard.web.event_stream import EventStream
 from procguard.web.pools import Pools

@@ -2,7 +2,7 @@
 
 torchrun finds ``entry`` through the ``torchrun.handlers`` entry point. ``parameters`` parses its options,
 ``backend`` is the rendezvous handler, and ``store`` is the agents' shared store. ``stop_signals`` notifies
-the other nodes of a stop signal, and ``restart_count`` gives all agents the same restart count.
+the other nodes of a stop signal.
 
 torch calls ``entry`` on every import and treats any error as a missing backend, so this module defers its
 imports until the backend is used.

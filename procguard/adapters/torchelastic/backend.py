@@ -9,11 +9,13 @@ The workers get a new store on a free port in each round. The first node's agent
 
 from __future__ import annotations
 
+import inspect
 import logging
 import os
 import sys
 
 from torch.distributed import TCPStore
+from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
@@ -26,7 +28,6 @@ from torch.distributed.elastic.rendezvous import (
 )
 
 from procguard.adapters.torchelastic.parameters import read
-from procguard.adapters.torchelastic.restart_count import share_restart_count
 from procguard.adapters.torchelastic.stop_signals import on_stop_signal
 from procguard.adapters.torchelastic.store import RoundStore
 from procguard.client.rendezvous.connect import connect
@@ -37,6 +38,9 @@ from procguard.errors import LighthouseError, RendezvousClosed, RendezvousTimeou
 _log = logging.getLogger(__name__)
 
 BACKEND = "procguard"
+FRAMES_MAX = 10
+"""How many stack frames to search for the agent, since torch's decorators add frames."""
+REMAINING = "_remaining_restarts"
 
 
 def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
@@ -133,3 +137,21 @@ class LighthouseBackend(RendezvousHandler):
             self._rendezvous.leave()
         self._workers_store = None
         return True
+
+
+def share_restart_count(count: int) -> None:
+    """Set the calling agent's count to the job's. Does nothing if no compatible agent is on the stack.
+
+    Each agent counts only its own workers' failures. ``TORCHELASTIC_RESTART_COUNT`` would therefore differ
+    between nodes, and a ten-node job could fail ten times as often as ``--max-restarts`` allows. Ranks would
+    also disagree on names that ProcGuard's replica groups derive from that variable. torch has no API for
+    setting the count, so this sets a private attribute that the agent reads on each restart.
+    """
+    frame = inspect.currentframe()
+    for _ in range(FRAMES_MAX):
+        frame = frame.f_back if frame else None
+        agent = frame.f_locals.get("self") if frame else None
+        if isinstance(agent, SimpleElasticAgent) and hasattr(agent, REMAINING):
+            max_restarts = agent.get_worker_group().spec.max_restarts
+            setattr(agent, REMAINING, max(0, max_restarts - count))
+            return

@@ -39,7 +39,6 @@ from procguard.adapters.transformers.internals import (
     dump_progress,
     load_progress,
 )
-from procguard.adapters.transformers.refusals import reject_unsupported_options
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.weights import Weights
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
@@ -366,3 +365,39 @@ class ProcGuardTrainer(BaseTrainer):
             super().save_model(output_dir, _internal_call)
         elif self._manager is None and self.args.process_index == 0:
             warn_of_nothing_saved(output_dir or self.args.output_dir)
+
+
+def reject_unsupported_options(trainer: Any) -> None:
+    """Raise ``UsageError`` if the trainer's arguments request an unsupported feature."""
+    args = trainer.args
+    checks = (
+        (
+            args.n_gpu > 1,
+            f"ProcGuardTrainer uses one device per process (got {args.n_gpu}); launch the replica with "
+            f"torchrun --nproc-per-node={args.n_gpu}, or set CUDA_VISIBLE_DEVICES",
+        ),
+        (
+            trainer.is_deepspeed_enabled,
+            "DeepSpeed is not supported because it updates the weights before the step commits; remove "
+            "deepspeed from TrainingArguments",
+        ),
+        (
+            "layerwise" in args.optim or "lomo" in args.optim,
+            f"optim={str(args.optim.value)!r} is not supported because it updates the weights during the "
+            "backward pass, before the step commits; use an optimizer such as 'galore_adamw' or "
+            "'adamw_torch'",
+        ),
+        (
+            args.auto_find_batch_size,
+            "auto_find_batch_size=True is not supported because all replicas must use the same batch size; "
+            "set per_device_train_batch_size and gradient_accumulation_steps instead",
+        ),
+        (
+            args.train_sampling_strategy not in {"random", "sequential", "group_by_length"},
+            f"train_sampling_strategy={args.train_sampling_strategy!r} is not supported because its batches "
+            "cannot be redistributed when replicas join or leave; use 'random' or 'group_by_length'",
+        ),
+    )
+    for is_requested, message in checks:
+        if is_requested:
+            raise UsageError(message)

@@ -429,7 +429,8 @@ class FailureHandler:
     @contextmanager
     def between_recoveries(self) -> Iterator[DesiredState]:
         """Hold the recovery lock to change the desired state. Raises ``GuardError`` during shutdown."""
-        with self._in_turn_to_start():
+        with self._locked():
+            self._raise_if_closing()  # a new worker would outlive the shutdown
             self._recover()
             yield self._desired
 
@@ -586,13 +587,6 @@ class FailureHandler:
                 queue.advance()
                 self._recover()
                 queued = {worker_id for worker_id in queued if worker_id in queue} | queue.take_added()
-
-    @contextmanager
-    def _in_turn_to_start(self) -> Iterator[None]:
-        """Hold the recovery lock. Raises after ``close``, because a new worker would outlive shutdown."""
-        with self._locked():
-            self._raise_if_closing()
-            yield
 
     def _raise_if_closing(self) -> None:
         if self._closing.is_set():

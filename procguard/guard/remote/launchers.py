@@ -16,13 +16,12 @@ from functools import partial
 from math import inf
 from pathlib import Path
 
-from procguard.config.worker import WorkerConfig, error_file_of
+from procguard.config.worker import WorkerConfig, error_file_of, parse_worker
 from procguard.errors import Conflict, NotRegistered, UsageError
 from procguard.guard.remote.api import RemoteWorkerView
 from procguard.guard.remote.launcher_list import KnownLauncher, LauncherList
 from procguard.guard.remote.log_copy import LogCopy
 from procguard.guard.remote.session import CommandDone, Effect, Forgotten, LauncherConnected, RemoteSession
-from procguard.guard.remote.settings import settings_of
 from procguard.process.log_offsets import LogPart
 from procguard.process.remote_messages import (
     Heartbeat,
@@ -40,6 +39,13 @@ HEARTBEATS_PER_TIMEOUT = 4
 STALL_S = 1.0
 """If the timer fires this late, the guard itself stalled, so heartbeat deadlines are reset."""
 LOGS = "logs"
+WORKER_KEYS = frozenset(
+    {
+        *("max_restarts", "restart_window", "restart_delay", "restart_delay_max", "restart"),
+        *("stop_signal", "stop_timeout", "start_period", "takes_tasks", "tasks", "log_rotation"),
+    }
+)
+"""The worker keys that the guard uses. Other keys affect only the launcher's machine and are ignored."""
 
 
 class Launchers:
@@ -330,3 +336,9 @@ class Launchers:
         """Return whether a local worker runs, or any launcher reported within half a timeout."""
         recently = now - self._timeout_s / 2
         return self._has_local() or any(session.heard_at > recently for session in self._sessions.values())
+
+
+def settings_of(registration: Registration) -> WorkerConfig:
+    """Return the worker's settings. Raises ``UsageError`` for an invalid value."""
+    settings = {key: value for key, value in registration.settings.items() if key in WORKER_KEYS}
+    return parse_worker(registration.worker_id, {**settings, "command": list(registration.command)})

@@ -83,7 +83,7 @@ class Admission:
         if request.path == OPEN_PATH:
             return False
         is_local = (
-            self._trust_loopback and _is_loopback(request.peer) and FORWARDED.isdisjoint(request.headers)
+            self._trust_loopback and is_loopback(request.peer) and FORWARDED.isdisjoint(request.headers)
         )
         is_trusted = is_local and self._is_own_host(_host_of(request.headers.get("host", "")))
         if request.url_token and request.method == "GET" and request.path in PAGES:
@@ -206,7 +206,8 @@ def _with_port(netloc: str, scheme: str) -> tuple[str, str]:
 
 
 @lru_cache(maxsize=1024)
-def _is_loopback(peer: str) -> bool:
+def is_loopback(peer: str) -> bool:
+    """Return whether an IP address is a loopback address, including an IPv4-mapped one."""
     try:
         address = ipaddress.ip_address(peer)
     except ValueError:

@@ -13,6 +13,7 @@ from typing import Any
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from procguard.system.open_files import raise_limit
+from procguard.web.access.admission import is_loopback
 
 CONNECTIONS_COUNT_MAX = 4096
 """Enough for three connections from each of a thousand launchers, plus operators."""
@@ -53,8 +54,7 @@ class BoundedListener(socket.socket):
         """Accept a connection. Raises ``BlockingIOError`` if there is none or the limit is reached."""
         accepted, address = super().accept()
         connection = _Connection(self.family, self.type, self.proto, fileno=accepted.detach())
-        is_local = str(address[0]).removeprefix("::ffff:").startswith("127.") or address[0] == "::1"
-        if self.open_count >= self.count_max + (RESERVED_COUNT if is_local else 0):
+        if self.open_count >= self.count_max + (RESERVED_COUNT if is_loopback(address[0]) else 0):
             connection.close()
             raise BlockingIOError
         connection.listener = self

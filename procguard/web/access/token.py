@@ -17,10 +17,10 @@ from procguard.config.guard import token_text
 from procguard.env import Variable
 from procguard.errors import UsageError
 from procguard.system.files import replace_file
+from procguard.web.access.admission import VARIABLE
 
 _log = logging.getLogger(__name__)
 
-VARIABLE = "PROCGUARD_TOKEN"
 FILE_NAME = "web.token"
 TOKEN_BYTES = 32
 FILE_BYTES_MAX = 1 << 12

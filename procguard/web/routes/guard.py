@@ -13,13 +13,12 @@ from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from procguard.errors import UsageError
-from procguard.guard.control.api import EVENTS_COUNT_MAX, GuardApi, perform
+from procguard.guard.control.api import EVENTS_COUNT_MAX, GuardApi, perform, unknown_worker
 from procguard.guard.control.protocol import Request
 from procguard.guard.control.snapshot import GuardSnapshot, WorkerSnapshot
 from procguard.system.signals import signal_number
 from procguard.web.api_errors import ApiError
 from procguard.web.event_stream import EventStream
-from procguard.web.guard_api import check_workers
 from procguard.web.json_answer import json_answer
 from procguard.web.pools import Pools
 from procguard.web.snapshots import Snapshots
@@ -164,3 +163,12 @@ _EVENTS: dict[int | str, dict[str, Any]] = {
         "description": "`happened`, `status`",
     }
 }
+
+
+def check_workers(guard: GuardApi, worker_ids: Sequence[str]) -> None:
+    """Raise a 404 ``ApiError`` that suggests similar names if a worker does not exist."""
+    known_ids = guard.worker_ids()
+    known = set(known_ids)
+    if unknown := [worker_id for worker_id in worker_ids if worker_id not in known]:
+        what, _, remedy = unknown_worker(unknown[0], known_ids).partition("; ")
+        raise ApiError(404, what, "unknown worker ID", remedy)

@@ -13,9 +13,9 @@ from pydantic import BaseModel
 from procguard.guard.control.api import GuardApi
 from procguard.process.log_offsets import LogPart
 from procguard.web.api_errors import ApiError
-from procguard.web.guard_api import check_workers
 from procguard.web.json_answer import json_answer
 from procguard.web.pools import Pools
+from procguard.web.routes.guard import check_workers
 
 PART_BYTES_MAX = 1 << 20
 TAIL_BYTES = 1 << 16
