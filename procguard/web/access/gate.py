@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
@@ -25,6 +26,7 @@ REPORT_BODY_BYTES_MAX = 1 << 23
 COOKIE_AGE_S = 30 * 24 * 3600
 READY_PATH = "/readyz"
 """Schedulers probe this without a token, and then get only the status code."""
+_LOG_UPLOAD = re.compile(r"/api/workers/[^/]+/logs/[^/]+")
 
 
 class Gate:
@@ -107,7 +109,7 @@ def _cookie_in(header: str, name: str) -> str:
 async def _body(scope: MutableMapping[str, Any], headers: dict[str, str], receive: Receive) -> Receive:
     """Read the whole body within the route's size limit, and return a ``receive`` that replays it."""
     path = scope["path"]
-    if "/logs/" in path:
+    if _LOG_UPLOAD.fullmatch(path):
         bytes_max = LOG_PART_BYTES_MAX
     else:
         bytes_max = REPORT_BODY_BYTES_MAX if path.endswith("/heartbeat") else BODY_BYTES_MAX

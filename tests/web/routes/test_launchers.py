@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +11,8 @@ from typing import Any
 import httpx
 import pytest
 
-from procguard.process.remote_messages import CommandVerb
+from procguard.process.remote_messages import LOG_PART_BYTES_MAX, CommandVerb
+from procguard.web.access.gate import BODY_BYTES_MAX
 from tests.web.fake_remote import FakeRemote
 from tests.web.fake_site import fake_site
 
@@ -118,3 +120,15 @@ def test_server_shutdown_answers_pending_long_polls(remote: FakeRemote) -> None:
             began = time.monotonic()
         assert waiting.result(DEADLINE_S).status_code == 200
         assert time.monotonic() - began < DEADLINE_S
+
+
+def test_a_worker_named_logs_gets_the_body_limit_and_parsing_of_each_route(client: httpx.Client) -> None:
+    register(client, "logs")
+    heartbeat = json.dumps({"launcher_id": LAUNCHER, "epoch": 7, "worker": WORKER})
+    form = {"Content-Type": "application/x-www-form-urlencoded"}  # what `curl -d` sends
+    assert client.post("/api/workers/logs/heartbeat", content=heartbeat, headers=form).status_code == 200
+    padded = heartbeat + " " * LOG_PART_BYTES_MAX
+    assert client.post("/api/workers/logs/heartbeat", content=padded).status_code == 200
+    assert client.post("/api/workers/logs/command", content=bytes(BODY_BYTES_MAX + 1)).status_code == 413
+    upload = {"params": {"offset": 0, "launcher_id": LAUNCHER}, "content": bytes(LOG_PART_BYTES_MAX)}
+    assert client.post("/api/workers/logs/logs/stdout", **upload).json() == {"end": LOG_PART_BYTES_MAX}
