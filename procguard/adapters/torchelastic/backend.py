@@ -27,12 +27,13 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousTimeoutError,
 )
 
-from procguard.adapters.torchelastic.parameters import read
+from procguard.adapters.torchelastic.parameters import LIGHTHOUSE, parse_parameters
 from procguard.adapters.torchelastic.stop_signals import on_stop_signal
 from procguard.adapters.torchelastic.store import RoundStore
 from procguard.client.rendezvous.connect import connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.client.rendezvous.rounds import Round
+from procguard.env import Variable
 from procguard.errors import LighthouseError, RendezvousClosed, RendezvousTimeout
 
 _log = logging.getLogger(__name__)
@@ -45,7 +46,8 @@ REMAINING = "_remaining_restarts"
 
 def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
     """Register this node with the run, and return its handler. See ``create``."""
-    found = read(params.endpoint, params.min_nodes, params.max_nodes, params.config, os.environ)
+    default = str(Variable(LIGHTHOUSE, str).read(os.environ) or "")
+    found = parse_parameters(params.endpoint, params.min_nodes, params.max_nodes, params.config, default)
     try:
         rendezvous = connect(
             found.lighthouse,

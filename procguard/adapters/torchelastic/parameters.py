@@ -61,7 +61,17 @@ OF_C10D = {
 def read(
     endpoint: str, min_nodes: int, max_nodes: int, conf: Mapping[str, Any], environ: Mapping[str, str]
 ) -> Parameters:
+    """Call ``parse_parameters`` with the default lighthouse address from ``environ``."""
+    return parse_parameters(endpoint, min_nodes, max_nodes, conf, environ.get(LIGHTHOUSE, ""))
+
+
+def parse_parameters(
+    endpoint: str, min_nodes: int, max_nodes: int, conf: Mapping[str, Any], default_endpoint: str
+) -> Parameters:
     """Parse the parameters that torchrun passes to a backend.
+
+    Args:
+        default_endpoint: the value of ``PROCGUARD_LIGHTHOUSE``, which is used if ``endpoint`` is empty.
 
     Raises:
         UsageError: an option is invalid or the lighthouse address is missing.
@@ -80,7 +90,7 @@ def read(
             raise UsageError(f"--rdzv-conf: invalid {name} {value!r}. Expected {what}.") from None
     lighthouse, where_set = endpoint.strip(), ENDPOINT
     if not lighthouse:
-        lighthouse, where_set = environ.get(LIGHTHOUSE, "").strip(), LIGHTHOUSE
+        lighthouse, where_set = default_endpoint.strip(), LIGHTHOUSE
     if not lighthouse:
         raise UsageError(
             "no lighthouse address: start one with `procguard-lighthouse --port 29510` and set "
