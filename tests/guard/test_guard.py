@@ -605,9 +605,10 @@ def test_systemd_receives_ready_watchdog_and_stopping(tmp_path: Path) -> None:
 
 def _next_message(systemd: socket.socket) -> bytes:
     """Return the next message that is not a watchdog ping."""
-    while (message := systemd.recv(4096)) == b"WATCHDOG=1":
-        pass
-    return message
+    for _ in range(1000):
+        if (message := systemd.recv(4096)) != b"WATCHDOG=1":
+            return message
+    pytest.fail("the guard sent only watchdog pings")
 
 
 def test_sighup_under_nohup_does_not_stop_the_guard(tmp_path: Path) -> None:

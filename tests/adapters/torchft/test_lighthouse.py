@@ -201,11 +201,11 @@ def test_binding_to_all_interfaces_works_and_warns_once(
     server.shutdown()
 
 
-def test_binding_to_loopback_does_not_warn(
-    lighthouse: LighthouseServer, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_binding_to_loopback_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
+    server = LighthouseServer("127.0.0.1:0", 1)  # not the fixture, whose logs caplog.records would omit
+    server.shutdown()
     assert not [r for r in caplog.records if r.name == server_module.__name__]
-    assert lighthouse.address().startswith("http://127.0.0.1:")
+    assert server.address().startswith("http://127.0.0.1:")
 
 
 def test_invalid_server_arguments_are_rejected(lighthouse: LighthouseServer) -> None:

@@ -43,7 +43,8 @@ def test_null_selects_all_workers_and_duplicate_ids_are_removed() -> None:
 def test_resolving_worker_ids_takes_no_snapshot(verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A snapshot walks the process tree of every worker."""
     monkeypatch.delattr(FakeCommands, "status")
-    dispatch(verb, **({"id": "w0"} if verb == "log_paths" else {"ids": ["w0"]}))
+    result, _ = dispatch(verb, **({"id": "w0"} if verb == "log_paths" else {"ids": ["w0"]}))
+    assert result == ({} if verb == "log_paths" else {"w0": True})
 
 
 def test_reload_is_dispatched_without_worker_ids() -> None:

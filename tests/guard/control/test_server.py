@@ -121,8 +121,10 @@ def test_close_is_safe_before_start_and_when_repeated(directory: Path) -> None:
     server = ControlServer(FakeCommands(), directory / "s.json")
     server.close()
     server.start()
+    assert listener_pid(server.path) == os.getpid()
     server.close()
     server.close()
+    assert not server.path.exists()
 
 
 # --- responses
@@ -337,7 +339,8 @@ def test_accept_resumes_after_running_out_of_descriptors(
 
     monkeypatch.setattr(socket.socket, "accept", accept_or_fail)
     monkeypatch.setattr(control_server, "ACCEPT_PAUSE_S", 0.05)
-    assert harness.client().is_disconnected() or failures == []
+    assert harness.client().is_disconnected()
+    assert failures == []
     assert here.request()["ok"] is True
     assert harness.client().request()["ok"] is True
 

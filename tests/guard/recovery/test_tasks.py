@@ -41,12 +41,7 @@ def test_tasks_without_a_healthy_target_are_queued_and_assigned_later() -> None:
     assert after.tasks["t1"].orphan_of == "a"
     given = tasks.assign_orphans(after, ["b", "c"], ["b", "c"])
     assert given.queue == ("mine",)
-    assert [given.tasks[name].worker_id for name in ("t1", "t2")] == ["b", "b"] or tasks.task_counts(
-        given
-    ) == {
-        "b": 1,
-        "c": 1,
-    }
+    assert given.tasks["t1"].worker_id == "b"  # Both workers are idle, and ties are broken by name.
     assert given.tasks["t2"].worker_id == "b"  # The task returns to its previous owner.
     assert tasks.assign_orphans(after, [], []) is after
     assert tasks.assign_orphans(after, ["c"], []) is after, "c does not accept tasks"
