@@ -89,7 +89,7 @@ def assert_matches_reference(framework, data, directory, results):
     ("framework", "mode", "data"),
     [pytest.param(*row, marks=() if row in DEFAULT else pytest.mark.chaos) for row in product(*TABLE)],
 )
-def test_kill_rejoin_and_resume(jobs, tmp_path, framework, mode, data):
+def test_weights_match_one_process_after_a_kill_and_a_resume(jobs, tmp_path, framework, mode, data):
     is_model_only = (framework, mode) == ("transformers", "fsdp")
     if is_model_only and not hasattr(transformers.PreTrainedModel, "is_distributed_loading_by_transformers"):
         pytest.skip("this version of Transformers cannot shard a model on CPU")

@@ -60,7 +60,7 @@ def steps_of_the_only_run(directory, tag):
     return sorted({event.step for event in runs.Scalars(run, tag)})
 
 
-def test_lightning_schedule_epoch_hook_best_checkpoint_and_logs(compare, tmp_path):
+def test_lightning_keeps_its_schedule_best_checkpoint_and_logs_through_a_kill(compare, tmp_path):
     plain, results = compare("lightning_recipe", ranks=2)
     for result in results:
         assert result["total"] == plain["total"] == 16
@@ -72,7 +72,7 @@ def test_lightning_schedule_epoch_hook_best_checkpoint_and_logs(compare, tmp_pat
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_transformers_totals_callbacks_and_logs(compare, tmp_path, ranks):
+def test_transformers_keeps_its_totals_callbacks_and_logs_through_a_kill(compare, tmp_path, ranks):
     plain, results = compare("transformers_recipe", ranks)
     assert all(result["totals"] == plain["totals"] for result in results), (plain, results)
     assert steps_of_the_only_run(tmp_path / "logs", "train/loss") == [*range(1, 17)]
@@ -86,7 +86,7 @@ def test_hooks_run_for_the_step_that_follows_a_rehearsal(compare, tmp_path, reci
     assert not any("diverged" in log.read_text() for log in tmp_path.glob("*.log"))
 
 
-def test_accelerate_schedule_and_trigger(compare):
+def test_accelerate_keeps_its_schedule_and_trigger_through_a_kill(compare):
     plain, results = compare("accelerate_recipe", ranks=2)
     for result in results:
         assert result["stopped_at"] == plain["stopped_at"] == 14

@@ -1,4 +1,4 @@
-"""The emulator exposes the mistakes that a GPU would. Otherwise the other tests would prove nothing."""
+"""The emulator exposes the bugs that a GPU would. Otherwise the other tests would prove nothing."""
 
 from __future__ import annotations
 

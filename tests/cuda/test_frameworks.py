@@ -13,7 +13,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Transformers
 
 
 @pytest.mark.parametrize("framework", ["accelerate", "transformers", "lightning"])
-def test_weights_after_a_kill_and_a_rejoin(job, framework):
+def test_weights_match_one_process_after_a_kill_and_a_rejoin(job, framework):
     from tests.adapters import framework_reference  # slow to import
 
     train = (framework_reference if framework == "transformers" else reference).train

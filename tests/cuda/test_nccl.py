@@ -27,7 +27,7 @@ from tests.cuda.emulator import variable
 from tests.replicas import World
 
 LARGE = 1 << 15
-"""NCCL connects again for this many elements."""
+"""A collective of this many elements uses another algorithm, for which NCCL connects again."""
 
 
 def full(rank, value, size=2):
@@ -101,7 +101,7 @@ def test_a_collective_follows_the_work_in_its_stream(cuda, ranks):
 
 
 @pytest.mark.parametrize("size", [2, LARGE])
-def test_abort_while_a_peer_has_not_reached_the_first_collective_of_an_algorithm(ranks, size):
+def test_abort_unblocks_an_algorithms_first_collective_while_a_peer_is_late(ranks, size):
     group, _ = ranks.warm() if size == LARGE else ranks.connected(2)
     trainer = ranks.start(lambda: group.allreduce([full(0, 1, size)]).wait())
     until(group._ring._quorum.head)  # the barrier that precedes the first collective
@@ -207,7 +207,7 @@ def test_a_replica_that_joins_on_a_device_in_use_is_rejected(monkeypatch):
     assert committed is False and "CUDA_VISIBLE_DEVICES" in error
 
 
-def test_abort_while_a_peer_has_not_created_its_communicator(ranks, monkeypatch):
+def test_abort_unblocks_configure_while_a_peer_has_no_communicator(ranks, monkeypatch):
     first, second = groups = ranks.add(2)
     created, release = threading.Event(), threading.Event()
     connect = nccl.NcclBackend.connect
@@ -262,7 +262,7 @@ def test_a_finished_kernel_does_not_commit_if_a_peer_aborted(cuda, world):
     release = blocked(cuda, 1)
     works = [replica.allreduce(full(rank, 1), "sum") for rank, replica in enumerate(world.replicas)]
     backend = world.groups[1]._quorum._backend
-    aborting = threading.Thread(target=backend._abort)  # before the news reaches the peer
+    aborting = threading.Thread(target=backend._abort)  # before the peer is notified
     with backend._communicator:
         aborting.start()
         until(lambda: variable("aborts_in_progress").value)
@@ -275,7 +275,7 @@ def test_a_finished_kernel_does_not_commit_if_a_peer_aborted(cuda, world):
 
 
 @pytest.mark.parametrize("size", [2, LARGE])
-def test_a_wait_for_a_peer_is_not_computation_wherever_the_host_blocks(world, size):
+def test_a_wait_for_a_peer_is_reported_as_collective_wherever_the_host_blocks(world, size):
     def train(rank):
         values = full(rank, 1, size)
         world.replicas[rank].allreduce(values, "sum", on_lost=lambda: None).synchronize()
@@ -288,7 +288,7 @@ def test_a_wait_for_a_peer_is_not_computation_wherever_the_host_blocks(world, si
     world.memberships[0].wait_until_shown(Phase.COMPUTE)
 
 
-def test_a_wait_for_its_own_device_is_computation(cuda, world):
+def test_a_wait_for_the_local_device_is_reported_as_compute(cuda, world):
     release = blocked(cuda, 1)
     for rank, replica in enumerate(world.replicas):
         replica.allreduce(full(rank, 1), "sum")

@@ -50,7 +50,7 @@ ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
     ],
     ids=lambda options: "-".join([options["mode"], *list(options)[1:]]),
 )
-def test_weights_after_a_kill_and_a_rejoin(job, options):
+def test_weights_match_one_process_after_a_kill_and_a_rejoin(job, options):
     results = kill_and_rejoin(job, "kill_and_rejoin", **options)
     assert_weights(results, results[0]["steps"], 1e-2 if "bf16" in options["mode"] else 1e-5)
     assert not any(each["diverged"] for each in results)
@@ -86,7 +86,7 @@ def test_a_replica_with_nonfinite_gradients_is_left_out_of_the_average(job, mode
 
 
 @pytest.mark.parametrize("mode", ["fsdp", "plain"])
-def test_healing_and_failed_steps_fit_where_training_fits(job, mode):
+def test_healing_and_failed_steps_stay_near_the_peak_memory_of_plain_pytorch(job, mode):
     native = job.run("peak_memory", 1, 2, mode=mode, is_native=True)[0]["peaks"]["steady"]
     results = job.run("peak_memory", 2, 2, mode=mode)
     ratios = {kind: max(each["peaks"][kind] for each in results) / native for kind in results[0]["peaks"]}

@@ -257,7 +257,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
 
 
 def fresh(error: CollectiveError) -> CollectiveError:
-    """The same error without its traceback, whose frames would keep connections and gradients alive."""
+    """Copy an error without its traceback, whose frames would keep connections and gradients alive."""
     return type(error)(str(error), error.quorum_id)
 
 

@@ -47,7 +47,7 @@ class RingQuorum(GroupQuorum):
 
 
 class IoThread:
-    """The I/O thread: forms the ring of the present quorum and runs its collectives one by one."""
+    """The I/O thread: forms the ring of the current quorum and runs its collectives one by one."""
 
     def __init__(self, listener: socket.socket, present: Callable[[], RingQuorum | None]) -> None:
         self._present = present

@@ -1,6 +1,6 @@
 """The Gloo backend, and the helpers that it shares with the NCCL backend.
 
-Nothing here blocks indefinitely inside PyTorch. ``completion`` waits for operations and explains why.
+Nothing here blocks indefinitely inside PyTorch. See ``completion`` for how operations are awaited.
 """
 
 from __future__ import annotations

@@ -190,7 +190,7 @@ class DistributedDataParallel(nn.Module):
         if self._begun_in != self._manager.steps_begun():
             self._give_up_unfinished()
         elif self._reduction is None:
-            return  # it is unknown which of them have run
+            return  # it is unknown which collectives have run
         self._backward = NO_BACKWARD
         self._finish()
 

@@ -72,7 +72,7 @@ class DiscoveredState:
         self._undoes, self._mark = True, self._marked()
 
     def state_replaced(self) -> None:
-        """The script has loaded a checkpoint itself, so nothing is left to undo or to load."""
+        """Forget what was to be undone or loaded, because the script has loaded a checkpoint itself."""
         self._mark, self._undoes, self._scaler_marks = None, False, []
         self._unclaimed.clear()
 
@@ -226,7 +226,7 @@ class DiscoveredState:
     def _index_of(self, candidate: Any) -> int | None:
         """Return the index of the optimizer that a scheduler acts on."""
         target = getattr(candidate, "__dict__", {}).get("optimizer")
-        target = getattr(target, "__dict__", {}).get("optim", target)  # it may have got the wrapper
+        target = getattr(target, "__dict__", {}).get("optim", target)  # it may refer to the wrapper
         return next((index for index, each in enumerate(self._optimizers) if each is target), None)
 
     def _named(self, schedulers: list[Any]) -> dict[str, Any]:

@@ -216,7 +216,7 @@ class ElasticLoader:
                 if not (number or is_explicit):
                     self._source.begin_pass()
                 batch = self._deliver(place)
-                if is_explicit and not number:  # serving a peek says nothing about the script's loop
+                if is_explicit and not number:  # only the script's own reads of the position count
                     self._loop.has_asked_position = has_asked
                 yield batch if start is None else (start + self._index(place), batch)
 

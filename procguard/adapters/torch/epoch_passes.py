@@ -1,7 +1,7 @@
 """Keeps a script's passes over its loader in line with the job's epochs.
 
 A restarted script begins its loop at the top, while the job is in a later epoch. A loop that reads the job's
-position skips ahead by itself. One that counts from 0 gets an empty pass for each epoch that it has missed.
+position skips ahead automatically. A loop that counts from 0 gets an empty pass for each missed epoch.
 """
 
 from __future__ import annotations
@@ -33,8 +33,7 @@ class _Pass:
     first_commit: int
     """This process's number of commits when the pass began."""
     last_commit: int = -1
-    """This process's number of commits when the pass took its last batch.
-    """
+    """This process's number of commits when the pass took its last batch."""
     abstains: bool = False
     is_foreign: bool = False
     """The last batch belongs to a later epoch, into which this replica has healed."""

@@ -1,7 +1,7 @@
 """Compares the replicas' trained weights at the end of training, in one small collective.
 
 Each tensor is reduced to its norm and two fixed projections. The projections of two tensors differ by about
-the distance between them, so unlike a checksum they tell rounding from errors.
+the distance between them, so unlike a checksum they distinguish rounding from errors.
 """
 
 from __future__ import annotations

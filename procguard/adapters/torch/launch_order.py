@@ -25,7 +25,7 @@ class LaunchOrder:
         return None
 
     def propose(self, quorum_id: int, positions: Sequence[float]) -> None:
-        """Take each bucket's position, summed over all replicas."""
+        """Propose an order, given each bucket's position summed over all replicas."""
         self._proposed = quorum_id, sorted(range(len(positions)), key=positions.__getitem__)
 
     def commit(self) -> None:

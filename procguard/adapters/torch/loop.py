@@ -16,7 +16,7 @@ from procguard.errors import CollectiveMismatch, ProcGuardError
 
 TURNS_MAX = 16
 YIELDS_FOR_STEPS = 32
-"""For this many steps after healing, a replica that is in the wrong turn is the one that skips a turn."""
+"""If replicas are in different turns, the one that healed within this many steps skips a turn."""
 
 
 class Share(NamedTuple):
@@ -63,7 +63,7 @@ class Turns:
             manager.report_error(CollectiveMismatch(text, manager.quorum_id()))
 
     def stepped(self, manager: Any) -> None:
-        """After a step in the wrong turn, let the loop of a replica that has just healed move on by one."""
+        """After a step in the wrong turn, make a replica that has just healed skip one turn."""
         if len(self._optimizers) < 2:
             return
         step = manager.current_step()

@@ -46,7 +46,7 @@ class FiniteCheck:
         self.defers = False
         """Whether this reduction waits for the end of the backward pass. The same on all ranks."""
         self.expects_exclusion = False
-        """Whether any replica may defer, as far as this one can tell."""
+        """Whether this replica expects that some replica may defer."""
         self._step = -2
         self._sums: list[torch.Tensor] = []
         self._is_excluded = self._saw_exclusion = False
@@ -76,7 +76,7 @@ class FiniteCheck:
         return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
 
     def judge(self, are_finite: bool | None) -> bool:
-        """Take the result, and return whether to send zeros instead. May fail the step."""
+        """Act on the result of the check, and return whether to send zeros instead. May fail the step."""
         manager, is_finite = self._manager, are_finite is not False
         self._follows_overflow = self._was_finite is False and not is_finite
         self._was_finite = are_finite

@@ -1,4 +1,4 @@
-"""Compares a replica's state with a peer's key by key, and tells rounding from errors."""
+"""Compares a replica's state with a peer's key by key, and distinguishes rounding from errors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Difference(NamedTuple):
     errors: list[str]
     rounding: list[str]
     additional: list[str]
-    """Outside the essential state."""
+    """Keys outside the essential state."""
     peer_nonfinite: list[str]
     """Essential values that are NaN or infinite on the peer only."""
 

@@ -55,7 +55,7 @@ class FencedAbort:
         self._call_later = call_later
         self._ask_again = ask_again
         self._ended = -1
-        """Packed id of the last quorum that was aborted."""
+        """The packed ID of the last quorum that was aborted."""
         self._was_left_out = False
         """Since the last quorum formed, this replica was evicted or missed a quorum."""
         self._lock = threading.Lock()

@@ -5,7 +5,7 @@
     transfer quorum     it fetches the state as an observer, and no quorum waits for it afterward
     the script's setup  sees the job's state, step and epoch
     rehearsal           one step that is not sent anywhere, in which it compiles and starts its data loader
-    first quorum        begins as the rehearsal ends, so the loop's next iteration sees the job's present step
+    first quorum        begins as the rehearsal ends, so the loop's next iteration sees the job's current step
 """
 
 from __future__ import annotations

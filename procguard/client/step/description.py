@@ -1,4 +1,4 @@
-"""What a replica tells the other members of a quorum in ``Participant.data``.
+"""The description that a replica sends to the other members of a quorum in ``Participant.data``.
 
 The lighthouse forwards this text without reading it. Release 25e89d7 compares it line by line, ignoring empty
 lines and lines that it does not have itself. Additions therefore come after empty lines, at the end.

@@ -54,7 +54,7 @@ _log = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S = 5.0
 STOP_POLL_S = 0.25
 VOTE_TIMEOUTS = 2
-"""A rank may come late to a collective, wait for it until it times out, and only then vote."""
+"""The wait for a vote, in collective timeouts: a rank may reach a collective late and then time out in it."""
 
 
 class StepDriver:
@@ -384,7 +384,7 @@ class StepDriver:
         self._transport.shutdown(wait=wait)
         self._quorum_thread.close(CLOSE_TIMEOUT_S)
 
-    # --- inside -------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------
 
     @property
     def _round(self) -> Round | None:

@@ -1,8 +1,8 @@
 """Decides when replicas compare their states to verify a heal or a resume. Pure.
 
 Healing copies only what is registered. State that the script keeps elsewhere shows as soon as it affects the
-training: within a step or two, or when the next epoch begins. Every member of a quorum sees who heals or has
-resumed in it, so all of them derive the same steps to compare.
+training: within a step or two, or when the next epoch begins. Every member of a quorum sees which replicas
+heal or have resumed in it, so all members derive the same steps to compare.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ STEPS = 2
 
 
 class Stance(NamedTuple):
-    """What a replica sends along with its digest. See ``StateSum``."""
+    """The flags that a replica sends with its digest when a comparison is due. See ``StateSum``."""
 
     heals: bool
     healed_at: int

@@ -209,7 +209,7 @@ class StepMachine:
         """Plan the next step. Unless the result is ``standing``, the caller must request a quorum.
 
         A quorum is reused only after a step that committed in it and needed every member. Otherwise nothing
-        shows that the others will come.
+        shows that the other members will join the next step.
 
         Args:
             is_valid: the last quorum's lease holds, and no notification has invalidated it.

@@ -135,7 +135,7 @@ class Replica(StepDriver):
         return True
 
     def heal_again(self, reason: str) -> None:
-        """Discard this step without blame, and load a peer's state again when the next one starts."""
+        """Discard this step, and heal again in the next one. This does not count toward quarantine."""
         self._fail(self._this_round("heal_again"), ProcGuardError(reason))
         self.distrust_state()
 
@@ -145,7 +145,7 @@ class Replica(StepDriver):
         self._machine.state_replaced()
 
     def abandon_step(self) -> None:
-        """Let the next ``start_quorum`` discard this step without blame, because it was not meant as one."""
+        """Let the next ``start_quorum`` discard a step begun by accident. It is not counted as a fault."""
         self._this_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
     def sit_out(self) -> None:

@@ -55,7 +55,7 @@ class StopAgreement:
         return _NOTHING if self.is_agreed else max(self._wishes)
 
     def step_over(self, quorum: Quorum, is_alone: bool) -> bool:
-        """End a step in this quorum, committed or not. Returns whether it is the first to agree on a stop.
+        """End a step in this quorum, committed or not. Returns True the first time a stop is agreed.
 
         Args:
             is_alone: the lighthouse is unreachable and this replica has one rank, so it needs no agreement.

@@ -39,7 +39,7 @@ def test_collectives_run_in_call_order(ranks: Ranks) -> None:
     assert ranks.outcomes(run, ranks.connected(3)) == [[3.0 * i for i in range(100)]] * 3
 
 
-def test_future_holds_the_callers_buffers_and_cannot_be_cancelled(ranks: Ranks) -> None:
+def test_future_holds_the_callers_buffers_and_cannot_be_canceled(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = np.ones(2)
     future = first.allreduce([mine]).get_future()
@@ -119,7 +119,7 @@ def test_abort_frees_a_blocked_wait(ranks: Ranks) -> None:
     assert type(error) is CollectiveError and f"rank 0 ({first.handle()})" in str(error)
 
 
-def test_abort_while_configure_waits_for_a_peer_that_never_configures(ranks: Ranks) -> None:
+def test_abort_unblocks_a_configure_whose_peer_never_configures(ranks: Ranks) -> None:
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
     blocked = ranks.start(groups[0].configure, handles, 0, 1, LONG)
@@ -129,7 +129,7 @@ def test_abort_while_configure_waits_for_a_peer_that_never_configures(ranks: Ran
     assert_works(ranks, groups)
 
 
-def test_abort_while_configure_waits_for_a_host_that_does_not_answer(ranks: Ranks) -> None:
+def test_abort_unblocks_a_configure_whose_peer_host_does_not_respond(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
         host, port = server.getsockname()
@@ -213,7 +213,9 @@ def test_an_abandoned_operation_never_touches_the_buffers(ranks: Ranks) -> None:
         aborting.result(DEADLINE_S)
 
 
-def test_abort_after_the_reduction_and_before_the_copy(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_abort_before_the_result_is_copied_leaves_the_buffers(
+    ranks: Ranks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first, second = ranks.connected(2)
     reduce = Ring.allreduce
 
@@ -281,7 +283,7 @@ def test_membership_shrinks_and_grows(ranks: Ranks) -> None:
     assert_works(ranks, [d, b, a, e])
 
 
-def test_many_quick_reconfigures(ranks: Ranks) -> None:
+def test_a_group_works_after_many_reconfigurations(ranks: Ranks) -> None:
     groups = ranks.add(3)
     for quorum_id in range(1, 51):
         ranks.configure(groups, quorum_id)
@@ -319,7 +321,7 @@ def test_shutdown_aborts_a_blocked_wait(ranks: Ranks) -> None:
         first.configure([first.handle()], 0, 2, LONG)
 
 
-def test_shutdown_from_a_callback(ranks: Ranks) -> None:
+def test_a_future_callback_can_shut_down_the_group(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     done = threading.Event()
     future = first.allreduce([np.ones(1)]).get_future()
@@ -328,7 +330,7 @@ def test_shutdown_from_a_callback(ranks: Ranks) -> None:
     assert done.wait(DEADLINE_S)
 
 
-def test_handle_and_advertise(ranks: Ranks) -> None:
+def test_the_handle_contains_the_advertised_host(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     port = port_of(group.handle())
     assert group.handle() == f"127.0.0.1:{port}"

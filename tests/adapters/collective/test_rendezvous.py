@@ -94,7 +94,7 @@ def test_an_early_peer_reconnects_after_being_dropped(ranks: Ranks, monkeypatch:
     assert_works(ranks, groups)
 
 
-def test_garbage_on_the_port_changes_nothing(ranks: Ranks) -> None:
+def test_unknown_clients_on_the_port_do_not_disturb_the_ring(ranks: Ranks) -> None:
     groups = ranks.add(3)
     place = Place(2, 1, tuple(group.handle() for group in groups))
     silent, talkers = [], []
@@ -152,7 +152,7 @@ def test_accept_retries_when_out_of_file_descriptors(ranks: Ranks, monkeypatch: 
 
 
 @pytest.mark.parametrize("host", ["localhost", "::1"])
-def test_names_and_ipv6(ranks: Ranks, host: str) -> None:
+def test_a_ring_forms_over_host_names_and_ipv6(ranks: Ranks, host: str) -> None:
     try:
         socket.create_server((host, 0), family=socket.AF_INET6 if host == "::1" else socket.AF_INET).close()
     except OSError:
@@ -164,12 +164,12 @@ def test_names_and_ipv6(ranks: Ranks, host: str) -> None:
     assert_works(ranks, groups)
 
 
-def test_a_machine_without_ipv6(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_ring_forms_without_ipv6(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
     assert_works(ranks, ranks.connected(2))
 
 
-def test_port_in_use(ranks: Ranks) -> None:
+def test_a_port_in_use_is_rejected(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     port = port_of(group.handle())
     with pytest.raises(UsageError, match=f"port {port}"):

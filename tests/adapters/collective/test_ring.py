@@ -86,7 +86,7 @@ def test_large_buffers_do_not_deadlock(ranks: Ranks) -> None:
     assert all((own[0] == 4.5).all() for own in buffers)
 
 
-def test_non_contiguous_buffers(ranks: Ranks) -> None:
+def test_non_contiguous_buffers_are_reduced_in_place(ranks: Ranks) -> None:
     groups = ranks.connected(2)
     whole = [np.arange(24.0).reshape(4, 6) for _ in groups]
     assert ranks.reduce(groups, [[w[::2, ::3], w.T[1:2]] for w in whole]) == [True, True]

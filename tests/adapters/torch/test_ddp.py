@@ -363,7 +363,7 @@ def test_grad_scaler_requires_a_synchronous_quorum(world: World) -> None:
 
 
 @pytest.mark.parametrize("inside", [True, False])
-def test_compiled_modules(world: World, inside: bool) -> None:
+def test_gradients_of_compiled_modules_are_averaged(world: World, inside: bool) -> None:
     """The eager backend is enough, because this tests how Dynamo handles the hooks."""
     models = [a_model() for _ in world.replicas]
 

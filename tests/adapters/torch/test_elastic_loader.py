@@ -142,7 +142,7 @@ def test_a_loop_over_epochs_sees_each_sample_once_per_epoch() -> None:
     assert seen == dict.fromkeys(range(10), 2)
 
 
-def test_a_loop_that_clears_gradients_at_its_end() -> None:
+def test_a_trailing_zero_grad_begins_the_step_of_the_next_batch() -> None:
     manager = Steps()
     weight = torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0))
@@ -173,7 +173,7 @@ def test_the_sampler_rejects_a_prefetching_data_loader() -> None:
         iter(DataLoader(range(10), batch_sampler=sampler, num_workers=1))
 
 
-def test_loops_that_would_lose_samples_are_refused() -> None:
+def test_loops_that_would_lose_samples_are_rejected() -> None:
     manager = Steps()
     loader = ElasticLoader(manager, numbers(10, 1), batches_per_step=2)
     loader.take()

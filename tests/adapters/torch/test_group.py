@@ -43,7 +43,7 @@ def test_collectives_run_in_call_order(ranks: Ranks) -> None:
     assert ranks.outcomes(run, ranks.connected(3)) == [[3.0 * i for i in range(50)]] * 3
 
 
-def test_many_tensors_of_all_sorts_in_one_call(ranks: Ranks) -> None:
+def test_one_call_reduces_tensors_of_mixed_dtypes_and_strides(ranks: Ranks) -> None:
     def operands(rank: int) -> list[Any]:
         weight = torch.nn.Parameter(torch.full((2, 3), rank + 1.0))
         return [
@@ -67,7 +67,7 @@ def test_many_tensors_of_all_sorts_in_one_call(ranks: Ranks) -> None:
 
 
 @pytest.mark.parametrize(("op", "result"), [("sum", 3), ("avg", 1.5), ("max", 2), ("min", 1)])
-def test_ops(ranks: Ranks, op: str, result: float) -> None:
+def test_each_reduce_op_gives_its_result(ranks: Ranks, op: str, result: float) -> None:
     mine = [[torch.tensor([float(rank + 1)])] for rank in (0, 1)]
     ranks.reduce(ranks.connected(2), mine, op)
     assert [own[0].item() for own in mine] == [result, result]
@@ -194,7 +194,7 @@ def test_a_collective_fails_immediately_if_the_peer_has_shut_down(ranks: Ranks) 
         first.allreduce([torch.ones(2)]).wait()
 
 
-def test_a_future_cannot_be_cancelled_and_holds_the_callers_tensors(ranks: Ranks) -> None:
+def test_a_future_cannot_be_canceled_and_holds_the_callers_tensors(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = torch.ones(2)
     future = first.allreduce([mine]).get_future()

@@ -177,7 +177,7 @@ def test_state_is_read_before_the_step_and_may_differ_values_are_kept():
 
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize("with_loader", [False, True])
-def test_zero_grad_last(compiled, with_loader):
+def test_a_loop_that_calls_zero_grad_last_matches_one_process(compiled, with_loader):
     net, batches = Net(), torch.utils.data.DataLoader(range(6), 2)
     with replicas(1) as world:
         model, optimizer = wrap(world.replicas[0], net)

@@ -186,7 +186,7 @@ def test_a_scaler_is_checkpointed_even_if_the_script_has_another(start, tmp_path
 
 
 @pytest.mark.parametrize(("interval", "decays"), [("step", 6), ("epoch", 2), ("manual", 0)])
-def test_scheduler_interval(start, interval, decays):
+def test_scheduler_interval_sets_how_often_the_scheduler_advances(start, interval, decays):
     run = start(
         DataLoader(range(12), 4), lambda sgd: lr_scheduler.StepLR(sgd, 1, 0.5), scheduler_interval=interval
     )

@@ -50,7 +50,7 @@ def in_order(steps):
 
 
 @pytest.mark.parametrize(tuple(TABLE), rows())
-def test_weights_after_a_kill_and_a_rejoin(
+def test_weights_match_one_process_after_a_kill_and_a_rejoin(
     job, mode, ranks, asynchronous, order, accumulation, checkpointing
 ):
     options = dict(zip(TABLE, (mode, ranks, asynchronous, order, accumulation, checkpointing), strict=True))
@@ -192,7 +192,7 @@ def test_nonfinite_inputs_on_all_replicas_commit_nothing_and_spare_batch_norm(jo
     assert job.run("nonfinite_batch_norm") == [[[True, False, False, True], True, [1.0, 0.0]]]
 
 
-def test_a_batch_that_always_fails_is_named(job):
+def test_a_batch_that_always_fails_is_named_in_the_error(job):
     message = job.run("bad_sample", skips=False)[0]["rejected"]
     assert all(part in message for part in ("8", "11", "non-finite", "skip_bad_batches"))
 
@@ -202,7 +202,7 @@ def test_a_batch_that_always_fails_can_be_skipped(job):
 
 
 @pytest.mark.parametrize("with_loader", [True, False])
-def test_resume_from_a_sharded_checkpoint(job, with_loader):
+def test_a_job_resumed_from_a_sharded_checkpoint_matches_one_process(job, with_loader):
     require_fsdp2()
     for steps in (2, 4):
         for weights in job.run("resumable", ranks=2, steps=steps, with_loader=with_loader):

@@ -72,7 +72,7 @@ def test_peers_train_while_a_joiner_sets_up_and_warms_up(job, mode, ranks):
     assert joiner["weights"] == peer["weights"] and not joiner["stale"] and not joiner["diverged"]
 
 
-def test_a_loop_over_range_ends_with_its_peers(job):
+def test_a_restarted_loop_over_range_ends_at_the_same_step_as_its_peers(job):
     survivor, restarted = with_kill(job, "surplus_passes")
     assert job.results(survivor + restarted) == [scripts.STEPS] * 2
 

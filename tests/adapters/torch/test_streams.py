@@ -215,7 +215,7 @@ class StateInIterator(IterableDataset):
 
 
 @pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")
-def test_chained_datasets_with_stateful_iterators_in_a_stateful_data_loader():
+def test_a_stateful_data_loader_yields_each_sample_of_chained_datasets_once():
     stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
     source = stateful(ChainDataset([StateInIterator(), StateInIterator()]), 4, collate_fn=list)
     job = Lockstep(lambda manager: ElasticLoader(manager, source, global_batch_size=8))

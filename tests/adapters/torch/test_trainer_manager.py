@@ -158,7 +158,7 @@ def test_a_writer_missing_from_the_quorum_is_replaced_only_without_notifications
         ([], False, 60),
     ],
 )
-def test_the_last_checkpoint_is_waited_for(
+def test_a_replica_waits_until_the_writers_ahead_of_it_exit_or_time_out(
     told: list[Notice], is_ours: bool, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member = Member()

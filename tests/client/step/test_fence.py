@@ -59,7 +59,7 @@ def test_a_quorum_with_a_departed_member_is_not_installed() -> None:
     assert not fence.install(trio())
 
 
-def test_a_late_notice_of_an_earlier_quorum_does_not_touch_the_present_one() -> None:
+def test_a_late_notice_about_an_earlier_quorum_does_not_abort_the_current_one() -> None:
     fence = Fence()
     fence.install(trio(1))
     fence.begin_round()
@@ -109,7 +109,7 @@ def test_a_notice_repeated_in_a_later_epoch_is_not_new() -> None:
 # --- incarnations that a restarted lighthouse has adopted ---------------------------------------------
 
 
-def test_a_notice_does_not_bind_the_quorums_of_a_later_lighthouse() -> None:
+def test_a_notice_does_not_apply_to_quorums_of_a_later_lighthouse() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     assert fence.install(trio(1, LATER))

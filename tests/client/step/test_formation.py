@@ -155,7 +155,7 @@ def test_an_abort_during_configure_triggers_a_new_request(stage: Stage) -> None:
     assert len(stage.membership.asked) == 2
 
 
-def test_a_second_notice_of_the_broken_quorum_does_not_spoil_the_next_one(stage: Stage) -> None:
+def test_a_second_failure_in_the_aborted_quorum_does_not_affect_the_next(stage: Stage) -> None:
     """No quorum is in use during the request, and an abort would persist in the transport's new round."""
 
     def strike(quorum_id: int) -> None:
@@ -227,7 +227,7 @@ def test_an_up_to_date_replica_serves_lagging_peers(stage: Stage) -> None:
     assert not this.behind
 
 
-def test_where_healing_is_not_allowed_nothing_is_fetched_or_served(stage: Stage) -> None:
+def test_without_allow_heal_nothing_is_fetched_or_served(stage: Stage) -> None:
     this = stage.run(of(1, peer(step=8)), allow_heal=False)
     assert this.state is None
     assert this.behind
@@ -245,13 +245,13 @@ def test_a_failed_fetch_leaves_the_replica_behind_without_failing_the_step(
     assert "from b" in caplog.text and "the source does not answer" in caplog.text
 
 
-def test_a_notice_ends_the_fetch(stage: Stage) -> None:
+def test_a_failure_of_the_source_aborts_the_fetch(stage: Stage) -> None:
     stage.transport.states["checkpoint of b"] = STATE
     stage.transport.at_fetch = lambda: stage.abort.peers_over(EPOCH, (notice("b", 2),))
     assert stage.run(of(1, peer(step=8))).state is None
 
 
-def test_a_notice_just_before_serving_is_no_error_of_this_replica(stage: Stage) -> None:
+def test_a_peer_failure_just_before_serving_does_not_fail_the_round(stage: Stage) -> None:
     stage.transport.at_send = lambda: stage.abort.peers_over(EPOCH, (notice("b", 2),))
     this = stage.run(of(1, peer(step=3)))
     assert this.error is None
@@ -289,7 +289,7 @@ def test_transfers_time_out_after_half_the_collective_timeout(stage: Stage) -> N
     assert stage.transport.silences == [MINUTE / 2, MINUTE / 2]
 
 
-def test_before_the_first_step_all_take_over_one_state(stage: Stage) -> None:
+def test_before_the_first_step_all_replicas_load_one_state(stage: Stage) -> None:
     stage.state.progress = Progress()
     stage.run(of(1, peer(step=0, committed_in=0)))
     assert [(ranks, step) for _, ranks, step in stage.transport.sent] == [([1], 0)]
@@ -299,7 +299,7 @@ def test_before_the_first_step_all_take_over_one_state(stage: Stage) -> None:
     assert alone.transport.sent == []
 
 
-def test_where_healing_is_not_allowed_all_begin_with_their_own_state(stage: Stage) -> None:
+def test_without_allow_heal_replicas_start_with_their_own_state(stage: Stage) -> None:
     stage.state.progress = Progress()
     this = stage.run(of(1, peer("0", step=0, committed_in=0)), allow_heal=False)
     assert this.plan is not None

@@ -33,7 +33,7 @@ def test_all_members_compare_after_a_heal_and_at_the_next_epoch():
     assert stances("b", members) == dict.fromkeys([11, 12, 20, 21], 10)
 
 
-def test_a_resumed_replica_tells_its_peers_to_compare():
+def test_a_resumed_replica_triggers_comparisons_on_its_peers():
     members = [participant("a", step=10), saying("b", 1, healed_at=10)]
     assert stances("a", members).keys() == stances("b", members, is_loaded=True).keys() == {11, 12, 20, 21}
     assert not stances("a", [participant("a", step=10), participant("b", step=10)])
@@ -45,5 +45,5 @@ def test_healed_replicas_are_the_suspects_even_as_a_majority():
     assert divergence_among(members[1:]).healing == ("b",)
 
 
-def test_among_equally_long_members_the_majority_is_the_reference():
+def test_the_majority_is_the_reference_if_replicas_that_never_healed_differ():
     assert divergence_among([saying("a", 2, 0), saying("b", 1, 0), saying("c", 1, 8)]).healing == ("a",)

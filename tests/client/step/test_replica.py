@@ -356,7 +356,7 @@ def test_late_work_of_an_old_step_fails_that_step_only(stage: Stage) -> None:
     assert replica.errored() is None
 
 
-def test_an_error_may_be_reported_from_any_thread_and_frees_the_train_loop(stage: Stage) -> None:
+def test_an_error_reported_from_another_thread_unblocks_the_training_loop(stage: Stage) -> None:
     stage.pg.others_are_at_work = True
     replica = stage.start(of(1, *alike("b")))
     work = replica.allreduce(np.ones(1))
@@ -379,7 +379,7 @@ def test_an_error_before_the_quorum_forms_fails_the_step_and_aborts_the_quorum(s
     assert stage.pg.aborted == [packed(1)]
 
 
-def test_an_error_after_the_step_or_before_any_changes_nothing(stage: Stage) -> None:
+def test_an_error_reported_outside_a_step_is_ignored(stage: Stage) -> None:
     stage.replica.report_error(ValueError("early"))
     replica = stage.start(of(1))
     assert replica.should_commit()
@@ -463,7 +463,7 @@ def test_a_peer_failure_aborts_a_pending_collective_and_fails_the_step(stage: St
     assert stage.start(of(2)).should_commit()
 
 
-def test_an_abort_holds_for_the_collectives_that_come_after_it(stage: Stage) -> None:
+def test_an_abort_also_fails_later_collectives(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b")))
     stage.hear(notice("b", 2))
     assert replica.errored() is None
@@ -507,7 +507,7 @@ def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(st
     assert replica.should_commit(), "no step is lost by it"
 
 
-def test_a_notice_while_the_quorum_is_on_its_way_is_not_lost(stage: Stage) -> None:
+def test_a_failure_notification_that_overtakes_its_quorum_is_not_lost(stage: Stage) -> None:
     def answer(asks: Participant) -> Quorum:
         stage.hear(notice("b", 2))  # sent after the answer but received before it
         return quorum(1, asks, *alike("b"))
@@ -741,7 +741,7 @@ def test_a_source_serves_what_it_has_committed(stage: Stage) -> None:
     assert stage.transport.sent == [({"procguard": own, "user": {"default": "own"}}, [1], 5)]
 
 
-def test_before_the_first_step_all_take_over_one_state(beginning: Stage) -> None:
+def test_before_the_first_step_all_replicas_load_one_state(beginning: Stage) -> None:
     replica = beginning.start(of(1, peer("b")))
     assert replica.participating_rank() == 0, "this one's"
     assert replica.num_participants() == 1
@@ -762,7 +762,7 @@ def test_replicas_in_the_initial_sync_count_toward_min_replica_size() -> None:
     assert not alone.start(of(1)).should_commit()
 
 
-def test_without_init_sync_each_begins_with_its_own_state() -> None:
+def test_without_init_sync_each_replica_starts_with_its_own_state() -> None:
     stage = Stage(init_sync=False)
     replica = stage.start(of(1, peer("b")))
     assert replica.num_participants() == 2
@@ -1108,7 +1108,7 @@ def test_other_ranks_may_vote_as_late_as_their_collectives_time_out(rank_1: Stag
         assert rank_1.membership.vote_timeout_s == limit_s
 
 
-def test_a_rank_whose_step_went_wrong_votes_no(rank_1: Stage) -> None:
+def test_a_rank_whose_step_failed_votes_no(rank_1: Stage) -> None:
     replica = rank_1.start(grouped(of(1, *alike("b"))))
     replica.report_error(RuntimeError("no"))
     assert not replica.should_commit()

@@ -60,7 +60,7 @@ def test_a_replica_keeps_training_until_a_quorum_announces_its_stop() -> None:
     assert stage.replica.should_stop()
 
 
-def test_without_a_lighthouse_a_replica_of_one_rank_stops_by_itself() -> None:
+def test_without_a_lighthouse_a_replica_of_one_rank_stops_independently() -> None:
     stage = stage_of()
     stage.membership.lighthouse_is_away = True
     stage.replica.request_stop()
@@ -83,7 +83,7 @@ def test_a_replica_that_ignores_should_stop_keeps_its_standing_quorum() -> None:
     assert stage.replica.should_stop()
 
 
-def test_one_of_several_ranks_stops_when_all_of_them_do() -> None:
+def test_a_rank_stops_only_when_the_quorum_announces_its_request() -> None:
     stage = stage_of(ranks=2)
     stage.replica.request_stop()
     assert answered(stage, own=StopScope.NONE).stops is StopScope.GROUP

@@ -129,7 +129,7 @@ def test_allow_read_does_not_interrupt_a_save_in_progress() -> None:
     state.allow_read()
 
 
-def test_after_a_load_that_failed_the_failures_in_a_row_still_count() -> None:
+def test_a_failed_load_keeps_the_count_of_commit_failures() -> None:
     """The failure count makes the next plan choose another source."""
     healer = TrainState()
     healer.fail()

@@ -180,7 +180,7 @@ def test_completed_work_returns_its_value_immediately() -> None:
     assert work.get_future().result(0) == "buffers"
 
 
-def test_averages_are_made_in_place() -> None:
+def test_divide_in_place_rounds_integers_down() -> None:
     floats, integers = np.array([3.0, 5.0]), np.array([3, -5])
     scaled([floats, integers], 2)
     assert floats.tolist() == [1.5, 2.5]
@@ -189,7 +189,7 @@ def test_averages_are_made_in_place() -> None:
     assert floats.tolist() == [1.5, 2.5]
 
 
-def test_zeroed_clears_buffers_in_place() -> None:
+def test_fill_zeros_clears_buffers_in_place() -> None:
     buffers = [np.ones((2, 2)), np.ones(())]
     zeroed(buffers)
     assert not any(buffer.any() for buffer in buffers)
@@ -210,7 +210,7 @@ def test_op_name_normalizes_strings_and_enum_members() -> None:
     assert [op_name(op) for op in ("avg", "MAX", Op.AVG, None, 3)] == ["avg", "max", "avg", None, 3]
 
 
-def test_changeable_detaches_tensors() -> None:
+def test_writable_view_detaches_tensors() -> None:
     class Tensor:
         def detach(self) -> str:
             return "detached"

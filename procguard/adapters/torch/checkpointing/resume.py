@@ -101,7 +101,7 @@ class Resumption:
             return reader, read(reader)
         except Damaged as error:
             return str(error)
-        except OSError as error:  # may be transient, so it is no reason to lose steps
+        except OSError as error:  # may be transient, so do not fall back to an older checkpoint
             raise CheckpointError(f"cannot read {self._directory.place(step)}: {error}") from error
 
     def _candidates(self) -> list[Candidate]:

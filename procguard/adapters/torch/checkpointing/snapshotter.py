@@ -538,7 +538,7 @@ class Snapshotter:
             )
 
     def announce_stop(self) -> None:
-        """Tell ``procguard-run`` that the coming exit was requested."""
+        """Notify ``procguard-run`` that the coming exit was requested."""
         if self._link is not None:
             self._link.announce_stop()
 

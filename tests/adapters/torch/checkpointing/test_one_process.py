@@ -285,7 +285,7 @@ def test_leaving_the_loop_before_end_step_is_reported(tmp_path, caplog):
     assert "call end_step()" in caplog.text
 
 
-def test_every_kind_of_value_survives(tmp_path):
+def test_every_supported_value_type_is_restored_from_a_checkpoint(tmp_path):
     values = {
         "numbers": [None, True, 2**70, -(2**60), 0.1, float("inf"), -0.0],
         "text": ("é\ud800", b"\x00\xff", ""),
@@ -363,7 +363,7 @@ def batches_seen(path, steps, data, batch_size=4):
     return seen, scaler.get_scale()
 
 
-def test_a_stream_and_a_scaler_that_is_registered_later_continue(tmp_path):
+def test_a_stream_and_a_scaler_registered_after_prepare_resume(tmp_path):
     expected, scale = batches_seen(None, 13, Numbers())
     first, _ = batches_seen(tmp_path, 3, Numbers())
     assert batches_seen(tmp_path, 13, Numbers()) == (expected[len(first) :], scale)

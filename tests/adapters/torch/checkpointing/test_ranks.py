@@ -102,7 +102,7 @@ def test_stages_resume_their_own_values_and_only_with_the_same_ranks(runs):
     runs.run("--layout=stages", ranks=1, code=2)
 
 
-def test_two_replicas_continue_the_checkpoint_of_one_and_back(runs):
+def test_a_job_resumes_with_two_replicas_and_then_with_one(runs):
     runs.run("--fsdp", "--steps", "4")
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         job = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 2}
