@@ -86,5 +86,5 @@ def assert_works(ranks: GroupRanks[G], groups: list[G]) -> None:
 def until(condition: Callable[[], bool]) -> None:
     deadline, pause = time.monotonic() + DEADLINE_S, threading.Event()
     while not condition():
-        assert time.monotonic() < deadline, "it never came true"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         pause.wait(0.001)

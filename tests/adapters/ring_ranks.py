@@ -33,14 +33,14 @@ def port_of(handle: str) -> int:
 
 
 def call_port(handle: str, text: bytes = b"") -> socket.socket:
-    stranger = socket.create_connection(("127.0.0.1", port_of(handle)), DEADLINE_S)
-    stranger.sendall(text)
-    return stranger
+    client = socket.create_connection(("127.0.0.1", port_of(handle)), DEADLINE_S)
+    client.sendall(text)
+    return client
 
 
-def is_closed_by_peer(stranger: socket.socket) -> bool:
+def is_closed_by_peer(client: socket.socket) -> bool:
     try:
-        while stranger.recv(4096):
+        while client.recv(4096):
             pass
     except ConnectionResetError:
         pass

@@ -24,9 +24,9 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
 
 @pytest.fixture(scope="module")
 def cluster():
-    patient = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
+    long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
     nursery = Nursery("tests.adapters.framework_programs", environ={"OMP_NUM_THREADS": "1"})
-    with closing(nursery), lighthouse(*patient) as address:
+    with closing(nursery), lighthouse(*long_timeouts) as address:
         yield nursery, address
 
 

@@ -17,7 +17,7 @@ from tests.client.fakes import DEADLINE_S
 def test_a_missing_framework_is_reported(adapter: str, absent: str) -> None:
     """Hiding the modules simulates a machine on which they are not installed."""
     hide = f"sys.modules.update(dict.fromkeys({absent.split()}))"
-    assert "which is not installed" in refusal(adapter, hide)
+    assert "which is not installed" in import_error(adapter, hide)
 
 
 @pytest.mark.parametrize(
@@ -34,10 +34,10 @@ def test_an_unsupported_version_is_reported(adapter: str, version: str, made_for
     """The version check must run before the adapter uses any API that this version may lack."""
     names = [adapter, "accelerate"]
     other = f"sys.modules.update(dict.fromkeys({names}, types.SimpleNamespace(__version__={version!r})))"
-    assert f"{made_for}, but {version} is installed" in refusal(adapter, other)
+    assert f"{made_for}, but {version} is installed" in import_error(adapter, other)
 
 
-def refusal(adapter: str, prepare: str) -> str:
+def import_error(adapter: str, prepare: str) -> str:
     """Check that importing the adapter fails with an install hint, and return the last line of stderr."""
     program = f"import sys, types; {prepare}; import procguard.adapters.{adapter}"
     ended = subprocess.run(

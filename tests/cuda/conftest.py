@@ -29,9 +29,9 @@ def cuda():
 
 @pytest.fixture(scope="module")
 def cluster(request):
-    patient = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
+    long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
     nursery = Nursery(getattr(request.module, "PROGRAMS", "tests.cuda.programs"), environ={})
-    with closing(nursery), lighthouse(*patient) as address:
+    with closing(nursery), lighthouse(*long_timeouts) as address:
         yield nursery, address
 
 

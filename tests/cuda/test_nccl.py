@@ -267,7 +267,7 @@ def test_a_finished_kernel_does_not_commit_if_a_peer_aborted(cuda, world):
         aborting.start()
         until(lambda: variable("aborts_in_progress").value)
         release.set()
-        assert works[0].result(DEADLINE_S).tolist() != [2, 2], "wrong, and without any error"
+        assert works[0].result(DEADLINE_S).tolist() != [2, 2], "the result is wrong, yet no error is raised"
         assert world.replicas[0].errored() is None
     world.replicas[1].report_error(RuntimeError("aborted"))
     assert world.replicas[0].should_commit() is False

@@ -76,7 +76,7 @@ class GroupQuorum:
         """Track a new collective. If the quorum has ended, fail the task and return False."""
         with self._lock:
             if (error := self.error) is None:
-                check_room(len(self._tasks))
+                check_capacity(len(self._tasks))
                 self._tasks[task] = None
                 return True
         task.future.set_exception(fresh(error))
@@ -93,8 +93,8 @@ class GroupQuorum:
             if self.error is not None:
                 return
             self.error = fresh(error)
-            doomed, self._tasks = list(self._tasks), OrderedDict()
-        self._fail(doomed, error)
+            pending, self._tasks = list(self._tasks), OrderedDict()
+        self._fail(pending, error)
         self._on_end()
 
     def _fail(self, tasks: Sequence[Task], error: CollectiveError) -> None:
@@ -261,7 +261,7 @@ def fresh(error: CollectiveError) -> CollectiveError:
     return type(error)(str(error), error.quorum_id)
 
 
-def check_room(tasks_count: int) -> None:
+def check_capacity(tasks_count: int) -> None:
     """Raise ``UsageError`` if no more tasks may be in flight."""
     if tasks_count >= TASK_COUNT_MAX:
         raise UsageError(f"{TASK_COUNT_MAX} collectives are in flight; wait for some of them")

@@ -49,8 +49,8 @@ class RingQuorum(GroupQuorum):
 class IoThread:
     """The I/O thread: forms the ring of the current quorum and runs its collectives one by one."""
 
-    def __init__(self, listener: socket.socket, present: Callable[[], RingQuorum | None]) -> None:
-        self._present = present
+    def __init__(self, listener: socket.socket, current_quorum: Callable[[], RingQuorum | None]) -> None:
+        self._current_quorum = current_quorum
         self._wakeup = Wakeup()
         self._rendezvous = Rendezvous(listener, self._wakeup)
         self._quorum: RingQuorum | None = None  # the quorum being served; may lag behind the current one
@@ -80,7 +80,7 @@ class IoThread:
     def _run(self) -> None:
         try:
             while not self._is_stopping:
-                quorum = self._present()
+                quorum = self._current_quorum()
                 try:
                     self._run_once(quorum)
                 except CollectiveError as error:

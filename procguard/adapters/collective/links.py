@@ -98,12 +98,12 @@ class GreetingReader:
     """Reads one greeting incrementally."""
 
     def __init__(self) -> None:
-        self._heard = bytearray()
+        self._received = bytearray()
         self._size = _GREETING.size
 
     def proves(self, secret: bytes) -> bool:
         """Return whether the greeting was signed with ``secret``. Without a secret, every greeting passes."""
-        text, proof = self._heard[: _GREETING.size], self._heard[_GREETING.size :]
+        text, proof = self._received[: _GREETING.size], self._received[_GREETING.size :]
         return not secret or hmac.compare_digest(proof, hmac.digest(secret, text, "sha256"))
 
     def read(self, sock: socket.socket) -> Greeting | None:
@@ -112,17 +112,17 @@ class GreetingReader:
         Raises ``ProtocolError`` if the data is not a greeting, or ``OSError`` if the peer closed.
         """
         try:
-            piece = sock.recv(self._size - len(self._heard))
+            piece = sock.recv(self._size - len(self._received))
         except BlockingIOError:
             return None
         if not piece:
             raise ConnectionResetError(errno.ECONNRESET, "connection closed before an answer")
-        self._heard += piece
-        if not _MAGIC.startswith(self._heard[: len(_MAGIC)]):
+        self._received += piece
+        if not _MAGIC.startswith(self._received[: len(_MAGIC)]):
             raise ProtocolError("not a ProcGuard process group")
-        if len(self._heard) < self._size:
+        if len(self._received) < self._size:
             return None
-        greeting = Greeting(*_GREETING.unpack_from(self._heard)[1:])
+        greeting = Greeting(*_GREETING.unpack_from(self._received)[1:])
         if greeting.kind & _SIGNED and self._size == _GREETING.size:
             self._size += _PROOF_BYTES
             return self.read(sock)

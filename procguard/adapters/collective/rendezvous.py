@@ -105,9 +105,9 @@ class _OutgoingConnection:
         except ProtocolError as error:
             raise self._failed(f"{self._name} is {error}: the port belongs to another program now") from error
         if greeting is not None:
-            self._judge(greeting, sock)
+            self._check_reply(greeting, sock)
 
-    def _judge(self, answer: Greeting, sock: socket.socket) -> None:
+    def _check_reply(self, answer: Greeting, sock: socket.socket) -> None:
         place = self.place
         if answer.version != VERSION:
             raise self._failed(f"{self._name} speaks ring version {answer.version}, this rank {VERSION}")

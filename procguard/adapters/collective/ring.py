@@ -125,7 +125,7 @@ class Ring:
         self._outgoing: list[memoryview] = []
         self._incoming: list[memoryview] = []
         self._frame = b""
-        self._heard = memoryview(bytearray(_FRAME.size))
+        self._received = memoryview(bytearray(_FRAME.size))
         self._scratch = np.empty(0, np.uint8)
         self._sequence = self._step = 0
         self._deadline = math.inf
@@ -174,7 +174,7 @@ class Ring:
     def _exchange(self, outgoing: NDArray[Any], incoming: NDArray[Any]) -> None:
         """Send one segment and receive another concurrently, to avoid deadlock on full socket buffers."""
         self._outgoing = [memoryview(self._frame), outgoing.view(np.uint8).data]
-        self._incoming = [self._heard, incoming.view(np.uint8).data]
+        self._incoming = [self._received, incoming.view(np.uint8).data]
         while True:
             if (error := self._error()) is not None:
                 raise fresh(error)  # a copy, so that the quorum's error gets no traceback
@@ -206,7 +206,7 @@ class Ring:
             raise self._lost(self._place.predecessor)
         is_frame_due = len(self._incoming) == 2
         _consume(self._incoming, received)
-        if is_frame_due and len(self._incoming) < 2 and self._heard != self._frame:
+        if is_frame_due and len(self._incoming) < 2 and self._received != self._frame:
             raise self._mismatch()
         return True
 
@@ -265,7 +265,7 @@ class Ring:
     def _mismatch(self) -> CollectiveError:
         name = self._place.name(self._place.predecessor)
         message = (
-            f"{self._operation()} differs between ranks: {name} sent {_describe(bytes(self._heard))}, "
+            f"{self._operation()} differs between ranks: {name} sent {_describe(bytes(self._received))}, "
             f"this rank has {_describe(self._frame)}; all ranks must call the same collectives in the "
             "same order, with buffers of the same shapes and dtypes, and run the same number of backward "
             "passes outside no_sync() per step"

@@ -18,9 +18,9 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.collective.fenced_group import Place
-from procguard.adapters.torch.completion import CompletionWatcher, Ended, Operation, hurry
+from procguard.adapters.torch.completion import CompletionWatcher, OnComplete, Operation, wait_briefly
 from procguard.adapters.torch.payload import Payload
-from procguard.adapters.torch.quorum import Begun, first_line
+from procguard.adapters.torch.quorum import WaitHandles, first_line
 from procguard.errors import CollectiveTimeout, ConfigError
 
 DTYPES = (
@@ -53,18 +53,18 @@ class GlooBackend:
     def connect(self) -> None:
         """Gloo connects in its constructor."""
 
-    def allreduce(self, payload: Payload, ended: Ended) -> Begun:
+    def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         with self._watcher.launching():
-            return self._launch(payload, ended)
+            return self._launch(payload, on_complete)
 
-    def _launch(self, payload: Payload, ended: Ended) -> Begun:
+    def _launch(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         works = [self._gloo.allreduce([flat], allreduce_options(payload.op)) for flat in payload.flats]
         futures = [work.get_future() for work in works]
         problem = partial(_gloo_problem, futures, self._place, self._timeout_s)
         has_ended = partial(_all_done, payload.flats, futures)
-        operation = Operation(has_ended, problem, ended, has_ended, partial(_wait_for, works))
+        operation = Operation(has_ended, problem, on_complete, has_ended, partial(_wait_for, works))
         self._watcher.add(operation)
-        return Begun(hurry=partial(hurry, operation))
+        return WaitHandles(wait_briefly=partial(wait_briefly, operation))
 
     def close(self) -> None:
         self._watcher.close(self._abort)

@@ -96,28 +96,28 @@ class ReadAhead:
     def __init__(self, samples: Callable[[Place], list[int]], after: Callable[[Place, int], Place]) -> None:
         self._samples = samples
         self._after = after
-        self._under_way: deque[Place] = deque()
+        self._in_flight: deque[Place] = deque()
         self._next = Place(0)
         self._participants = 1
 
     def __iter__(self) -> Iterator[list[int]]:
         while True:
             place = self._next
-            self._under_way.append(place)
+            self._in_flight.append(place)
             self._next = self._after(place, self._participants)
             yield self._samples(place)
 
-    def aim(self, wanted: Place, participants: int, kept: dict[Place, Any]) -> None:
+    def seek(self, wanted: Place, participants: int, kept: dict[Place, Any]) -> None:
         """Continue prefetching at ``wanted``, skipping batches that are in flight or in ``kept``."""
         self._participants = participants
-        while wanted in self._under_way or wanted in kept:
+        while wanted in self._in_flight or wanted in kept:
             wanted = self._after(wanted, participants)
         self._next = wanted
 
     def forget(self) -> None:
         """Forget the batches in flight, which will not arrive."""
-        self._under_way.clear()
+        self._in_flight.clear()
 
     def arrived(self) -> Place:
         """Return the position of the batch that the ``DataLoader`` has just returned."""
-        return self._under_way.popleft()
+        return self._in_flight.popleft()

@@ -22,61 +22,61 @@ DATA_FILE = "procguard_data.json"
 
 @contextmanager
 def staged(
-    manager: Manager, loader: ElasticLoader, place: Path, *, all_ranks: bool, merges: bool = False
+    manager: Manager, loader: ElasticLoader, target: Path, *, all_ranks: bool, merges: bool = False
 ) -> Iterator[Path]:
-    """Yield a directory to write to, and then move it to ``place``.
+    """Yield a directory to write to, and then move it to ``target``.
 
     Args:
         all_ranks: whether all ranks of the replica call this, rather than only one.
-        merges: keep other files in ``place``. If there are any, the files are replaced one at a time.
+        merges: keep other files in ``target``. If there are any, the files are replaced one at a time.
     """
-    folder = place.parent / f".procguard-{manager.replica_id()}"
+    staging = target.parent / f".procguard-{manager.replica_id()}"
     leads = not all_ranks or dist.get_rank() == 0
     barrier = dist.barrier if all_ranks else lambda: None
     if leads:
-        shutil.rmtree(folder, ignore_errors=True)  # left by an incarnation that failed while writing
+        shutil.rmtree(staging, ignore_errors=True)  # left by an incarnation that failed while writing
     barrier()
     try:
-        yield folder / place.name
+        yield staging / target.name
         barrier()
         if leads:
-            _publish(manager, loader, folder / place.name, place, merges)
+            _publish(manager, loader, staging / target.name, target, merges)
     finally:
         if leads:
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(staging, ignore_errors=True)
     barrier()
 
 
-def is_complete(manager: Manager, place: Path) -> bool:
+def is_complete(manager: Manager, target: Path) -> bool:
     """Return whether a directory holds a checkpoint of the current step."""
-    path = place / MANAGER_FILE
-    return is_there(place) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
+    path = target / MANAGER_FILE
+    return is_there(target) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
 
 
-def resume_from(manager: Manager, loader: ElasticLoader, place: Path) -> bool:
+def resume_from(manager: Manager, loader: ElasticLoader, target: Path) -> bool:
     """Restore the step and the data position. Returns False if ProcGuard did not write the checkpoint."""
-    counters, position = place / MANAGER_FILE, place / DATA_FILE
+    counters, position = target / MANAGER_FILE, target / DATA_FILE
     if counters.exists():
         resume(manager, json.loads(counters.read_text()))
     loader.load_state_dict(json.loads(position.read_text()) if position.exists() else {})
     return counters.exists()
 
 
-def _publish(manager: Manager, loader: ElasticLoader, checkpoint: Path, place: Path, merges: bool) -> None:
+def _publish(manager: Manager, loader: ElasticLoader, checkpoint: Path, target: Path, merges: bool) -> None:
     (checkpoint / MANAGER_FILE).write_text(json.dumps(manager.state_dict()))
     if position := loader.state_dict():
         (checkpoint / DATA_FILE).write_text(json.dumps(position))
-    if is_complete(manager, place):
+    if is_complete(manager, target):
         return
     names = os.listdir(checkpoint)
-    if merges and place.is_dir() and not {*os.listdir(place)} <= {*names}:
+    if merges and target.is_dir() and not {*os.listdir(target)} <= {*names}:
         for name in sorted(names, key=MANAGER_FILE.__eq__):  # the file that marks completion comes last
-            _replace(checkpoint / name, place / name)
+            _replace(checkpoint / name, target / name)
         return
     try:
-        _replace(checkpoint, place)
+        _replace(checkpoint, target)
     except OSError:
-        if not is_complete(manager, place):  # otherwise another replica was faster
+        if not is_complete(manager, target):  # otherwise another replica was faster
             raise
 
 

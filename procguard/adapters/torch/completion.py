@@ -25,7 +25,7 @@ from procguard.errors import without_frames
 
 WAIT_S = 0.05
 """The longest single wait inside PyTorch, which may delay interpreter shutdown."""
-HURRY_S = 0.005
+BRIEF_WAIT_S = 0.005
 """The longest wait inside PyTorch by a thread that needs the result. An abort is delayed by at most this."""
 POLL_S_MIN, POLL_S_MAX = 0.00005, 0.001
 POLL_GROWTH = 1.2
@@ -38,7 +38,7 @@ computation."""
 
 _log = logging.getLogger(__name__)
 
-Ended = Callable[[Exception | None], None]
+OnComplete = Callable[[Exception | None], None]
 """Receives an operation's error, or None on success. Two threads may call it concurrently."""
 Waiting = Callable[[], AbstractContextManager[None]]
 """Marks a block as a wait for peers, from any thread."""
@@ -51,7 +51,7 @@ class Operation(NamedTuple):
     """Whether the operation has completed or failed. Must not release the GIL."""
     problem: Callable[[], Exception | None]
     """Returns the error of a finished operation, or None."""
-    ended: Ended
+    on_complete: OnComplete
     is_free: Callable[[], bool]
     """Whether the backend has released the tensors, which is later than ``has_ended`` after a timeout.
 
@@ -70,7 +70,7 @@ class CompletionWatcher:
         self, name: str, on_start: Callable[[], None] = lambda: None, waiting: Waiting = nullcontext
     ) -> None:
         self._waiting = waiting
-        self._begun: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
+        self._launched: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
         self._is_closed = False
         self._launching = threading.Lock()
         self._abort: Callable[[], None] = _nothing
@@ -85,8 +85,8 @@ class CompletionWatcher:
             yield
 
     def add(self, operation: Operation) -> None:
-        """Have the watcher's thread call ``operation.ended`` when the operation finishes."""
-        self._begun.put(operation)
+        """Have the watcher's thread call ``operation.on_complete`` when the operation finishes."""
+        self._launched.put(operation)
 
     def close(self, abort: Callable[[], None]) -> None:
         """Stop reporting results, and call ``abort`` on the watcher's thread.
@@ -96,23 +96,23 @@ class CompletionWatcher:
         """
         self._abort = abort
         self._is_closed = True
-        self._begun.put(None)
+        self._launched.put(None)
 
     def _run(self, on_start: Callable[[], None]) -> None:
         on_start()
         left: list[Operation] = []
-        while (operation := self._begun.get()) is not None:
+        while (operation := self._launched.get()) is not None:
             left = [each for each in left if not each.is_free()]
             if self._is_closed or not self._await(operation) or not operation.is_free():
                 left.append(operation)
             del operation  # release its tensors before waiting for the next one
-        with interpreter_exit.hold_off():
+        with interpreter_exit.delay():
             try:
                 self._abort()
             except Exception:  # noqa: BLE001  # a PyTorch error from a backend that is no longer used
                 _log.debug("aborting a torch backend failed", exc_info=True)
         with self._launching:
-            left += filter(None, [self._begun.get() for _ in range(self._begun.qsize())])
+            left += filter(None, [self._launched.get() for _ in range(self._launched.qsize())])
         held, self._abort = [self._abort], _nothing
         release_when(lambda: all(operation.is_free() for operation in left), held)
 
@@ -125,7 +125,7 @@ class CompletionWatcher:
             with self._waiting():
                 has_ended = self._wait_until(operation, lambda: False)
         if has_ended:
-            _tell(operation)
+            _report_result(operation)
         return has_ended
 
     def _wait_until(self, operation: Operation, condition: Callable[[], bool]) -> bool:
@@ -133,7 +133,7 @@ class CompletionWatcher:
         while not operation.has_ended():
             if self._is_closed or condition():
                 return False
-            with interpreter_exit.hold_off():
+            with interpreter_exit.delay():
                 operation.wait(WAIT_S)
         return True
 
@@ -142,32 +142,32 @@ def release_when(is_free: Callable[[], bool], held: list[Any]) -> None:
     """Keep a backend in ``held`` until its abandoned operations have ended, then destroy it. Blocks."""
     while not is_free():
         time.sleep(ABANDONED_POLL_S)
-    with interpreter_exit.hold_off():
+    with interpreter_exit.delay():
         held.clear()
 
 
-def _tell(operation: Operation) -> None:
-    with interpreter_exit.hold_off():
+def _report_result(operation: Operation) -> None:
+    with interpreter_exit.delay():
         try:
             problem = operation.problem()
         except Exception as error:  # noqa: BLE001  # any PyTorch error fails the quorum
             problem = without_frames(error)
-        operation.ended(problem)
+        operation.on_complete(problem)
 
 
-def hurry(operation: Operation) -> None:
+def wait_briefly(operation: Operation) -> None:
     """Wait briefly for an operation on the calling thread, and report its result if it finishes.
 
     PyTorch then wakes the thread that needs the result directly, rather than through the watcher's thread.
     """
     if not operation.has_ended():
-        with interpreter_exit.hold_off():
-            operation.wait(HURRY_S)
+        with interpreter_exit.delay():
+            operation.wait(BRIEF_WAIT_S)
     if operation.has_ended():
-        _tell(operation)
+        _report_result(operation)
 
 
-def polled(has_ended: Callable[[], bool], timeout_s: float) -> None:
+def poll_until(has_ended: Callable[[], bool], timeout_s: float) -> None:
     """Poll ``has_ended`` at growing intervals, for at most ``timeout_s``."""
     deadline, pause_s = time.monotonic() + timeout_s, POLL_S_MIN
     while not has_ended() and time.monotonic() < deadline:
@@ -180,19 +180,19 @@ class InterpreterExit:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._is_near = False
+        self._is_exiting = False
         self._busy = 0
-        self._endings: dict[Callable[[], None], None] = {}
+        self._callbacks: dict[Callable[[], None], None] = {}
 
     @contextmanager
-    def hold_off(self) -> Iterator[None]:
+    def delay(self) -> Iterator[None]:
         """Delay interpreter shutdown during the block, by at most ``EXIT_TIMEOUT_S``.
 
         If shutdown has already begun, the calling thread blocks until the process exits, which also keeps its
         objects from being destroyed.
         """
         with self._changed:
-            is_too_late = self._is_near
+            is_too_late = self._is_exiting
             self._busy += not is_too_late
         if is_too_late:
             threading.Event().wait()
@@ -203,19 +203,19 @@ class InterpreterExit:
                 self._busy -= 1
                 self._changed.notify_all()
 
-    def register(self, act: Callable[[], None]) -> None:
-        """Call ``act`` at the start of interpreter shutdown, before threads are blocked."""
-        self._endings[act] = None
+    def register(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` at the start of interpreter shutdown, before threads are blocked."""
+        self._callbacks[callback] = None
 
-    def unregister(self, act: Callable[[], None]) -> None:
-        self._endings.pop(act, None)
+    def unregister(self, callback: Callable[[], None]) -> None:
+        self._callbacks.pop(callback, None)
 
     def begin(self) -> None:
         """Start the shutdown. ``atexit`` calls this once."""
-        for act in tuple(self._endings):
-            act()
+        for callback in tuple(self._callbacks):
+            callback()
         with self._changed:
-            self._is_near = True
+            self._is_exiting = True
             self._changed.wait_for(lambda: not self._busy, EXIT_TIMEOUT_S)
 
 

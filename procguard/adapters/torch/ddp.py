@@ -180,7 +180,7 @@ class DistributedDataParallel(nn.Module):
                 "reduce_gradients() cannot replace the backward pass of torch's DDP; call "
                 "(0 * loss).backward() instead, or pass the plain module to prepare()"
             )
-        self._give_up_unfinished()
+        self._abandon_reduction()
         self._finish()
 
     def end_failed_step(self) -> None:
@@ -188,7 +188,7 @@ class DistributedDataParallel(nn.Module):
         if self._local_group is None or self._manager.errored() is None or self.has_reduced():
             return
         if self._begun_in != self._manager.steps_begun():
-            self._give_up_unfinished()
+            self._abandon_reduction()
         elif self._reduction is None:
             return  # it is unknown which collectives have run
         self._backward = NO_BACKWARD
@@ -234,7 +234,7 @@ class DistributedDataParallel(nn.Module):
         return id(parameter) in self._places
 
     def _before_forward(self) -> None:
-        self._give_up_unfinished()
+        self._abandon_reduction()
 
     def _is_accumulating(self) -> bool:
         return not self._is_synchronizing
@@ -249,7 +249,7 @@ class DistributedDataParallel(nn.Module):
         self._arrived.add(id(parameter))
         if self._backward != current_backward():
             if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
-                self._give_up_unfinished()  # a compiled forward pass cannot do this
+                self._abandon_reduction()  # a compiled forward pass cannot do this
             self._backward = current_backward()
             after_backward(self._backward_ended)
         if not self._overlaps or (self._reduction is None and lacks_step(self._manager)):
@@ -374,7 +374,7 @@ class DistributedDataParallel(nn.Module):
             pad(buckets, ranks)
         return buckets
 
-    def _give_up_unfinished(self) -> None:
+    def _abandon_reduction(self) -> None:
         self._backward = NO_BACKWARD
         reduction, self._reduction = self._reduction, None
         if reduction is not None:

@@ -222,12 +222,12 @@ class ElasticLoader:
 
     def take(self) -> Any:
         """Return this rank's next batch, continuing into the next epoch if necessary."""
-        self._passes.take_back(is_loop=False)
+        self._passes.undo_peek(is_loop=False)
         return self._deliver(self.sampler.take())
 
     def micro_batches(self) -> MicroBatches:
         """Start a step if none is in progress, and return this rank's batches for it."""
-        self._passes.take_back(is_loop=True)
+        self._passes.undo_peek(is_loop=True)
         self.sampler.begin()
         return MicroBatches(self.sampler, self.take, self._peek)
 

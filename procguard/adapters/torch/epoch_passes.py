@@ -56,7 +56,7 @@ class EpochPasses:
         self._counts_from_zero: bool | None = None
         self._missed = 0
         """The job's epochs for which this process has made no pass."""
-        self._lent: tuple[int, object, bool] | None = None
+        self._possible_peek: tuple[int, object, bool] | None = None
         """If the last batch may have been a peek: its step, its iterator, and whether ``next()`` took it."""
 
     def epochs(self, count: int) -> Iterator[int]:
@@ -101,78 +101,78 @@ class EpochPasses:
         if is_explicit and schedule.is_serving_step() and schedule.has_all_batches:
             yield schedule.step_places[0]
         else:
-            self.take_back(is_loop=not is_explicit)
+            self.undo_peek(is_loop=not is_explicit)
         if not is_explicit and self._skips():
             return
         self.has_looped |= not is_explicit
-        this = _Pass(schedule.epoch, self._loop.commits)
+        current = _Pass(schedule.epoch, self._loop.commits)
         self._loop.open_epochs += 1
         try:
-            while schedule.is_serving_step() or self._continues(this):
+            while schedule.is_serving_step() or self._continues(current):
                 place = schedule.take()
-                if not self._admits(this):
+                if not self._admits(current):
                     break
-                self._lent = (manager.steps_begun(), token, True) if is_explicit else None
+                self._possible_peek = (manager.steps_begun(), token, True) if is_explicit else None
                 yield place
                 schedule.end_updates()
-                self._follow_commit(this)
-                if self._lent is not None and self._lent[1] is not token:
-                    self.take_back(is_loop=True)
+                self._follow_commit(current)
+                if self._possible_peek is not None and self._possible_peek[1] is not token:
+                    self.undo_peek(is_loop=True)
         except GeneratorExit:
             if schedule.is_serving_step() and not is_explicit:
-                self._lent = manager.steps_begun(), token, False
+                self._possible_peek = manager.steps_begun(), token, False
             raise
         finally:
             self._loop.open_epochs -= 1
-            self._follow_commit(this)
-            if this.abstains:
+            self._follow_commit(current)
+            if current.abstains:
                 manager.abstains = False
-        if self._follows_job and (this.is_foreign or self._loop.commits == this.last_commit):
-            self._missed += max(0, schedule.epoch - this.epoch - 1)
+        if self._follows_job and (current.is_foreign or self._loop.commits == current.last_commit):
+            self._missed += max(0, schedule.epoch - current.epoch - 1)
 
-    def _continues(self, this: _Pass) -> bool:
+    def _continues(self, current: _Pass) -> bool:
         """Return whether a pass takes another step. One that has rehearsed stays until a step commits."""
-        if self._schedule.epoch != this.epoch and not this.abstains:
+        if self._schedule.epoch != current.epoch and not current.abstains:
             return False
         if self.is_counted:
             return not self._has_stopped()
-        if not self._may_have_ended(this) or self._manager.errored() is None:
+        if not self._may_have_ended(current) or self._manager.errored() is None:
             return True
         return not self._manager.peer_has_finished(NOTICE_WAIT_S)
 
-    def _admits(self, this: _Pass) -> bool:
+    def _admits(self, current: _Pass) -> bool:
         """Handle a step that has just taken a batch, perhaps after a heal. Returns False to end the pass."""
         manager, epoch = self._manager, self._schedule.epoch
-        this.last_commit, this.is_foreign = self._loop.commits, epoch != this.epoch
+        current.last_commit, current.is_foreign = self._loop.commits, epoch != current.epoch
         if not self._follows_job:
-            this.epoch, this.is_foreign = epoch, False
+            current.epoch, current.is_foreign = epoch, False
         elif manager.is_rehearsing():
-            manager.abstains = this.abstains = True  # the job may be in another epoch when it joins
-        elif this.is_foreign and manager.is_participating():
-            manager.abstains = this.abstains = False
-            if self.is_counted or self._counts_from_zero or this.last_commit > this.first_commit:
+            manager.abstains = current.abstains = True  # the job may be in another epoch when it joins
+        elif current.is_foreign and manager.is_participating():
+            manager.abstains = current.abstains = False
+            if self.is_counted or self._counts_from_zero or current.last_commit > current.first_commit:
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
             else:  # such a loop does not expect a pass without a committed step
-                self._missed += epoch - this.epoch
-                this.epoch, this.is_foreign = epoch, False
-        elif self._may_have_ended(this) and manager.peer_has_finished():
+                self._missed += epoch - current.epoch
+                current.epoch, current.is_foreign = epoch, False
+        elif self._may_have_ended(current) and manager.peer_has_finished():
             self._abandon()
             return False
         return True
 
-    def _follow_commit(self, this: _Pass) -> None:
-        if this.abstains and self._loop.commits > this.last_commit:
-            self._manager.abstains = this.abstains = False
-            if this.is_foreign:  # the script's code between epochs is about to run on this replica alone
+    def _follow_commit(self, current: _Pass) -> None:
+        if current.abstains and self._loop.commits > current.last_commit:
+            self._manager.abstains = current.abstains = False
+            if current.is_foreign:  # the script's code between epochs is about to run on this replica alone
                 self._manager.distrust_state()
 
-    def take_back(self, *, is_loop: bool) -> None:
+    def undo_peek(self, *, is_loop: bool) -> None:
         """Serve the step's batches again if the script only peeked at them."""
         schedule, manager = self._schedule, self._manager
-        lent, self._lent = self._lent, None
-        if lent is None or lent[0] != manager.steps_begun() or not schedule.is_serving_step():
+        peek, self._possible_peek = self._possible_peek, None
+        if peek is None or peek[0] != manager.steps_begun() or not schedule.is_serving_step():
             return
-        if self._loop.has_updates() or not (schedule.has_all_batches or (is_loop and lent[2])):
+        if self._loop.has_updates() or not (schedule.has_all_batches or (is_loop and peek[2])):
             return
         schedule.give_back()
         if not manager.has_voted():
@@ -215,6 +215,6 @@ class EpochPasses:
             self._resumed.epoch_replayed()
         return skips
 
-    def _may_have_ended(self, this: _Pass) -> bool:
+    def _may_have_ended(self, current: _Pass) -> bool:
         """Return whether this may be a surplus pass, which the other replicas do not make."""
-        return self._missed > 0 and not self.is_counted and self._loop.commits == this.first_commit
+        return self._missed > 0 and not self.is_counted and self._loop.commits == current.first_commit

@@ -18,7 +18,7 @@ from procguard.client.checkpoint.shards import local
 
 BLOCK = 1 << 18
 SAMPLE = 8
-LESSONS, HABIT_FACTOR = 3, 10.0
+CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
 NONFINITE = 1e30
 
 
@@ -35,8 +35,8 @@ class FinalWeights:
         self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]  # Accelerate wraps them
         self._updated: tuple[int, list[torch.Tensor]] | None = None
         self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
-        self._hooks += [each.register_step_pre_hook(self._learn_habit) for each in self._optimizers]
-        self._habit, self._lessons = (0, 0.0), 0
+        self._hooks += [each.register_step_pre_hook(self._calibrate) for each in self._optimizers]
+        self._usual_change, self._calibrations = (0, 0.0), 0
 
     def close(self) -> None:
         """Stop following the optimizers."""
@@ -89,12 +89,16 @@ class FinalWeights:
     def _record(self, *arguments: object) -> None:
         self._updated = None if torch.compiler.is_compiling() else self._sample()
 
-    def _learn_habit(self, *arguments: object) -> None:
+    def _calibrate(self, *arguments: object) -> None:
         """Before the first few updates, measure what the loop itself does to the parameters after each."""
-        if not torch.compiler.is_compiling() and self._updated is not None and self._lessons < LESSONS:
-            self._lessons += 1
+        if (
+            not torch.compiler.is_compiling()
+            and self._updated is not None
+            and self._calibrations < CALIBRATION_STEPS
+        ):
+            self._calibrations += 1
             changes, distance = self._change()
-            self._habit = max(self._habit[0], changes), max(self._habit[1], distance)
+            self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)
 
     def _change(self) -> tuple[int, float]:
         """Return the in-place changes since the last update, and how far the sampled values have moved."""
@@ -109,7 +113,10 @@ class FinalWeights:
         if self._updated is None:
             return False
         changes, distance = self._change()
-        return changes in (0, self._habit[0]) and distance <= HABIT_FACTOR * self._habit[1] < math.inf
+        return (
+            changes in (0, self._usual_change[0])
+            and distance <= USUAL_CHANGE_FACTOR * self._usual_change[1] < math.inf
+        )
 
 
 def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:

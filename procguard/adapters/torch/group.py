@@ -37,11 +37,11 @@ from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
 from procguard.adapters.collective.ring import Announcement
 from procguard.adapters.torch.backends import DTYPES, GlooBackend, check_gloo_interfaces
-from procguard.adapters.torch.completion import Waiting, interpreter_exit, polled
+from procguard.adapters.torch.completion import Waiting, interpreter_exit, poll_until
 from procguard.adapters.torch.futures import torch_future
 from procguard.adapters.torch.nccl import NcclBackend
 from procguard.adapters.torch.payload import Payload, new_pool
-from procguard.adapters.torch.quorum import Backend, Begun, TorchQuorum, backend_error
+from procguard.adapters.torch.quorum import Backend, TorchQuorum, WaitHandles, backend_error
 from procguard.adapters.torch.store import await_ranks, missing, sync_stores
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
@@ -56,7 +56,7 @@ class TorchWork(GroupWork[TorchQuorum]):
     """An all-reduce in flight.
 
     Args:
-        begun: the backend's ways to wait for the operation, in addition to the future.
+        waits: the backend's ways to wait for the operation, in addition to the future.
     """
 
     def __init__(
@@ -64,23 +64,23 @@ class TorchWork(GroupWork[TorchQuorum]):
         group: FencedGroup[TorchQuorum],
         quorum: TorchQuorum,
         future: Future[Any],
-        begun: Begun,
+        waits: WaitHandles,
     ) -> None:
         super().__init__(group, quorum, future)
-        self._order, self._hurry, self._is_computing = begun
+        self._order, self._wait_briefly, self._is_computing = waits
 
     def wait_for_device(self, limit: timedelta) -> timedelta:
         """Wait until only peers can delay the result, and return what is left of ``limit``."""
         is_computing, began = self._is_computing, time.monotonic()
         if is_computing is None:
             return limit
-        polled(lambda: self._future.done() or not is_computing(), limit.total_seconds())
+        poll_until(lambda: self._future.done() or not is_computing(), limit.total_seconds())
         return max(timedelta(0), limit - timedelta(seconds=time.monotonic() - began))
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        hurry, self._hurry = self._hurry, None
-        if hurry is not None and timeout != timedelta(0) and not self._future.done():
-            hurry()
+        wait_briefly, self._wait_briefly = self._wait_briefly, None
+        if wait_briefly is not None and timeout != timedelta(0) and not self._future.done():
+            wait_briefly()
         return super().wait(timeout)
 
     def synchronize(self) -> bool:
@@ -183,10 +183,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         payload = self._payload(buffers, op, quorum.place.world_size, in_place)
         task, is_in_place = Task(payload), payload.is_in_place
         if step is None or quorum.place.world_size == 1:
-            begun = quorum.submit(task)
+            waits = quorum.submit(task)
         else:
-            begun = self._submit_checked(quorum, task, _announcement(payload, op, step))
-        return TorchWork(self, quorum, task.future, begun if is_in_place else begun._replace(order=None))
+            waits = self._submit_checked(quorum, task, _announcement(payload, op, step))
+        return TorchWork(self, quorum, task.future, waits if is_in_place else waits._replace(order=None))
 
     def confirm(self, step: int) -> GroupWork[Any]:
         """Start a barrier that succeeds only if all ranks completed the same collectives in ``step``."""
@@ -198,7 +198,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     # --- internals ----------------------------------------------------------------------------------
 
-    def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> Begun:
+    def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
         """Launch once the predecessor has announced the same collective.
 
         An all-reduce needs every rank, so it then completes only if all announcements are equal. Checking
@@ -206,7 +206,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         """
         quorum.register(task)
         self._announce(quorum, announcement, partial(quorum.launch, task))
-        return Begun()
+        return WaitHandles()
 
     def _announce(self, quorum: TorchQuorum, announcement: Announcement, then: Callable[[], object]) -> None:
         def checked(future: Future[Any]) -> None:
@@ -214,7 +214,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             if isinstance(error, CollectiveError):
                 quorum.end(error)
             else:
-                with interpreter_exit.hold_off():
+                with interpreter_exit.delay():
                     then()
 
         if quorum.error is None:
@@ -250,7 +250,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         """Run one stage of connecting on a daemon thread that can be abandoned."""
 
         def run() -> None:
-            with interpreter_exit.hold_off():
+            with interpreter_exit.delay():
                 try:
                     connect()
                 except Exception as error:  # noqa: BLE001  # a PyTorch error, which configure then raises
@@ -319,7 +319,7 @@ class ProcessGroupNCCL(TorchProcessGroup):
         barrier = partial(_barrier, self._ring, place, timedelta(seconds=timeout_s))
         return NcclBackend(store, place, timeout_s, self._device, barrier, self._waiting)
 
-    def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> Begun:
+    def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
         """Launch from the caller's thread, which keeps the kernel order across communicators deterministic.
 
         A failed check aborts the kernel, and ``confirm`` cannot succeed after one.

@@ -56,7 +56,7 @@ class IndexedSource:
             self._started_for = epoch, self.sampler.order_seed
             self._stop()
         self._kept = {place: batch for place, batch in self._kept.items() if place >= wanted}
-        self._ahead.aim(wanted, max(1, self.sampler.manager.num_participants()), self._kept)
+        self._ahead.seek(wanted, max(1, self.sampler.manager.num_participants()), self._kept)
         if self._batches is None:
             # The iterator draws a seed. A job that was not interrupted draws it only before its first step.
             if step and not self._has_generator:

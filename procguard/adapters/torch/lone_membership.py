@@ -36,15 +36,15 @@ class LoneMembership:
         self._number = 1
         self._wanted = self._agreed = StopScope.NONE
 
-    def quorum(self, asks: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
+    def quorum(self, request: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
         """Return a quorum of this replica. A stop enters it once all ranks know of it from a vote."""
-        self._number += asks.commit_failures > 0  # a failed step has aborted the process group
-        stops = asks.stops if self.group_world_size == 1 else self._agreed
-        member = asks._replace(ranks=asks.ranks * self.group_world_size, stops=stops)
+        self._number += request.commit_failures > 0  # a failed step has aborted the process group
+        stops = request.stops if self.group_world_size == 1 else self._agreed
+        member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
         directive = None
-        if asks.commit_failures >= SUSPECT_AFTER and asks.report and asks.report.batch is not None:
-            text = f"batch {asks.report.batch} failed {asks.commit_failures} times in a row"
-            directive = Directive(bad_batches=(BadBatch(asks.report.batch, text, False),))
+        if request.commit_failures >= SUSPECT_AFTER and request.report and request.report.batch is not None:
+            text = f"batch {request.report.batch} failed {request.commit_failures} times in a row"
+            directive = Directive(bad_batches=(BadBatch(request.report.batch, text, False),))
         return Quorum(QuorumId(0, self._number), self._job_id, (member,), directive=directive)
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: object = None) -> bool:

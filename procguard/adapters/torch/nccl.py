@@ -26,14 +26,14 @@ from procguard.adapters.collective.fenced_group import Place
 from procguard.adapters.torch.backends import allreduce_options, timeout_error
 from procguard.adapters.torch.completion import (
     CompletionWatcher,
-    Ended,
+    OnComplete,
     Operation,
     Waiting,
     interpreter_exit,
-    polled,
+    poll_until,
 )
 from procguard.adapters.torch.payload import Payload
-from procguard.adapters.torch.quorum import Begun
+from procguard.adapters.torch.quorum import WaitHandles
 from procguard.errors import CollectiveAborted
 from procguard.system.threads import JobThread
 
@@ -104,7 +104,7 @@ class NcclBackend:
             if self._closed.done():  # the first abort may have come before the communicator existed
                 self._abort()
 
-    def allreduce(self, payload: Payload, ended: Ended) -> Begun:
+    def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         """Return once the kernels are queued.
 
         NCCL connects to the peers when it first uses an algorithm, and an abort cannot end that cleanly. The
@@ -118,12 +118,14 @@ class NcclBackend:
         with self._waiting() if is_new else nullcontext():
             if is_new:
                 self._barrier()
-            launched = self._launcher.submit(partial(self._launch, payload, ended, stream, ready, done))
+            launched = self._launcher.submit(partial(self._launch, payload, on_complete, stream, ready, done))
             wait([launched, self._closed], self._timeout_s, FIRST_COMPLETED)
         if not launched.done():
             raise timeout_error(self._place, self._timeout_s)  # ignored if the quorum has already ended
         launched.result()
-        return Begun(order=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing)
+        return WaitHandles(
+            order=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing
+        )
 
     def close(self) -> None:
         self._closed.set_result(None)
@@ -137,7 +139,7 @@ class NcclBackend:
         self._launcher.call(partial(_idle_launchers.append, self._launcher))
 
     def _abort(self) -> None:
-        with interpreter_exit.hold_off():
+        with interpreter_exit.delay():
             torch.cuda.set_device(self._device)
             if self._communicator.acquire(timeout=LAUNCH_GRACE_S):
                 self._communicator.release()  # later holders see that the backend is closed
@@ -149,12 +151,12 @@ class NcclBackend:
     def _launch(
         self,
         payload: Payload,
-        ended: Ended,
+        on_complete: OnComplete,
         stream: torch.cuda.Stream,
         ready: torch.cuda.Event,
         done: torch.cuda.Event,
     ) -> None:
-        with interpreter_exit.hold_off(), self._watcher.launching():
+        with interpreter_exit.delay(), self._watcher.launching():
             torch.cuda.set_device(self._device)
             works = []
             with self._communicator, torch.cuda.stream(stream):
@@ -171,8 +173,8 @@ class NcclBackend:
             def has_ended() -> bool:
                 return done.query() or self._has_completed(works) or time.monotonic() > deadline
 
-            problem, deliver = partial(self._problem, works), partial(self._deliver, ended)
-            is_free, poll = partial(_has_run, payload.flats, done), partial(polled, has_ended)
+            problem, deliver = partial(self._problem, works), partial(self._deliver, on_complete)
+            is_free, poll = partial(_has_run, payload.flats, done), partial(poll_until, has_ended)
             self._watcher.add(Operation(has_ended, problem, deliver, is_free, poll, ready.query))
 
     def _check_open(self) -> None:
@@ -197,10 +199,10 @@ class NcclBackend:
                 work.wait()  # raises NCCL's error, if there is one
         return None
 
-    def _deliver(self, ended: Ended, problem: Exception | None) -> None:
+    def _deliver(self, on_complete: OnComplete, problem: Exception | None) -> None:
         """Copy and divide on a separate stream: the training stream may be waiting for a later collective."""
         with torch.cuda.stream(self._results):
-            ended(problem)
+            on_complete(problem)
 
 
 def _take_launcher() -> JobThread:

@@ -80,7 +80,7 @@ class Optimizer(torch.optim.Optimizer):
         loop_of(manager).turns.add(self)
         if scheduler is not None:
             _check_schedule(scheduler)
-            let_heal(manager, scheduler)
+            register_scheduler(manager, scheduler)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
@@ -240,7 +240,7 @@ def _is_required(parameter: inspect.Parameter) -> bool:
     return parameter.default is parameter.empty and not catches_all
 
 
-def let_heal(manager: Any, scheduler: Schedule) -> None:
+def register_scheduler(manager: Any, scheduler: Schedule) -> None:
     """Register a scheduler as part of the state that healing replicas load."""
     number = loop_of(manager).schedulers = loop_of(manager).schedulers + 1
     manager.register_state_dict_fn(f"schedule {number}", scheduler.load_state_dict, scheduler.state_dict)

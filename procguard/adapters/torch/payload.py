@@ -59,10 +59,10 @@ class Payload:
     ) -> None:
         if op not in OPS:
             raise UsageError(f"op {op!r} is not known; use one of {', '.join(OPS)}")
-        for place, buffer in enumerate(buffers):
-            _check(place, buffer, device_type, dtypes, stages_cuda)
+        for index, buffer in enumerate(buffers):
+            _check(index, buffer, device_type, dtypes, stages_cuda)
             if buffer.is_complex() and op in ("max", "min"):
-                raise UsageError(f"buffer {place} is complex, so {op!r} is undefined; use 'sum' or 'avg'")
+                raise UsageError(f"buffer {index} is complex, so {op!r} is undefined; use 'sum' or 'avg'")
         self._buffers = list(buffers)
         self._divisor = ranks if op == "avg" else 1
         self._pool = pool
@@ -123,9 +123,9 @@ def _flat_tensor(kind: Hashable, size: int) -> torch.Tensor:
 
 
 def _check(
-    place: int, buffer: Any, device_type: str, dtypes: Sequence[torch.dtype], stages_cuda: bool
+    index: int, buffer: Any, device_type: str, dtypes: Sequence[torch.dtype], stages_cuda: bool
 ) -> None:
-    what = f"buffer {place}"
+    what = f"buffer {index}"
     if not isinstance(buffer, torch.Tensor):
         raise UsageError(f"{what} is a {type(buffer).__name__}; pass torch tensors")
     if buffer.layout is not torch.strided:

@@ -27,7 +27,7 @@ from procguard.adapters.torch.generator_order import DistributedOrder, generator
 from procguard.adapters.torch.healed_parts import register_parts
 from procguard.adapters.torch.indexed_source import COPIED
 from procguard.adapters.torch.loop import loop_of
-from procguard.adapters.torch.optimizer import Optimizer, Schedule, let_heal, required_arguments
+from procguard.adapters.torch.optimizer import Optimizer, Schedule, register_scheduler, required_arguments
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
 from procguard.adapters.torch.prepared_step import PreparedStep
@@ -170,7 +170,7 @@ def prepare(
         raise UsageError("several optimizers update weights before the commit; remove use_async_quorum=True")
     group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
     group.confirms_steps = True  # no replica commits while another has gradients left to send
-    manager = join_for_trainer(device=device, each_its_own=["model.buffers"], **arguments)
+    manager = join_for_trainer(device=device, replica_local_keys=["model.buffers"], **arguments)
     try:
         whole = models[0] if len(models) == 1 else nn.ModuleList(models)
         saved_optimizer, covered = register_parts(manager, whole, optimizers)
@@ -257,7 +257,7 @@ def _wrap_optimizers(
     for optimizer, (scheduler, interval) in zip(optimizers, schedulers, strict=True):
         wrapped.append(PreparedOptimizer(manager, optimizer, scheduler, interval, shared))
         if scheduler is not None and interval == "manual" and not discovered.acts_on_optimizer(scheduler):
-            let_heal(manager, scheduler)
+            register_scheduler(manager, scheduler)
     discovered.wrappers = wrapped
     return wrapped, discovered
 

@@ -15,7 +15,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from procguard.adapters.collective.fenced_group import GroupQuorum, Place, Task
-from procguard.adapters.torch.completion import Ended
+from procguard.adapters.torch.completion import OnComplete
 from procguard.adapters.torch.payload import Payload
 from procguard.errors import CollectiveError, DeviceConflict, without_frames
 
@@ -23,11 +23,11 @@ StreamWait = Callable[[], None]
 """Makes the current CUDA stream wait for an operation, without blocking the host."""
 
 
-class Begun(NamedTuple):
+class WaitHandles(NamedTuple):
     """The ways to wait for an operation in flight. A field is None if the backend does not support it."""
 
     order: StreamWait | None = None
-    hurry: Callable[[], None] | None = None
+    wait_briefly: Callable[[], None] | None = None
     """Waits briefly for the operation, on the thread that needs the result."""
     is_computing: Callable[[], bool] | None = None
     """Whether this rank's own device has yet to produce the operands of a collective."""
@@ -40,8 +40,8 @@ class Backend(Protocol):
         """Finish connecting. Blocks; ``close`` may be called meanwhile."""
         ...
 
-    def allreduce(self, payload: Payload, ended: Ended) -> Begun:
-        """Start reducing the payload's flat tensors in place. Another thread then calls ``ended``."""
+    def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
+        """Start reducing the payload's flat tensors in place. Another thread then calls ``on_complete``."""
         ...
 
     def close(self) -> None:
@@ -72,28 +72,28 @@ class TorchQuorum(GroupQuorum):
         if not is_wanted:
             backend.close()
 
-    def submit(self, task: Task) -> Begun:
+    def submit(self, task: Task) -> WaitHandles:
         """Start a collective. Its future fails immediately if the quorum has ended."""
         self.register(task)
         return self.launch(task)
 
-    def launch(self, task: Task) -> Begun:
+    def launch(self, task: Task) -> WaitHandles:
         """Pass a registered collective to the backend. A quorum of one replica has none."""
         problem: Exception | None = None
         with self._launching:
             with self._lock:
                 if task not in self._tasks:
-                    return Begun()
+                    return WaitHandles()
                 backend, payload = self._backend, task.payload
             if backend is not None:
                 try:
-                    return backend.allreduce(payload, partial(self._ended, task))
-                except Exception as refused:  # noqa: BLE001  # torch's error fails the task
-                    problem = without_frames(refused)
-        self._ended(task, problem)
-        return Begun()
+                    return backend.allreduce(payload, partial(self._on_complete, task))
+                except Exception as raised:  # noqa: BLE001  # torch's error fails the task
+                    problem = without_frames(raised)
+        self._on_complete(task, problem)
+        return WaitHandles()
 
-    def _ended(self, task: Task, problem: Exception | None) -> None:
+    def _on_complete(self, task: Task, problem: Exception | None) -> None:
         """Handle the outcome of a task. A failure ends the quorum, because this rank is then out of sync."""
         if problem is None:
             self.finish(task)

@@ -45,14 +45,16 @@ def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected
     pause_s = POLL_S_MIN
     while True:
         mine = {key: store.get(key) for key in _keys(store, place.rank) if key not in known}
-        told = [msgpack.decode(text) for text in _gather(ring, place, msgpack.encode((is_connected(), mine)))]
-        if all(connected for connected, _ in told):
+        reports = [
+            msgpack.decode(text) for text in _gather(ring, place, msgpack.encode((is_connected(), mine)))
+        ]
+        if all(connected for connected, _ in reports):
             return
-        news = {key: value for _, values in told for key, value in values.items()}
-        for key in news.keys() - mine.keys():
-            store.set(key, news[key])
-        known |= news.keys()
-        if not news:
+        entries = {key: value for _, values in reports for key, value in values.items()}
+        for key in entries.keys() - mine.keys():
+            store.set(key, entries[key])
+        known |= entries.keys()
+        if not entries:
             time.sleep(pause_s)
             pause_s = min(pause_s * 2, POLL_S_MAX)
 

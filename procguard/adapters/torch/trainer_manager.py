@@ -40,7 +40,7 @@ def join_for_trainer(
     min_replica_size: int,
     pg: Any = None,
     *,
-    each_its_own: Sequence[str],
+    replica_local_keys: Sequence[str],
     may_differ: Collection[str] = (),
     **arguments: Any,
 ) -> TrainingManager:
@@ -48,8 +48,8 @@ def join_for_trainer(
 
     Args:
         pg: the process group. Default: NCCL on a GPU and Gloo otherwise.
-        each_its_own: the state keys of values that each replica computes from its own batches, such as logged
-            losses. ``check_state_every`` ignores them.
+        replica_local_keys: the state keys of values that each replica computes from its own batches, such as
+            logged losses. ``check_state_every`` ignores them.
         arguments: additional ``Manager`` arguments, which override the defaults set here.
     """
     own: dict[str, Any] = {"timeout": PATIENCE, "use_async_quorum": False}
@@ -61,7 +61,7 @@ def join_for_trainer(
         may_differ=may_differ,
         **(own | arguments),
     )
-    manager.exclude_from_state_check(each_its_own)
+    manager.exclude_from_state_check(replica_local_keys)
     return manager
 
 
@@ -130,14 +130,14 @@ class Succession:
         """Return whether this replica must write, because all replicas ahead of it exited without writing."""
         if not self._before:
             return True
-        return all(self._has_ended(each) for each in self._before) and not self._is_written()
+        return all(self._has_exited(each) for each in self._before) and not self._is_written()
 
     def is_first_alive(self) -> bool:
         """Return whether this replica is responsible for logs and for files saved after training.
 
         A replica that left gracefully keeps that responsibility, because it has saved them or is doing so.
         """
-        return self.has_written or all(self._has_ended(each, badly=True) for each in self._before)
+        return self.has_written or all(self._has_exited(each, failures_only=True) for each in self._before)
 
     def await_writer(self, timeout: timedelta) -> None:
         """After the last step, wait until the output is written or this replica must write it.
@@ -153,11 +153,11 @@ class Succession:
                     return
                 time.sleep(POLL_S)
 
-    def _has_ended(self, peer: Any, *, badly: bool = False) -> bool:
-        """Return whether a peer has exited. With ``badly``, a graceful exit does not count."""
+    def _has_exited(self, peer: Any, *, failures_only: bool = False) -> bool:
+        """Return whether a peer has exited. With ``failures_only``, a graceful exit does not count."""
         for notice in self._manager.failures():
             is_its = notice.replica_id == peer.replica_id and notice.incarnation >= peer.incarnation
-            if is_its and not (badly and notice.left_in_good_order):
+            if is_its and not (failures_only and notice.left_in_good_order):
                 return True
         present = [(each.replica_id, each.incarnation) for each in self._manager.members()]
         return not self._manager.hears_of_peers() and (peer.replica_id, peer.incarnation) not in present
@@ -188,11 +188,11 @@ class CheckpointWriter:
         """Forget the previous step's checkpoints, after a commit."""
         self.requested: set[str] = set()
         self.pending: dict[Any, Callable[[], None]] = {}
-        self._succession: Succession | None = None
+        self._election: Succession | None = None
 
     def healed(self) -> None:
         """Never write the pending checkpoints. They stay listed, because other ranks may not have healed."""
-        self.requested, self._succession = set(), None
+        self.requested, self._election = set(), None
 
     def agree(self, value: bool) -> bool:
         """Return whether a value is true on all ranks that write together."""
@@ -204,9 +204,9 @@ class CheckpointWriter:
 
     def save(self, path: Any, write: Callable[[], None]) -> None:
         """Call ``write`` now, later or never, depending on the replicas ahead of this one."""
-        if self._succession is None:
+        if self._election is None:
             self.pending = {}
-            self._succession = Succession(self._manager, lambda: all(map(self._is_written, self.pending)))
+            self._election = Succession(self._manager, lambda: all(map(self._is_written, self.pending)))
         self.requested.add(str(path))
         self.pending[path] = write
         self.flush()
@@ -217,10 +217,10 @@ class CheckpointWriter:
         Call before waiting for a quorum, and again before a commit, because a failure notification may arrive
         after the quorum that excludes the failed writer.
         """
-        if self.pending and self.agree(self._succession is not None and self._succession.is_ours()):
-            assert self._succession is not None
+        if self.pending and self.agree(self._election is not None and self._election.is_ours()):
+            assert self._election is not None
             self._on_rank(0)
-            self._succession.has_written = True
+            self._election.has_written = True
             pending, self.pending = self.pending, {}
             with self._manager.pause_progress("checkpoint"):
                 for write in pending.values():
@@ -228,11 +228,11 @@ class CheckpointWriter:
 
     def finish(self, timeout: timedelta) -> None:
         """Wait for the last checkpoint, and choose the replica that saves files after training."""
-        succession = self._succession or Succession(self._manager)
-        if self.pending and self._succession is not None:
-            succession.await_writer(timeout)
+        election = self._election or Succession(self._manager)
+        if self.pending and self._election is not None:
+            election.await_writer(timeout)
         self.flush()
-        self._on_rank(0 if self.agree(succession.is_first_alive()) else succession.rank)
+        self._on_rank(0 if self.agree(election.is_first_alive()) else election.rank)
 
 
 def is_there(path: Path) -> bool:

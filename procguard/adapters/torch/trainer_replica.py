@@ -47,14 +47,14 @@ class TrainerReplica:
         load: Callable[[Any], None],
         save: Callable[[], Any],
         device: torch.device,
-        each_its_own: Sequence[str],
+        replica_local_keys: Sequence[str],
     ) -> TrainingManager:
         """Join the job."""
         arguments: dict[str, Any] = self.arguments | {"rank": self.rank, "world_size": self.ranks}
         group = arguments["pg"] = arguments["pg"] or process_group_for(device)
         if self._is_prepared:
             group.confirms_steps = True
-        return join_for_trainer(load, save, device, each_its_own=each_its_own, **arguments)
+        return join_for_trainer(load, save, device, replica_local_keys=replica_local_keys, **arguments)
 
     def inspect(self, model: nn.Module) -> None:
         """Determine how the model is distributed. All ranks must call this."""

@@ -281,15 +281,15 @@ class TrainingManager(VerifyingManager):
         self._state_replaced()
         atexit.register(self._at_exit)
         if not self._is_lone:
-            self._watch_lighthouse(was_away=False)
+            self._watch_lighthouse(was_unreachable=False)
 
-    def _watch_lighthouse(self, *, was_away: bool) -> None:
+    def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
         """Save when the lighthouse is lost, also while the training loop waits for a quorum."""
         if self._snapshots is not None and self._saved is not None:
-            is_away = self._membership.lighthouse_is_away
-            if is_away and not was_away and self._leads:
+            is_unreachable = self._membership.lighthouse_is_away
+            if is_unreachable and not was_unreachable and self._leads:
                 self._snapshots.save_soon()
-            self._call_later(WATCH_S, partial(self._watch_lighthouse, was_away=is_away))
+            self._call_later(WATCH_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable))
 
     def checkpoint_status(self) -> CheckpointStatus | None:
         """Return the newest snapshot and checkpoint and the last error, or None without a directory."""
@@ -360,8 +360,8 @@ class TrainingManager(VerifyingManager):
             self.loop_state.step_ended(committed=commits)
         if commits and self._peer_finished_at == self._committed_step() - 1:
             _log.warning(
-                "Another replica finished at step %d, and this one trains on. Count with loader.epochs(n) or "
-                "manager.steps(n), because range(n) begins again after a restart. %s",
+                "Another replica finished at step %d, but this one continues. Count with loader.epochs(n) "
+                "or manager.steps(n), because range(n) begins again after a restart. %s",
                 self._peer_finished_at,
                 BREAK_HINT,
             )
@@ -444,11 +444,11 @@ class TrainingManager(VerifyingManager):
         finally:
             snapshots.close()
 
-    def _load(self, this: Round) -> None:
-        if self._snapshots is not None and this.state is not None:
+    def _load(self, current: Round) -> None:
+        if self._snapshots is not None and current.state is not None:
             self._snapshots.wait()
             self._is_current = False
-        super()._load(this)
+        super()._load(current)
 
     def _load_early(self, state: dict[str, Any]) -> None:
         self._is_current, self.resumed = False, None

@@ -19,7 +19,7 @@ from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.machine import Round
 from procguard.errors import ReplicasDiverged
 
-RECURS = "Healing again did not help. "
+RECURRENCE_PREFIX = "Healing again did not help. "
 
 _log = logging.getLogger(__name__)
 
@@ -63,11 +63,11 @@ class VerifyingManager(Manager):
         Each rank exchanges with its counterparts. Returns None if the last step did not commit, if there was
         none, or if a peer fails. See ``reduce_between_steps``.
         """
-        this = self._round
-        if this is None or this.formed.exception() is not None or this.plan is None:
+        current = self._round
+        if current is None or current.formed.exception() is not None or current.plan is None:
             return None
-        rows = torch.zeros(this.plan.replica_world_size, len(values), dtype=torch.float64, device="cpu")
-        rows[this.plan.replica_rank] = rows.new_tensor(values)
+        rows = torch.zeros(current.plan.replica_world_size, len(values), dtype=torch.float64, device="cpu")
+        rows[current.plan.replica_rank] = rows.new_tensor(values)
         reduced = self._reduced("sum", None, rows)
         return None if reduced is None else reduced.tolist()
 
@@ -84,8 +84,8 @@ class VerifyingManager(Manager):
             raise ReplicasDiverged(self._recurrence)
         if final is None or step == self._verified_at or self.should_stop() or not loop_of(self).commits:
             return
-        self._verified_at, this = step, self._round
-        if this is None or (this.plan is not None and this.plan.replica_world_size == 1):
+        self._verified_at, current = step, self._round
+        if current is None or (current.plan is not None and current.plan.replica_world_size == 1):
             return
         maximize = partial(self._reduced, "max", timeout)
         found = final.compare(
@@ -115,21 +115,26 @@ class VerifyingManager(Manager):
             values = values.to(loop_of(self).device)
         return values.cpu() if self.reduce_between_steps(values, op, timeout) else None
 
-    def _load(self, this: Round) -> None:
-        for each in this.quorum.participants if this.quorum else ():
-            if each.stop_reason.startswith(RECURS):
+    def _load(self, current: Round) -> None:
+        for each in current.quorum.participants if current.quorum else ():
+            if each.stop_reason.startswith(RECURRENCE_PREFIX):
                 raise ReplicasDiverged(each.stop_reason)
-        divergence = this.plan.divergence if this.plan else None
+        divergence = current.plan.divergence if current.plan else None
         is_suspect = divergence is not None and self.replica_id() in divergence.healing
-        if this.state is not None and is_suspect and this.state_sum and this.state_sum.healed_at is not None:
-            self._examine(this, this.state_sum.healed_at)
-        super()._load(this)
+        if (
+            current.state is not None
+            and is_suspect
+            and current.state_sum
+            and current.state_sum.healed_at is not None
+        ):
+            self._examine(current, current.state_sum.healed_at)
+        super()._load(current)
 
-    def _examine(self, this: Round, healed_at: int) -> None:
+    def _examine(self, current: Round, healed_at: int) -> None:
         """Compare with the fetched state, and keep this replica's own unless it is wrong."""
         check, step = self._heal_check, self._committed_step()
         assert check is not None
-        own, peers = self._state.parts(), this.state["user"]
+        own, peers = self._state.parts(), current.state["user"]
         found = compare(own, peers, self._essential, self._state_check.compares, max(1, step - healed_at))
         text = f"Replica {self.replica_id()} differs from its peer after step {step}"
         if found.peer_nonfinite:
@@ -137,7 +142,7 @@ class VerifyingManager(Manager):
         elif found.errors:
             text += f" in {listed(found.errors)}"
             if check.found_error():
-                self._recurrence = f"{RECURS}{text}. Likely cause: {found.likely_cause()}"
+                self._recurrence = f"{RECURRENCE_PREFIX}{text}. Likely cause: {found.likely_cause()}"
                 self.request_stop("job", self._recurrence)  # the next quorum notifies all replicas
             else:
                 _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
@@ -152,4 +157,4 @@ class VerifyingManager(Manager):
             _log.warning("%s in the additional state %s. %s", text, listed(found.additional), hint)
         if any(found):
             check.found_harmless()
-        this.state = this.state | {"user": {}}
+        current.state = current.state | {"user": {}}

@@ -35,8 +35,8 @@ class FencedAbort:
     Args:
         own_step: returns the number of steps that this replica has committed.
         call_later: schedules a call on the failure thread after a delay in seconds.
-        ask_again: requests another quorum for the current step without discarding the step. Returns False if
-            the step did not begin in a standing quorum, or has already used it.
+        request_replacement: requests another quorum for the current step without discarding it. Returns False
+            if the step did not begin in a standing quorum, or has already used it.
     """
 
     def __init__(
@@ -46,15 +46,15 @@ class FencedAbort:
         transport: CheckpointTransport | None,
         own_step: Callable[[], int],
         call_later: Callable[[float, Callable[[], None]], None],
-        ask_again: Callable[[], bool] = lambda: False,
+        request_replacement: Callable[[], bool] = lambda: False,
     ) -> None:
         self._replica_id = replica_id
         self._pg = pg
         self._transport = transport
         self._own_step = own_step
         self._call_later = call_later
-        self._ask_again = ask_again
-        self._ended = -1
+        self._request_replacement = request_replacement
+        self._aborted_id = -1
         """The packed ID of the last quorum that was aborted."""
         self._was_left_out = False
         """Since the last quorum formed, this replica was evicted or missed a quorum."""
@@ -96,16 +96,16 @@ class FencedAbort:
     def has_ended(self, quorum_id: int) -> bool:
         """Return whether that quorum was aborted, which makes its process group unusable."""
         with self._lock:
-            return self._ended == quorum_id
+            return self._aborted_id == quorum_id
 
-    def end(self, quorum_id: QuorumId, why: str, *, keep_transfers: bool = False) -> None:
+    def end(self, quorum_id: QuorumId, reason: str, *, keep_transfers: bool = False) -> None:
         """Abort that quorum's collectives and transfers, if it is still the one in use."""
         with self._lock:
             current = self._fence.current
             if current is None or current.quorum_id != quorum_id:
                 return
             self._fence.end()
-            self._ended = quorum_id.packed
+            self._aborted_id = quorum_id.packed
             if self._transport is not None and not keep_transfers:
                 self._transport.abort()
         # The abort runs callbacks that reenter this object, so it must be outside the lock. That is safe
@@ -114,7 +114,7 @@ class FencedAbort:
             self._pg.abort(quorum_id.packed)
         except Exception:  # noqa: BLE001 - the failure thread must survive a backend error
             _log.exception("The process group could not abort quorum %s", quorum_id)
-        _log.info("Quorum %s aborted: %s", quorum_id, why)
+        _log.info("Quorum %s aborted: %s", quorum_id, reason)
 
     # --- FailureObserver, on the failure thread -----------------------------------------------------
 
@@ -125,26 +125,26 @@ class FencedAbort:
         that has not used its quorum yet requests a new one first, before it can use the invalid one.
         """
         for notice in notices:
-            verb = "Peer departure" if notice.left else "Peer failure"
-            why = f"replica {notice.replica_id}, {notice.cause}"
-            outcome = self._judge(notice, epoch)
-            asks_again = outcome.abort is not None and self._asks_instead_of(outcome.abort)
+            kind = "Peer departure" if notice.left else "Peer failure"
+            reason = f"replica {notice.replica_id}, {notice.cause}"
+            outcome = self._receive(notice, epoch)
+            is_replaced = outcome.abort is not None and self._asks_instead_of(outcome.abort)
             if outcome.news:
-                self._tell(notice)
-            if not asks_again:
-                self._carry_out(outcome, why)
+                self._notify(notice)
+            if not is_replaced:
+                self._apply(outcome, reason)
             if outcome.news:
-                _log.warning("%s received: %s (incarnation %s)", verb, why, notice.incarnation)
+                _log.warning("%s received: %s (incarnation %s)", kind, reason, notice.incarnation)
 
     def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the eviction of this replica.
 
         Rejoining is left to the training loop's next step, because a hung loop may be the cause.
         """
-        why = f"this replica's incarnation {incarnation} has ended: {cause}"
+        reason = f"this replica's incarnation {incarnation} has ended: {cause}"
         self._was_left_out = True
-        outcome = self._judge(Notice(self._replica_id, incarnation, cause, self._own_step()), epoch)
-        self._carry_out(outcome, why)
+        outcome = self._receive(Notice(self._replica_id, incarnation, cause, self._own_step()), epoch)
+        self._apply(outcome, reason)
         if outcome.news:
             _log.warning("This replica was marked as failed: %s", cause)
 
@@ -171,7 +171,7 @@ class FencedAbort:
         with self._lock:
             quorum = self._fence.regroup(regroup, self._own_step())
         if quorum is not None and not self._asks_instead_of(quorum.quorum_id):
-            self._call_later(DEPARTURE_GRACE_S, partial(self._end_late, quorum, self._own_step()))
+            self._call_later(DEPARTURE_GRACE_S, partial(self._end_if_unfinished, quorum, self._own_step()))
 
     def _asks_instead_of(self, quorum_id: QuorumId) -> bool:
         """Request another quorum for the current step, and return whether that was possible.
@@ -179,25 +179,25 @@ class FencedAbort:
         It is not possible after an abort: this replica may have been evicted because its training loop hangs,
         and its peers would wait for it again.
         """
-        return not self.has_ended(quorum_id.packed) and self._ask_again()
+        return not self.has_ended(quorum_id.packed) and self._request_replacement()
 
-    def _end_late(self, quorum: Quorum, step: int) -> None:
+    def _end_if_unfinished(self, quorum: Quorum, step: int) -> None:
         with self._lock:
-            is_late = self._fence.current is quorum and self._own_step() == step
-        if is_late:
+            is_unfinished = self._fence.current is quorum and self._own_step() == step
+        if is_unfinished:
             self.end(quorum.quorum_id, "its other members requested a new quorum")
 
-    def _judge(self, notice: Notice, epoch: int) -> Outcome:
+    def _receive(self, notice: Notice, epoch: int) -> Outcome:
         with self._lock:
             return self._fence.receive(notice, epoch, self._own_step())
 
-    def _carry_out(self, outcome: Outcome, why: str) -> None:
+    def _apply(self, outcome: Outcome, reason: str) -> None:
         if outcome.abort is not None and outcome.after_s:
-            self._call_later(outcome.after_s, partial(self.end, outcome.abort, why))
+            self._call_later(outcome.after_s, partial(self.end, outcome.abort, reason))
         elif outcome.abort is not None:
-            self.end(outcome.abort, why)
+            self.end(outcome.abort, reason)
 
-    def _tell(self, notice: Notice) -> None:
+    def _notify(self, notice: Notice) -> None:
         with self._lock:
             self._failures.append(notice)
         for callback in tuple(self._callbacks):

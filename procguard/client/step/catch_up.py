@@ -42,14 +42,14 @@ def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer 
     sources = [each for each in peers_of(quorum) if each.ranks]
     if not sources:
         return None
-    alike = [
+    compatible = [
         each
         for each in quorum.participants
         if len(each.ranks) == len(sources[0].ranks) and not difference(each, sources[0])
     ]
-    if all(each.replica_id != replica_id for each in alike):
+    if all(each.replica_id != replica_id for each in compatible):
         return None
-    quorum = quorum._replace(participants=tuple(alike))
+    quorum = quorum._replace(participants=tuple(compatible))
     plan = recovery_plan(quorum, replica_id, group_rank, init_sync=False)
     return Transfer(quorum, plan) if plan.healers or plan.source is not None else None
 

@@ -120,7 +120,7 @@ class StepDriver:
             self._phases,
             self._state,
             host,
-            self._state_check.tell,
+            self._state_check.report,
             self._recorder,
         )
         self._quorum_thread = start_worker("procguard-quorum")
@@ -146,18 +146,20 @@ class StepDriver:
         is_first = not machine.steps_begun and self._observed is None
         if not (is_first and self._formation.supports_observers and member.can_observe):
             return False
-        this = Round(Terms(settings=tuple(self._alike)), self._options.quorum_timeout)
+        current = Round(Terms(settings=tuple(self._alike)), self._options.quorum_timeout)
         with self._phases.during(Phase.QUORUM):
-            self._quorum_thread.submit(partial(self._formation.observe, this)).result()
-            quorum = self._observed = this.quorum
+            self._quorum_thread.submit(partial(self._formation.observe, current)).result()
+            quorum = self._observed = current.quorum
             if quorum is None or not peers_of(quorum):
                 return False
-            has_state = member.vote(this.number, this.state is not None, this.timeout.total_seconds())
+            has_state = member.vote(
+                current.number, current.state is not None, current.timeout.total_seconds()
+            )
         if not has_state or len(peers_of(quorum)) >= self._options.min_replica_size:
             self._rehearses_for = quorum
         if has_state:
             with self._phases.during(Phase.HEAL):
-                self._load_early(this.state)
+                self._load_early(current.state)
             _log.info("Caught up with the job at step %d", self._committed_step())
         return has_state
 
@@ -205,38 +207,40 @@ class StepDriver:
             check({"user": self._state.parts()})
         state_sum = self._state_sum(step)
         is_valid = self._membership.may_go_on() and self._abort.goes_on(step)
-        this = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
-        this.blocks = this.blocks or holds
-        this.may_read_state = this.blocks or self._state.is_guarded
-        if allow_heal and not (this.may_read_state or this.reuses) and self._expects_healing(this):
-            this.snapshot = self._state.snapshot()
-        this.queued = QueuedWork()
+        current = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
+        current.blocks = current.blocks or holds
+        current.may_read_state = current.blocks or self._state.is_guarded
+        if allow_heal and not (current.may_read_state or current.reuses) and self._expects_healing(current):
+            current.snapshot = self._state.snapshot()
+        current.queued = QueuedWork()
         self._recorder.begin()
         self._membership.training_thread = threading.get_ident()
-        if not this.standing:
-            this.formed = self._request(this)
-        machine.begin(this, self._clock())
-        if this.standing and not self._abort.goes_on(step):  # invalidated before this round was current
+        if not current.standing:
+            current.formed = self._request(current)
+        machine.begin(current, self._clock())
+        if current.standing and not self._abort.goes_on(step):  # invalidated before this round was current
             self._reopen()
         self._phases.expect_steps(True)
         self._phases.progressed()
         if holds:
             self.wait_quorum()
-            if this.behind:
-                self._state.keep(this.state)
-        if this.blocks:
+            if current.behind:
+                self._state.keep(current.state)
+        if current.blocks:
             self.finish_healing()
-        this.is_held = holds
+        current.is_held = holds
 
     def _state_sum(self, step: int) -> StateSum | None:
         """Return the digest to send with this step's request, if the replicas compare their states."""
-        stance = None if self._heal_check is None else self._heal_check.stance(step)
-        if (stance is None and not self._state_check.is_due(step)) or self._is_alone():
+        comparison = None if self._heal_check is None else self._heal_check.comparison(step)
+        if (comparison is None and not self._state_check.is_due(step)) or self._is_alone():
             return None
         last = self._machine.round
-        if stance is None or (last and last.has_committed and self._plan().replica_world_size == 1):
+        if comparison is None or (last and last.has_committed and self._plan().replica_world_size == 1):
             return self._state_check.sum_at(step, self._state.parts)
-        return StateSum(stance.heals, (self._state_check.digest(self._state.parts()),), stance.healed_at)
+        return StateSum(
+            comparison.heals, (self._state_check.digest(self._state.parts()),), comparison.healed_at
+        )
 
     def finish_healing(self) -> None:
         """Wait for the quorum and, if this replica is behind, load a peer's state now.
@@ -245,7 +249,7 @@ class StepDriver:
         a forward pass and its backward pass.
         """
         self.wait_quorum()
-        self._load(self._this_round("finish_healing"))
+        self._load(self._current_round("finish_healing"))
 
     def wait_quorum(self) -> None:
         """Block until this step's quorum has formed.
@@ -255,16 +259,16 @@ class StepDriver:
             LighthouseRejected: another process joined with this replica's ID.
             UsageError: another thread shut down this Manager.
         """
-        this = self._last_round("wait_quorum")
-        if this.is_known:
+        current = self._last_round("wait_quorum")
+        if current.is_known:
             return
-        formed = this.use()
-        if not this.standing:
+        formed = current.use()
+        if not current.standing:
             if not formed.done():
                 with self._phases.during(Phase.QUORUM):
                     formed.result()
             formed.result()
-        this.is_known = True
+        current.is_known = True
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """End the step and return whether to apply the optimizer.
@@ -284,46 +288,46 @@ class StepDriver:
             ReplicaGroupLost: another rank of this replica exited or did not vote. Exit this process too.
             ReplicaQuarantined: this replica kept failing in quarantine. Exit, and replace its node.
         """
-        this, self._has_voted = self._this_round("should_commit"), True
+        current, self._has_voted = self._current_round("should_commit"), True
         limit = positive_or(self._options.timeout, "timeout", timeout)
-        for work in tuple(this.pending):
+        for work in tuple(current.pending):
             work.wait(timeout)
-        if not this.is_known:
+        if not current.is_known:
             self.wait_quorum()
-        if this.is_rehearsal:
-            this.conclude()
+        if current.is_rehearsal:
+            current.conclude()
             self._rehearses_for = None
-            self._record(this)
-            self._begin(this.terms._replace(abstains=self.abstains), this.timeout, holds=True)
+            self._record(current)
+            self._begin(current.terms._replace(abstains=self.abstains), current.timeout, holds=True)
             return False
-        self._verify(this)
-        if not this.standing:  # no replica heals in a standing quorum
-            self._load(this)
-            self._note_heals(this)
+        self._verify(current)
+        if not current.standing:  # no replica heals in a standing quorum
+            self._load(current)
+            self._note_heals(current)
             with self._phases.during(Phase.HEAL):
                 self._transport.disallow_checkpoint()
-        assert this.quorum is not None
-        if this.error is not None and self._plan().healers:
+        assert current.quorum is not None
+        if current.error is not None and self._plan().healers:
             self._transport.abort()  # frees peers whose transfer has not started
-        if this.is_trial:
-            this.fail(ProcGuardError("this replica is quarantined"))
+        if current.is_trial:
+            current.fail(ProcGuardError("this replica is quarantined"))
         machine = self._machine
-        commits = machine.vote(this)
+        commits = machine.vote(current)
         if machine.is_grouped:
             vote_s = VOTE_TIMEOUTS * max(limit, self._options.timeout).total_seconds()
-            wait = VoteWait(this.timeout.total_seconds(), self._recorder.local_error, machine.step_s)
+            wait = VoteWait(current.timeout.total_seconds(), self._recorder.local_error, machine.step_s)
             with self._phases.during(Phase.COLLECTIVE):
-                commits = self._membership.vote(this.number, commits, vote_s, wait)
-        machine.finish(this, commits, self._clock())
+                commits = self._membership.vote(current.number, commits, vote_s, wait)
+        machine.finish(current, commits, self._clock())
         if commits:
-            self._state.commit(this.quorum.quorum_id.packed, len(machine.contributors(this)))
+            self._state.commit(current.quorum.quorum_id.packed, len(machine.contributors(current)))
             self._progress.step(self._committed_step())
         else:
             self._state.fail()
-        is_last = self._end_step(this.quorum)
-        self._record(this)
+        is_last = self._end_step(current.quorum)
+        self._record(current)
         if not (commits or is_last):
-            machine.check_retries(this, self._state.progress.commit_failures)
+            machine.check_retries(current, self._state.progress.commit_failures)
         return commits
 
     def current_step(self) -> int:
@@ -332,8 +336,8 @@ class StepDriver:
         During a step, once a call has waited for the quorum, this is the job's step, even on a replica that
         is still healing.
         """
-        this = self._round
-        if this is not None and this.behind and this.is_known and not this.concluded:
+        current = self._round
+        if current is not None and current.behind and current.is_known and not current.concluded:
             return self._plan().step
         return self._committed_step()
 
@@ -343,13 +347,13 @@ class StepDriver:
         A replica that keeps reporting errors while the others do not is quarantined. A ``CollectiveError``
         does not count toward that, and one from an earlier quorum is ignored.
         """
-        this = self._round
-        if this is None:
+        current = self._round
+        if current is None:
             return
-        present = this.quorum.quorum_id.packed if this.quorum else None
-        if isinstance(error, CollectiveError) and error.quorum_id != present:
+        current_id = current.quorum.quorum_id.packed if current.quorum else None
+        if isinstance(error, CollectiveError) and error.quorum_id != current_id:
             return
-        self._fail(this, error, is_reported=True)
+        self._fail(current, error, is_reported=True)
 
     def request_stop(self, scope: Literal["group", "job"] = "group", reason: str = "") -> None:
         """Request a graceful stop; see ``should_stop``. Safe in any thread or signal handler.
@@ -394,79 +398,81 @@ class StepDriver:
         return self._state.progress.step
 
     def _plan(self) -> RecoveryPlan:
-        this = self._machine.round
-        assert this is not None and this.plan is not None
-        return this.plan
+        current = self._machine.round
+        assert current is not None and current.plan is not None
+        return current.plan
 
-    def _expects_healing(self, this: Round) -> bool:
+    def _expects_healing(self, current: Round) -> bool:
         """Return whether to read the state before this step. Unexpected healing waits for the next one."""
-        return this.expects_healing or self._abort.expects_healing(self._options.min_replica_size)
+        return current.expects_healing or self._abort.expects_healing(self._options.min_replica_size)
 
-    def _request(self, this: Round) -> Future[None]:
+    def _request(self, current: Round) -> Future[None]:
         self._abort.begin_round()
-        return self._quorum_thread.submit(partial(self._formation.run, this))
+        return self._quorum_thread.submit(partial(self._formation.run, current))
 
     def _reopen(self) -> bool:
         """Request a quorum for the current step, unless it has used the standing one."""
-        this = self._round
-        return this is not None and this.reopen(self._request)
+        current = self._round
+        return current is not None and current.reopen(self._request)
 
-    def _fail(self, this: Round, error: Exception, *, is_reported: bool = False) -> None:
+    def _fail(self, current: Round, error: Exception, *, is_reported: bool = False) -> None:
         """Prevent the round from committing, and abort its quorum so that peers stop waiting."""
-        if self._is_inherited() or this.concluded:
+        if self._is_inherited() or current.concluded:
             return
         self._recorder.fail(failure_of(error, is_reported=is_reported), error)
-        if not this.fail(error):
+        if not current.fail(error):
             return
         _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
-        if this.quorum is not None and not isinstance(error, CollectiveAborted):
+        if current.quorum is not None and not isinstance(error, CollectiveAborted):
             # A transfer that outlasts the collective's timeout must finish, or its receiver could never heal.
             serves = (
-                isinstance(error, CollectiveError) and this.is_known and bool(this.plan and this.plan.healers)
+                isinstance(error, CollectiveError)
+                and current.is_known
+                and bool(current.plan and current.plan.healers)
             )
             self._abort.end(
-                this.quorum.quorum_id, f"error in step {self._committed_step()}", keep_transfers=serves
+                current.quorum.quorum_id, f"error in step {self._committed_step()}", keep_transfers=serves
             )
 
-    def _record(self, this: Round) -> None:
+    def _record(self, current: Round) -> None:
         """Prepare the report about a step that has ended, and report progress."""
-        quorum, recorder = this.quorum, self._recorder
+        quorum, recorder = current.quorum, self._recorder
         batch, counts = None, False
-        if this.has_committed:
-            counts = self._plan().replica_rank in self._machine.contributors(this)
-        elif quorum is not None and (index := self._machine.batch_index(this)) is not None:
-            batch, counts = self._state.progress.batches + index, this.is_trial
+        if current.has_committed:
+            counts = self._plan().replica_rank in self._machine.contributors(current)
+        elif quorum is not None and (index := self._machine.batch_index(current)) is not None:
+            batch, counts = self._state.progress.batches + index, current.is_trial
         self._phases.progressed()
         recorder.end(
-            quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=this.has_healed
+            quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=current.has_healed
         )
         if quorum is not None and quorum.directive is not None:  # older lighthouses do not use vitals
             self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
 
-    def _verify(self, this: Round) -> None:
+    def _verify(self, current: Round) -> None:
         """Run the checks that follow the step's collectives."""
         try:
             for check in self._commit_checks:
                 check()
         except UsageError as error:
-            self._fail(this, UsageError(str(error)))
+            self._fail(current, UsageError(str(error)))
             raise
-        if not (this.has_reduced and self._pg.confirms_steps and self._formation.checks_steps):
+        if not (current.has_reduced and self._pg.confirms_steps and self._formation.checks_steps):
             return
-        if self._plan().replica_world_size > 1 and this.error is None:
+        if self._plan().replica_world_size > 1 and current.error is None:
             try:
                 with self._phases.during(Phase.COLLECTIVE):
                     if (barrier := self._pg.confirm(self.current_step())) is not None:
                         barrier.wait(self._options.timeout)
             except CollectiveError as error:
-                self._fail(this, without_frames(error))
+                self._fail(current, without_frames(error))
 
-    def _load(self, this: Round) -> None:
+    def _load(self, current: Round) -> None:
         """Load the fetched state, if any. If that fails, the replica stays behind and its peers continue."""
-        state, this.state = this.state, None
+        state, current.state = current.state, None
         if state is None:
             return
-        if name := self._state.assigned_since(this.snapshot):
+        if name := self._state.assigned_since(current.snapshot):
             _log.info("The training loop assigned %r during the step; healing before the next step", name)
             self._machine.heal_first()
             return
@@ -474,11 +480,11 @@ class StepDriver:
             with self._phases.during(Phase.HEAL):
                 self._state.load(state)
         except CheckpointError as error:
-            if not self._machine.loaded(this, succeeded=False):
+            if not self._machine.loaded(current, succeeded=False):
                 raise
             _log.warning("%s; trying again, from another source if there is one", error, exc_info=True)
         else:
-            self._machine.loaded(this, succeeded=True)
+            self._machine.loaded(current, succeeded=True)
             _log.info("Healed: this replica is at step %d", self._committed_step())
 
     def _load_early(self, state: dict[str, Any]) -> None:
@@ -503,10 +509,10 @@ class StepDriver:
         if self._heal_check is not None:
             self._heal_check.state_loaded()
 
-    def _note_heals(self, this: Round) -> None:
-        check, quorum = self._heal_check, this.quorum
-        if check and quorum and this.plan and not (quorum.formation or quorum.is_trial):
-            check.observe(quorum, this.plan, has_healed=this.has_healed)
+    def _note_heals(self, current: Round) -> None:
+        check, quorum = self._heal_check, current.quorum
+        if check and quorum and current.plan and not (quorum.formation or quorum.is_trial):
+            check.observe(quorum, current.plan, has_healed=current.has_healed)
 
     def _discard(self, last: Round) -> None:
         """End a step that never reached ``should_commit``."""
@@ -533,19 +539,19 @@ class StepDriver:
 
     def _request_stop(self, scope: StopScope, reason: str) -> None:
         stop = self._machine.stop
-        if not stop.wanted[0]:  # call_later takes a lock, which a signal handler must not
+        if not stop.requested[0]:  # call_later takes a lock, which a signal handler must not
             self._quorum_thread.submit(partial(self._call_later, 0.0, partial(self._watch_stop, None, 0.0)))
-        stop.want(scope, reason)
-        self._membership.update_status(stops=stop.wanted[0])
+        stop.request(scope, reason)
+        self._membership.update_status(stops=stop.requested[0])
 
     def _watch_stop(self, seen: Round | None, waited_s: float) -> None:
         """Until the stop is agreed on, time the pending collectives. Runs on the failure thread."""
-        this = self._round if self._round is not None and self._round.pending else None
-        waited_s = waited_s + STOP_POLL_S if this is seen else 0.0
-        if this is not None and self._machine.abandons(this, waited_s):
-            self._fail(this, QuorumForgone("stop requested while waiting for a peer to reach the step"))
+        current = self._round if self._round is not None and self._round.pending else None
+        waited_s = waited_s + STOP_POLL_S if current is seen else 0.0
+        if current is not None and self._machine.abandons(current, waited_s):
+            self._fail(current, QuorumForgone("stop requested while waiting for a peer to reach the step"))
         if not self._machine.stop.is_agreed:
-            self._call_later(STOP_POLL_S, partial(self._watch_stop, this, waited_s))
+            self._call_later(STOP_POLL_S, partial(self._watch_stop, current, waited_s))
 
     def _end_step(self, quorum: Quorum) -> bool:
         """Return whether the members of this quorum have just agreed to stop."""
@@ -579,15 +585,15 @@ class StepDriver:
     def _last_round(self, what: str) -> Round:
         """Return the current or most recent round. Use it for queries only, because it may have ended."""
         self._check_owner()
-        if (this := self._machine.round) is None:
+        if (current := self._machine.round) is None:
             raise UsageError(f"{what} needs a quorum: call start_quorum first")
-        return this
+        return current
 
-    def _this_round(self, what: str) -> Round:
-        this = self._last_round(what)
-        if this.concluded or this.is_held:
+    def _current_round(self, what: str) -> Round:
+        current = self._last_round(what)
+        if current.concluded or current.is_held:
             raise UsageError(f"{what} was called outside a step: call start_quorum first")
-        return this
+        return current
 
     def _call_later(self, delay_s: float, call: Callable[[], None]) -> None:
         self._membership.call_later(delay_s, call)

@@ -25,7 +25,7 @@ DEPARTURE_GRACE_S = 0.3
 LIVES_MAX = 10_000
 
 
-class End(NamedTuple):
+class EndedIncarnation(NamedTuple):
     """A replica's last ended incarnation, and the epoch of the lighthouse that reported it."""
 
     epoch: int
@@ -46,13 +46,13 @@ class Fence:
 
     def __init__(self) -> None:
         self.current: Quorum | None = None
-        self._is_over = False
+        self._is_invalidated = False
         """The current quorum must not be reused after the current step."""
         self._regroup: Regroup | None = None
         """The most recent invalidation of a standing quorum."""
         self._reformed: tuple[int, int] | None = None
         """The last formation that the lighthouse ended without a failure, for example to admit a replica."""
-        self._ends: dict[str, End] = {}
+        self._ends: dict[str, EndedIncarnation] = {}
         self._told: dict[tuple[str, Incarnation], None] = {}
         """The incarnations already reported. Every resync delivers their notifications again."""
 
@@ -66,11 +66,11 @@ class Fence:
         """
         news = (notice.replica_id, notice.incarnation) not in self._told
         _put_last(self._told, (notice.replica_id, notice.incarnation), None)
-        end = End(epoch, notice.incarnation)
+        end = EndedIncarnation(epoch, notice.incarnation)
         _put_last(self._ends, notice.replica_id, max(end, self._ends.get(notice.replica_id, end)))
         if self.current is None or not _ends_quorum(notice, epoch, self.current):
             return Outcome(news)
-        self._is_over = True
+        self._is_invalidated = True
         if notice.left_in_good_order and notice.step > own_step:
             return Outcome(news)
         return Outcome(news, self.current.quorum_id, DEPARTURE_GRACE_S if notice.left_in_good_order else 0.0)
@@ -85,13 +85,13 @@ class Fence:
             self._reformed = regroup.order
         if known is None or (regroup.order, -regroup.at_step) >= (known.order, -known.at_step):
             self._regroup = regroup
-        is_in_vain = regroup.is_over and self.current is not None and _ends(regroup, self.current, own_step)
-        return self.current if is_in_vain else None
+        is_abandoned = regroup.is_over and self.current is not None and _ends(regroup, self.current, own_step)
+        return self.current if is_abandoned else None
 
     def goes_on(self, step: int) -> bool:
         """Return whether the current quorum is standing and valid for the step after ``step``."""
         current = self.current
-        if current is None or not current.formation or self._is_over:
+        if current is None or not current.formation or self._is_invalidated:
             return False
         return self._regroup is None or not _ends(self._regroup, current, step)
 
@@ -106,7 +106,7 @@ class Fence:
 
     def end(self) -> None:
         """Prevent the current quorum from being reused."""
-        self._is_over = True
+        self._is_invalidated = True
 
     def begin_round(self) -> None:
         """Release the current quorum, whose step has ended."""
@@ -121,15 +121,15 @@ class Fence:
             if end and end.incarnation >= member.incarnation and end.epoch >= quorum.quorum_id.epoch:
                 return False
         self.current = quorum
-        self._is_over = False
+        self._is_invalidated = False
         return True
 
 
 def _ends(regroup: Regroup, quorum: Quorum, step: int) -> bool:
     """Return whether ``regroup`` invalidates ``quorum`` once ``step`` steps are committed."""
     order = quorum.quorum_id.epoch, quorum.formation
-    is_it = order == regroup.order and step >= regroup.at_step
-    return quorum.formation > 0 and (order < regroup.order or is_it)
+    is_same = order == regroup.order and step >= regroup.at_step
+    return quorum.formation > 0 and (order < regroup.order or is_same)
 
 
 def _ends_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:

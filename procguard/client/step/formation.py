@@ -45,7 +45,7 @@ from procguard.wire.messages import (
 
 _log = logging.getLogger(__name__)
 
-STALL_SHARE = 0.5
+STALL_FRACTION = 0.5
 """The fraction of the timeout for which a transfer may stall.
 
 Peers wait for a healing replica in a collective, for one timeout. They need the remainder to finish the step
@@ -107,76 +107,76 @@ class Formation:
         """Return the description of this replica's model, data and process group that its peers receive."""
         return Description(lines, self._pg.checks_steps, self._nonce, abstains).encode()
 
-    def run(self, this: Round) -> None:
+    def run(self, current: Round) -> None:
         """Form the quorum of this round. Raises errors that only the caller can fix, such as a timeout."""
         if self._abort.has_ended(self._configured) and not self._state.progress.commit_failures:
-            this.broken = 1  # an aborted process group needs a new quorum ID
+            current.broken = 1  # an aborted process group needs a new quorum ID
         while True:
             try:
-                quorum = self._request_for_step(this)
+                quorum = self._request_for_step(current)
             except QuorumForgone as error:
-                self._forgo(this, error)
+                self._forgo(current, error)
                 return
             if self._is_quarantined(quorum):
-                self._machine.adopt_trial(this, quorum)
+                self._machine.adopt_trial(current, quorum)
                 return
             if quorum is not self._checked:  # a group reuses a standing quorum in many rounds
                 check_restart(quorum)
                 self._checked = quorum
             if not self._abort.install(quorum):
                 _log.info("A member of quorum %s failed or left; requesting a new quorum", quorum.quorum_id)
-            elif self._configure(this, quorum, plan := self._plan(this, quorum)):
+            elif self._configure(current, quorum, plan := self._plan(current, quorum)):
                 break
             self._abort.begin_round()
-            if not self._machine.replaces(this, quorum):
-                self._machine.adopt(this, quorum, self._plan(this, quorum))
+            if not self._machine.replaces(current, quorum):
+                self._machine.adopt(current, quorum, self._plan(current, quorum))
                 return
-        self._machine.adopt(this, quorum, plan)
+        self._machine.adopt(current, quorum, plan)
         self._diverged(plan.divergence)
-        if this.error is not None:  # reported before there was a quorum to abort, or by configure
-            self._abort.end(quorum.quorum_id, str(this.error))
-        elif this.terms.allow_heal:
+        if current.error is not None:  # reported before there was a quorum to abort, or by configure
+            self._abort.end(quorum.quorum_id, str(current.error))
+        elif current.terms.allow_heal:
             try:
-                self._let_heal(this, plan)
-                self._heal(this, quorum, plan)
+                self._serve_state(current, plan)
+                self._heal(current, quorum, plan)
             except Exception as error:  # an error in the user's state must not block the peers
                 self._abort.end(quorum.quorum_id, f"its state cannot be shared: {error}")
                 raise
-        if not this.behind:
-            this.snapshot = None  # it may hold copies
+        if not current.behind:
+            current.snapshot = None  # it may hold copies
 
-    def observe(self, this: Round) -> None:
-        """Fetch the job's state into ``this`` without joining a quorum. A stop request cuts it short."""
-        asks = self._participant(this)
-        asks = asks._replace(report=self._recorder.report._replace(observes=True))
+    def observe(self, current: Round) -> None:
+        """Fetch the job's state into ``current`` without joining a quorum. A stop request cuts it short."""
+        request = self._participant(current)
+        request = request._replace(report=self._recorder.report._replace(observes=True))
         try:
-            this.quorum = self._membership.quorum(asks, this.timeout.total_seconds())
+            current.quorum = self._membership.quorum(request, current.timeout.total_seconds())
         except QuorumForgone as error:
-            self._machine.stop.want(StopScope(error.stops), error.reason)
+            self._machine.stop.request(StopScope(error.stops), error.reason)
         else:
-            self._transfer(this, this.quorum)
+            self._transfer(current, current.quorum)
 
-    def _request_for_step(self, this: Round) -> Quorum:
+    def _request_for_step(self, current: Round) -> Quorum:
         """Request a quorum, and serve any observers that the lighthouse puts first."""
-        while observers_of(quorum := self._request(this)):
-            this.reuses = False
-            self._transfer(this, quorum)
+        while observers_of(quorum := self._request(current)):
+            current.reuses = False
+            self._transfer(current, quorum)
         return quorum
 
-    def _transfer(self, this: Round, quorum: Quorum) -> None:
+    def _transfer(self, current: Round, quorum: Quorum) -> None:
         """Do this replica's part in a transfer quorum. After a failure, the observer heals later."""
         transfer = plan_transfer(quorum, self._membership.replica_id, self._rank)
         if transfer is None:
             return
         transport: Any = self._transport
-        plan, stall = transfer.plan, min(OBSERVER_STALL, self._options.timeout * STALL_SHARE)
+        plan, stall = transfer.plan, min(OBSERVER_STALL, self._options.timeout * STALL_FRACTION)
         self._is_in_transfer = True
         try:
             with self._phases.during(Phase.HEAL):
-                if plan.healers and this.terms.allow_heal:
-                    self._let_heal(this, plan)
+                if plan.healers and current.terms.allow_heal:
+                    self._serve_state(current, plan)
                     transport.await_transfers(len(plan.healers), stall)
-                self._heal(this, transfer.quorum, plan)
+                self._heal(current, transfer.quorum, plan)
         finally:
             self._is_in_transfer = False
             transport.abort()
@@ -197,59 +197,63 @@ class Formation:
         self._quarantine = reason
         return bool(reason)
 
-    def _plan(self, this: Round, quorum: Quorum) -> RecoveryPlan:
+    def _plan(self, current: Round, quorum: Quorum) -> RecoveryPlan:
         return self._machine.plan(
-            this, quorum, (self._state.progress.step, self._state.progress.committed_in)
+            current, quorum, (self._state.progress.step, self._state.progress.committed_in)
         )
 
-    def _forgo(self, this: Round, error: QuorumForgone) -> None:
+    def _forgo(self, current: Round, error: QuorumForgone) -> None:
         _log.info("%s", error)
-        this.fail(error)
-        self._machine.stop.want(StopScope(error.stops), error.reason)  # it may come from an operator
+        current.fail(error)
+        self._machine.stop.request(StopScope(error.stops), error.reason)  # it may come from an operator
         knows_peers = error.all_wait and self._membership.can_stand
-        self._machine.forgo(this, self._participant(this), self._abort.failures() if knows_peers else None)
+        self._machine.forgo(
+            current, self._participant(current), self._abort.failures() if knows_peers else None
+        )
 
-    def _request(self, this: Round) -> Quorum:
+    def _request(self, current: Round) -> Quorum:
         self._rounds += 1
-        this.number = self._rounds
+        current.number = self._rounds
         self._nonce = secrets.token_hex(16) if self._authenticates else ""
-        timeout_s, goes_on = this.timeout.total_seconds(), this.reuses and not this.broken
+        timeout_s, goes_on = current.timeout.total_seconds(), current.reuses and not current.broken
         for _ in range(self._options.quorum_retries):
             try:
-                return self._membership.quorum(self._participant(this), timeout_s, goes_on=goes_on)
+                return self._membership.quorum(self._participant(current), timeout_s, goes_on=goes_on)
             except QuorumTimeout as error:
                 _log.warning("%s; retrying", error)
-        return self._membership.quorum(self._participant(this), timeout_s, goes_on=goes_on)
+        return self._membership.quorum(self._participant(current), timeout_s, goes_on=goes_on)
 
-    def _participant(self, this: Round) -> Participant:
-        progress, (stops, stop_reason) = self._state.progress, self._machine.stop.wanted
+    def _participant(self, current: Round) -> Participant:
+        progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
         # An older lighthouse cannot parse this digest, and would allow a standing quorum during healing.
-        verifies = this.state_sum is not None and this.state_sum.healed_at is not None
+        verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,
             incarnation=self._membership.incarnation,
-            round=this.number,
+            round=current.number,
             step=progress.step,
             committed_in=progress.committed_in,
             world_size=self._membership.group_world_size,
             address=self._host,
-            shrink_only=this.terms.shrink_only,
-            commit_failures=progress.commit_failures + this.broken * BROKEN_QUORUM,
+            shrink_only=current.terms.shrink_only,
+            commit_failures=progress.commit_failures + current.broken * BROKEN_QUORUM,
             data=with_sum(
-                self.description(this.terms.settings, abstains=this.terms.abstains), this.state_sum
+                self.description(current.terms.settings, abstains=current.terms.abstains), current.state_sum
             ),
-            ranks=(Rank(self._pg.handle(), DEFERRED if this.defers_healing else metadata),),
-            can_stand=self._membership.can_stand and this.may_stand and not (verifies or this.terms.abstains),
+            ranks=(Rank(self._pg.handle(), DEFERRED if current.defers_healing else metadata),),
+            can_stand=self._membership.can_stand
+            and current.may_stand
+            and not (verifies or current.terms.abstains),
             stops=stops,
             stop_reason=stop_reason,
             report=self._recorder.report._replace(serves_observers=self.supports_observers),
         )
 
-    def _configure(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
+    def _configure(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
         """Configure the process group. Return False if the quorum was aborted meanwhile."""
         quorum_id = quorum.quorum_id.packed
-        if quorum_id != self._configured and self._are_alike(this, quorum, plan):
+        if quorum_id != self._configured and self._descriptions_match(current, quorum, plan):
             handles = [participant.ranks[self._rank].handle for participant in quorum.participants]
             if self._authenticates:
                 self._pg.authenticate(secret := secret_of(quorum, self._rank))
@@ -263,22 +267,22 @@ class Formation:
             except CollectiveError as error:
                 if isinstance(error, DeviceConflict) and plan.is_behind:  # the others could never continue
                     raise UsageError(str(error)) from None
-                self._failed_to_connect(this, quorum, error)
+                self._failed_to_connect(current, quorum, error)
             else:
                 self._configured = quorum_id
                 self.checks_steps = all_check_steps(quorum)
         return True
 
-    def _failed_to_connect(self, this: Round, quorum: Quorum, error: CollectiveError) -> None:
+    def _failed_to_connect(self, current: Round, quorum: Quorum, error: CollectiveError) -> None:
         failure, text = failure_of(error, is_reported=False), str(error)
         named = [
             each.replica_id for each in quorum.participants if f"({each.ranks[self._rank].handle})" in text
         ]
         self._recorder.fail(failure, error, named if failure is Failure.TIMEOUT else ())
-        if this.fail(error):
+        if current.fail(error):
             _log.warning("Step %d will not commit: %s", self._state.progress.step, error)
 
-    def _are_alike(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
+    def _descriptions_match(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
         """Return whether all replicas have the same description.
 
         A replica that differs from the up-to-date ones raises ``UsageError``. The others discard this step,
@@ -289,33 +293,33 @@ class Formation:
             raise UsageError(f"{found}; start all replicas with the same model, data and settings")
         different = next(filter(None, (difference(each, example) for each in quorum.participants)), "")
         if different:
-            this.fail(CollectiveError(different, quorum.quorum_id.packed))
+            current.fail(CollectiveError(different, quorum.quorum_id.packed))
         return not different
 
-    def _let_heal(self, this: Round, plan: RecoveryPlan) -> None:
+    def _serve_state(self, current: Round, plan: RecoveryPlan) -> None:
         if not plan.healers:
             return
-        stall = self._options.timeout * STALL_SHARE
+        stall = self._options.timeout * STALL_FRACTION
         try:
-            with this.queued.done():
-                state = self._state.save(stall.total_seconds(), this.snapshot)
+            with current.queued.done():
+                state = self._state.save(stall.total_seconds(), current.snapshot)
                 self._transport.send_checkpoint(list(plan.healers), plan.step, state, stall)
         except UnsupportedState:
             raise
         except CheckpointError as error:  # the quorum was aborted, or the training loop disallows reads
             _log.warning("No state was served: %s", error)
 
-    def _heal(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
+    def _heal(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
         if plan.source is None:
             return
         source = quorum.participants[plan.source]
         try:
             with self._phases.during(Phase.HEAL):
-                stall = self._options.timeout * STALL_SHARE
-                this.state = fetch_state(self._transport, quorum, plan, self._rank, stall)
+                stall = self._options.timeout * STALL_FRACTION
+                current.state = fetch_state(self._transport, quorum, plan, self._rank, stall)
         except CheckpointError as error:
             _log.warning("Healing from %s failed; retrying in the next step: %s", source.replica_id, error)
-            if this.error is None and not self._abort.has_ended(quorum.quorum_id.packed):
+            if current.error is None and not self._abort.has_ended(quorum.quorum_id.packed):
                 self._recorder.fail(Failure.HEAL, error)
         else:
             _log.info("Fetched the state of step %d from %s", plan.step, source.replica_id)

@@ -18,7 +18,7 @@ STEPS = 2
 """Comparisons after a heal, and again from the next epoch boundary."""
 
 
-class Stance(NamedTuple):
+class Comparison(NamedTuple):
     """The flags that a replica sends with its digest when a comparison is due. See ``StateSum``."""
 
     heals: bool
@@ -47,17 +47,17 @@ class HealCheck:
         """Record that the state was loaded outside a quorum. The next request reports that to the peers."""
         self._is_loaded = True
 
-    def stance(self, step: int) -> Stance | None:
+    def comparison(self, step: int) -> Comparison | None:
         """Return None unless a comparison is due before the step that follows ``step``."""
         if self._is_loaded and step:
             self._suspect_from(step)
-            return Stance(True, step)
+            return Comparison(True, step)
         if self._epoch is not None and self._awaited_epoch not in (None, self._epoch()):
             self._awaited_epoch, self._due = None, range(step, step + STEPS)
             if not self._has_rechecked:
                 self._is_harmless, self._has_rechecked = False, self._is_harmless
         if step in self._due:
-            return Stance(not self._is_harmless, self._healed_at)
+            return Comparison(not self._is_harmless, self._healed_at)
         if step >= self._due.stop and self._awaited_epoch is None:
             self._suspect_from(0)
         return None

@@ -214,34 +214,36 @@ class StepMachine:
         Args:
             is_valid: the last quorum's lease holds, and no notification has invalidated it.
         """
-        this, last = Round(terms, timeout, state_sum), self.round
-        this.behind = last is None or last.behind  # until a quorum shows otherwise
+        current, last = Round(terms, timeout, state_sum), self.round
+        current.behind = last is None or last.behind  # until a quorum shows otherwise
         had_healers = last is not None and (last.plan.has_healers if last.plan else last.expects_healing)
-        this.expects_healing = this.behind or had_healers or self._has_new_state or state_sum is not None
+        current.expects_healing = (
+            current.behind or had_healers or self._has_new_state or state_sum is not None
+        )
         if last is not None and last.has_committed and last.quorum is not None:
-            this.may_stand = last.has_reduced or len(last.quorum.participants) == 1
+            current.may_stand = last.has_reduced or len(last.quorum.participants) == 1
             is_unchanged = terms == last.terms and state_sum is None
-            this.reuses = this.may_stand and is_valid and is_unchanged and last.quorum.formation > 0
-            if this.reuses and not self.is_grouped:
-                this.standing = True
-                this.number, this.quorum, this.plan = last.number, last.quorum, last.plan
-                this.contributors = last.contributors
+            current.reuses = current.may_stand and is_valid and is_unchanged and last.quorum.formation > 0
+            if current.reuses and not self.is_grouped:
+                current.standing = True
+                current.number, current.quorum, current.plan = last.number, last.quorum, last.plan
+                current.contributors = last.contributors
         heals_first = self._heals_first or (last is not None and last.failed_while_behind)
-        this.blocks = not self.options.use_async_quorum or (heals_first and not this.reuses)
-        return this
+        current.blocks = not self.options.use_async_quorum or (heals_first and not current.reuses)
+        return current
 
-    def begin(self, this: Round, now: float) -> None:
+    def begin(self, current: Round, now: float) -> None:
         """Make a planned round the current one."""
-        this.began_at = now
-        self.round = this
+        current.began_at = now
+        self.round = current
         self._has_new_state = False
         self.steps_begun += 1
 
     def rehearsal(self, terms: Terms, timeout: timedelta, quorum: Quorum, plan: RecoveryPlan) -> Round:
         """Plan a step that involves no other replica. See ``catch_up``."""
-        this = Round(terms, timeout, is_rehearsal=True, quorum=quorum, plan=plan, behind=True)
-        this.contributors, this.is_known = plan.contributors, True
-        return this
+        current = Round(terms, timeout, is_rehearsal=True, quorum=quorum, plan=plan, behind=True)
+        current.contributors, current.is_known = plan.contributors, True
+        return current
 
     def state_replaced(self) -> None:
         """Record an externally loaded state: the next step must request a quorum and heal if necessary."""
@@ -251,18 +253,18 @@ class StepMachine:
 
     # --- requests, on the quorum thread -------------------------------------------------------------
 
-    def replaces(self, this: Round, broken: Quorum) -> bool:
+    def replaces(self, current: Round, broken: Quorum) -> bool:
         """Return whether to request another quorum in place of one that failed before its use.
 
         That costs no step, because nothing has been computed in it. The ranks of a group cannot do so
         independently, and vote the step down together instead.
         """
-        this.broken += 1
+        current.broken += 1
         if self.is_grouped:
-            this.fail(CollectiveAborted("the quorum was broken before its use", broken.quorum_id.packed))
+            current.fail(CollectiveAborted("the quorum was broken before its use", broken.quorum_id.packed))
         return not self.is_grouped
 
-    def plan(self, this: Round, quorum: Quorum, own: tuple[int, int]) -> RecoveryPlan:
+    def plan(self, current: Round, quorum: Quorum, own: tuple[int, int]) -> RecoveryPlan:
         """Return the recovery plan for a quorum, given this rank's ``(step, committed_in)``."""
         if self._last is not None and is_same_formation(quorum, self._last[0]):
             return self._last[1]  # the quorum is being reused, so its step numbers are outdated
@@ -273,7 +275,8 @@ class StepMachine:
                     f"replica {participant.replica_id} has {len(participant.ranks)} ranks, replica {me} has "
                     f"{size}: give all replica groups the same WORLD_SIZE"
                 )
-        init_sync = self.options.init_sync and this.terms.allow_heal  # else no replica would serve the state
+        # Without allow_heal, no replica would serve the initial state.
+        init_sync = self.options.init_sync and current.terms.allow_heal
         plan = recovery_plan(quorum, me, self._group_rank, init_sync)
         ours = quorum.participants[plan.replica_rank]
         if self.is_grouped and (ours.step, ours.committed_in) != own and not plan.is_behind:
@@ -284,14 +287,14 @@ class StepMachine:
             )
         return plan
 
-    def adopt(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
+    def adopt(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
         """Run the round in this quorum."""
         self._last = quorum, plan
-        this.plan, this.behind = plan, plan.is_behind
+        current.plan, current.behind = plan, plan.is_behind
         # Set this before the caller reads ``error``: other threads set ``error``, then read this.
-        this.quorum = quorum
+        current.quorum = quorum
 
-    def forgo(self, this: Round, ours: Participant, failures: Sequence[Notice] | None) -> None:
+    def forgo(self, current: Round, ours: Participant, failures: Sequence[Notice] | None) -> None:
         """Make this round the last one, in a stand-in quorum, because a stop cannot wait for a real one.
 
         Args:
@@ -308,10 +311,10 @@ class StepMachine:
                 if (each.replica_id, each.incarnation) not in gone:
                     members.append(peer._replace(replica_id=each.replica_id, incarnation=each.incarnation))
         quorum = Quorum(QuorumId(0, 0), "", tuple(sorted(members, key=lambda each: each.replica_id)))
-        this.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
-        this.quorum = quorum
+        current.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
+        current.quorum = quorum
 
-    def adopt_trial(self, this: Round, trial: Quorum) -> None:
+    def adopt_trial(self, current: Round, trial: Quorum) -> None:
         """Run the round as a trial step.
 
         If it is the last step, the former peers count as members that are ahead, so that this replica does
@@ -323,9 +326,9 @@ class StepMachine:
             names = {each.replica_id for each in self._last[0].participants} - {ours.replica_id}
             members = (*[ahead._replace(replica_id=name) for name in sorted(names)], ours)
         quorum = trial._replace(participants=members)
-        this.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
-        this.behind = this.plan.is_behind
-        this.quorum = quorum
+        current.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
+        current.behind = current.plan.is_behind
+        current.quorum = quorum
 
     # --- heal ---------------------------------------------------------------------------------------
 
@@ -333,82 +336,84 @@ class StepMachine:
         """Heal before each step from now on, because the training loop assigns state during steps."""
         self._heals_first = True
 
-    def loaded(self, this: Round, *, succeeded: bool) -> bool:
+    def loaded(self, current: Round, *, succeeded: bool) -> bool:
         """Record an attempt to load the fetched state. Returns whether training can continue."""
         self._failed_loads = 0 if succeeded else self._failed_loads + 1
-        this.behind, this.has_healed = not succeeded, succeeded
+        current.behind, current.has_healed = not succeeded, succeeded
         return self._failed_loads < LOADS_MAX
 
     # --- commit -------------------------------------------------------------------------------------
 
-    def contributors(self, this: Round) -> tuple[int, ...]:
+    def contributors(self, current: Round) -> tuple[int, ...]:
         """Return the replica ranks whose gradients count."""
-        if this.contributors is None:
-            plan, options = this.plan, self.options
+        if current.contributors is None:
+            plan, options = current.plan, self.options
             assert plan is not None
             ranks = plan.contributors
-            if this.terms.allow_heal and not options.use_async_quorum:  # they have healed before the step
+            if current.terms.allow_heal and not options.use_async_quorum:  # they have healed before the step
                 ranks = tuple(sorted({*range(plan.replica_world_size)} - {*plan.waiting}))
-            if this.quorum is not None and not this.quorum.formation:
-                willing = tuple([rank for rank in ranks if not abstains(this.quorum.participants[rank])])
+            if current.quorum is not None and not current.quorum.formation:
+                willing = tuple([rank for rank in ranks if not abstains(current.quorum.participants[rank])])
                 ranks = willing if len(willing) >= options.min_replica_size else ranks
             if options.world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
                 ranks = ranks[: options.min_replica_size]
-            this.contributors = ranks
-        return this.contributors
+            current.contributors = ranks
+        return current.contributors
 
-    def batch_index(self, this: Round) -> int | None:
+    def batch_index(self, current: Round) -> int | None:
         """Return which of the step's batches this replica takes, or None if it contributes none."""
-        assert this.plan is not None and this.quorum is not None
-        contributors, directive = self.contributors(this), this.quorum.directive
-        if this.plan.replica_rank not in contributors:
+        assert current.plan is not None and current.quorum is not None
+        contributors, directive = self.contributors(current), current.quorum.directive
+        if current.plan.replica_rank not in contributors:
             return None
         shift = directive.batch_shift if directive else 0
-        return (contributors.index(this.plan.replica_rank) + shift) % len(contributors)
+        return (contributors.index(current.plan.replica_rank) + shift) % len(contributors)
 
-    def vote(self, this: Round) -> bool:
+    def vote(self, current: Round) -> bool:
         """Conclude the round and return whether it can commit on this rank."""
-        error, plan = this.conclude(), this.plan
+        error, plan = current.conclude(), current.plan
         assert plan is not None
         # In the first step, one replica contributes and the others only load its state.
-        present = plan.replica_world_size if plan.initial else len(self.contributors(this))
-        return error is None and not this.behind and present >= self.options.min_replica_size
+        present = plan.replica_world_size if plan.initial else len(self.contributors(current))
+        return error is None and not current.behind and present >= self.options.min_replica_size
 
-    def finish(self, this: Round, commits: bool, now: float) -> None:
+    def finish(self, current: Round, commits: bool, now: float) -> None:
         """Record the group's decision."""
         if commits:
-            self._step_times_s = self._step_times_s[1], now - this.began_at
-        this.has_committed = commits
-        self._was_deferred = not commits and (self._was_deferred or bool(this.plan and this.plan.is_deferred))
-        self._mismatches = 0 if commits else self._mismatches + isinstance(this.error, CollectiveMismatch)
+            self._step_times_s = self._step_times_s[1], now - current.began_at
+        current.has_committed = commits
+        self._was_deferred = not commits and (
+            self._was_deferred or bool(current.plan and current.plan.is_deferred)
+        )
+        self._mismatches = 0 if commits else self._mismatches + isinstance(current.error, CollectiveMismatch)
 
     @property
     def step_s(self) -> float:
         """The longer of the last two committed steps, or 0 before the first."""
         return max(self._step_times_s)
 
-    def check_retries(self, this: Round, failures: int) -> None:
+    def check_retries(self, current: Round, failures: int) -> None:
         """Raise if training should not continue after this many consecutive failed steps."""
-        if isinstance(this.error, QuorumForgone) or this.is_trial or self.stop.wanted[0]:
+        if isinstance(current.error, QuorumForgone) or current.is_trial or self.stop.requested[0]:
             return
         if self._mismatches >= MISMATCHES_MAX:
             self._mismatches = 0
-            raise UsageError(f"the replicas repeatedly called different collectives: {this.error}")
+            raise UsageError(f"the replicas repeatedly called different collectives: {current.error}")
         if (allowed := self.options.max_retries) is not None and failures - self._was_deferred > allowed:
             raise ProcGuardError(
                 f"{failures} steps in a row did not commit, more than max_retries={allowed} allows; the last "
-                f"error was: {this.error}"
+                f"error was: {current.error}"
             )
 
     # --- stop, on the failure thread ----------------------------------------------------------------
 
-    def abandons(self, this: Round, waited_s: float) -> bool:
+    def abandons(self, current: Round, waited_s: float) -> bool:
         """Return whether a stopping replica should abandon a round after ``waited_s`` in its collectives.
 
         Replicas wait in a collective for a peer that is saving, evaluating or hung. Abandoning the round
         moves that wait to a quorum request, which a stop can interrupt.
         """
-        awaits_peer = not any(work.done() for work in tuple(this.pending))
+        awaits_peer = not any(work.done() for work in tuple(current.pending))
         return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
 
 

@@ -22,14 +22,14 @@ from procguard.client.step.work import (
     CompletedWork,
     ManagedWork,
     WrappedFuture,
-    changeable,
     counter_like,
+    divide_in_place,
+    fill_zeros,
     floating,
     is_finite,
     op_name,
     positive_or,
-    scaled,
-    zeroed,
+    writable_view,
 )
 from procguard.env import OnNonfinite
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
@@ -60,22 +60,22 @@ class Replica(StepDriver):
         Raises:
             UsageError: the buffers or ``op`` are unsupported. The step does not commit.
         """
-        this = self._this_round("allreduce")
-        if this.error is not None or this.is_rehearsal:
+        current = self._current_round("allreduce")
+        if current.error is not None or current.is_rehearsal:
             return CompletedWork(buffers, self._pg.foreign_future)
-        if not this.is_known:
+        if not current.is_known:
             self.wait_quorum()
-        if this.error is not None:
+        if current.error is not None:
             return CompletedWork(buffers, self._pg.foreign_future)
         many: Sequence[Any] = buffers if isinstance(buffers, (list, tuple)) else [buffers]
-        many, op = [changeable(buffer) for buffer in many], op_name(op)
+        many, op = [writable_view(buffer) for buffer in many], op_name(op)
         try:
             if not self.is_participating():
                 if op == "avg" and self.batch_number() is not None:
                     raise ProcGuardError("this replica could not heal, so the average would lack its share")
-                zeroed(many)
+                fill_zeros(many)
             count = self._screen(many) if op == "avg" and self.on_nonfinite != "ignore" else None
-            if this.is_trial:
+            if current.is_trial:
                 return CompletedWork(buffers, self._pg.foreign_future)
             extra: dict[str, Any] = {} if on_lost is None else {"in_place": True}
             if self._formation.checks_steps:
@@ -85,27 +85,27 @@ class Replica(StepDriver):
             )
         except UsageError as error:
             # Otherwise the step would commit with unreduced buffers.
-            self._fail(this, UsageError(str(error)))
+            self._fail(current, UsageError(str(error)))
             raise
         except Exception as error:  # noqa: BLE001 - a backend error, or buffers that cannot be written
-            self._fail(this, without_frames(error), is_reported=not isinstance(error, ProcGuardError))
+            self._fail(current, without_frames(error), is_reported=not isinstance(error, ProcGuardError))
             return CompletedWork(buffers, self._pg.foreign_future)
         divisor = len(self._contributors()) if op == "avg" else 1
         finish = partial(_divide, many, divisor) if divisor > 1 else None
         if count is not None:
-            finish = partial(self._divide_by_count, this, many, count)
+            finish = partial(self._divide_by_count, current, many, count)
         managed = ManagedWork(
             work,
             buffers,
             timeout=self._options.timeout,
             finish=finish,
-            on_error=partial(self._fail, this),
+            on_error=partial(self._fail, current),
             waiting=partial(self._phases.during, Phase.COLLECTIVE),
             convert=self._pg.foreign_future,
             on_lost=on_lost,
         )
-        this.pending.append(managed)
-        this.has_reduced = this.has_reduced or bool(many)
+        current.pending.append(managed)
+        current.has_reduced = current.has_reduced or bool(many)
         return managed
 
     def reduce_between_steps(self, buffer: Any, op: str, timeout: timedelta | None = None) -> bool:
@@ -114,29 +114,35 @@ class Replica(StepDriver):
         It begins no step and never raises. Inside a step, that step's quorum is used. All replicas must make
         the call at the same point of the loop; one that has joined since the last step takes no part.
         """
-        this, limit = self._round, timeout or self._options.timeout
-        if this is None or self._closed or this.is_held or this.is_trial or this.error is not None:
+        current, limit = self._round, timeout or self._options.timeout
+        if (
+            current is None
+            or self._closed
+            or current.is_held
+            or current.is_trial
+            or current.error is not None
+        ):
             return False
-        if this.formed.exception() is not None or this.quorum is None:
+        if current.formed.exception() is not None or current.quorum is None:
             return False
-        if this.concluded and not this.has_committed:  # peers that did commit must not wait for this replica
-            self._abort.end(this.quorum.quorum_id, "this replica has no part in an exchange between steps")
-        if self._abort.has_ended(this.quorum.quorum_id.packed):
+        if current.concluded and not current.has_committed:  # peers that did commit must not wait
+            self._abort.end(current.quorum.quorum_id, "this replica has no part in an exchange between steps")
+        if self._abort.has_ended(current.quorum.quorum_id.packed):
             return False
-        this.use()
+        current.use()
         extra: dict[str, Any] = {"step": self.current_step()} if self._formation.checks_steps else {}
         try:
             with self._phases.during(Phase.COLLECTIVE):
                 self._pg.allreduce([buffer], op, **extra).wait(limit)
         except CollectiveError as error:
             _log.info("An exchange between steps failed: %s", error)
-            self._abort.end(this.quorum.quorum_id, "an exchange between steps failed")
+            self._abort.end(current.quorum.quorum_id, "an exchange between steps failed")
             return False
         return True
 
     def heal_again(self, reason: str) -> None:
         """Discard this step, and heal again in the next one. This does not count toward quarantine."""
-        self._fail(self._this_round("heal_again"), ProcGuardError(reason))
+        self._fail(self._current_round("heal_again"), ProcGuardError(reason))
         self.distrust_state()
 
     def distrust_state(self) -> None:
@@ -146,7 +152,7 @@ class Replica(StepDriver):
 
     def abandon_step(self) -> None:
         """Let the next ``start_quorum`` discard a step begun by accident. It is not counted as a fault."""
-        self._this_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
+        self._current_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
     def sit_out(self) -> None:
         """Make the next step a rehearsal. The other replicas wait for the one after it."""
@@ -167,14 +173,14 @@ class Replica(StepDriver):
             return None
         if not is_included:
             self.report_nonfinite()
-            zeroed(buffers)
+            fill_zeros(buffers)
         return counter_like(checked[0], int(is_included and self.is_participating()))
 
-    def _divide_by_count(self, this: Round, buffers: Sequence[Any], count: Any) -> None:
+    def _divide_by_count(self, current: Round, buffers: Sequence[Any], count: Any) -> None:
         if included := int(count[0]):
             _divide(buffers, included)
         else:
-            self._fail(this, FloatingPointError("non-finite values on all replicas"), is_reported=True)
+            self._fail(current, FloatingPointError("non-finite values on all replicas"), is_reported=True)
 
     @cached_property
     def on_nonfinite(self) -> OnNonfinite:
@@ -224,16 +230,16 @@ class Replica(StepDriver):
             default: the value after an error.
             timeout: exceeding it is also an error. Default: the Manager's ``timeout``.
         """
-        this = self._round
+        current = self._round
         wrapped = WrappedFuture(
             future,
             default,
             timeout=positive_or(self._options.timeout, "timeout", timeout),
-            on_error=partial(self._fail, this) if this else lambda error: None,
+            on_error=partial(self._fail, current) if current else lambda error: None,
             waiting=partial(self._phases.during, Phase.COLLECTIVE),
         )
-        if this is not None:
-            this.pending.append(wrapped)
+        if current is not None:
+            current.pending.append(wrapped)
         plain = wrapped.get_future()
         return plain if isinstance(future, Future) else self._pg.foreign_future(plain, default)
 
@@ -273,10 +279,10 @@ class Replica(StepDriver):
         """Return this replica's rank among the contributors, or None. Waits for the quorum."""
         if self._machine.round is None:
             return None
-        if not (this := self._last_round("participating_rank")).is_known:
+        if not (current := self._last_round("participating_rank")).is_known:
             self.wait_quorum()
-        me, contributors = self._plan().replica_rank, self._machine.contributors(this)
-        return None if this.behind or me not in contributors else contributors.index(me)
+        me, contributors = self._plan().replica_rank, self._machine.contributors(current)
+        return None if current.behind or me not in contributors else contributors.index(me)
 
     def members(self) -> tuple[Participant, ...]:
         """Return the replicas that will have this step's state. Waits for the quorum.
@@ -288,8 +294,8 @@ class Replica(StepDriver):
         self.wait_quorum()
         return self._members_of(self._round)
 
-    def _members_of(self, this: Round) -> tuple[Participant, ...]:
-        quorum, plan = this.quorum, this.plan
+    def _members_of(self, current: Round) -> tuple[Participant, ...]:
+        quorum, plan = current.quorum, current.plan
         assert quorum is not None and plan is not None
         ranks = dict.fromkeys((*plan.contributors, *range(plan.replica_world_size)))
         return tuple([quorum.participants[rank] for rank in ranks if rank not in plan.waiting])
@@ -310,8 +316,8 @@ class Replica(StepDriver):
 
     def is_in_step(self) -> bool:
         """Return whether ``start_quorum`` was called and ``should_commit`` has not finished."""
-        this = self._machine.round
-        return this is not None and not (this.concluded or this.is_held)
+        current = self._machine.round
+        return current is not None and not (current.concluded or current.is_held)
 
     def has_voted(self) -> bool:
         """Return whether any step of this process has reached ``should_commit``."""
@@ -446,5 +452,5 @@ class Replica(StepDriver):
 
 
 def _divide(buffers: Sequence[Any], divisor: int) -> None:
-    scaled(buffers, divisor)
+    divide_in_place(buffers, divisor)
     finish_writes(buffers)

@@ -55,7 +55,7 @@ class StateCheck:
         self._left_out = (*BATCH_NORM, *left_out)
         self._device_sums = device_sums
         self._callbacks: list[Callable[[Divergence], None]] = []
-        self._told: deque[Divergence] = deque(maxlen=KEPT_MAX)
+        self._reported: deque[Divergence] = deque(maxlen=KEPT_MAX)
 
     def exclude(self, names: Collection[str]) -> None:
         """Leave more keys out of the comparison."""
@@ -83,16 +83,18 @@ class StateCheck:
         self._callbacks.append(callback)
 
     def divergences(self) -> list[Divergence]:
-        return list(self._told)
+        return list(self._reported)
 
-    def tell(self, divergence: Divergence | None) -> None:
+    def report(self, divergence: Divergence | None) -> None:
         """Log a divergence and run the callbacks, only once even if its step is retried."""
-        if divergence is None or (self._told and self._told[-1] == divergence):
+        if divergence is None or (self._reported and self._reported[-1] == divergence):
             return
-        is_known = self._told and self._told[-1].odd == divergence.odd and not self.is_due(divergence.step)
+        is_known = (
+            self._reported and self._reported[-1].odd == divergence.odd and not self.is_due(divergence.step)
+        )
         level = logging.INFO if is_known else logging.WARNING  # a heal is verified in several steps
-        _log.log(level, "Replicas have diverged: %s%s", divergence, "" if self._told else HINT)
-        self._told.append(divergence)
+        _log.log(level, "Replicas have diverged: %s%s", divergence, "" if self._reported else HINT)
+        self._reported.append(divergence)
         for callback in tuple(self._callbacks):
             try:
                 callback(divergence)

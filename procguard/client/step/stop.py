@@ -15,7 +15,7 @@ from procguard.wire.messages import Quorum, StopScope
 REASON_MAX = 1024
 """The maximum length of a reason that is sent to peers, in characters."""
 _SCOPES = {"group": StopScope.GROUP, "job": StopScope.JOB}
-_NOTHING = (StopScope.NONE, "")
+_NO_REQUEST = (StopScope.NONE, "")
 
 
 def scope_of(name: Literal["group", "job"]) -> StopScope:
@@ -36,23 +36,23 @@ class StopAgreement:
 
     def __init__(self, replica_id: str) -> None:
         self._replica_id = replica_id
-        self._wishes = {_NOTHING}
+        self._requests = {_NO_REQUEST}
         """The requests and their reasons. The set only grows, and adding to it is signal-safe."""
         self._quorum: Quorum | None = None
-        self._said = _NOTHING
+        self._announced = _NO_REQUEST
         """The stop request in ``_quorum``. Cached, because many steps reuse one quorum."""
         self.is_agreed = False
         self.scope = StopScope.NONE
         self.reason = ""
 
-    def want(self, scope: StopScope, reason: str = "") -> None:
+    def request(self, scope: StopScope, reason: str = "") -> None:
         """Add a stop request, which cannot be withdrawn. Safe in any thread or signal handler."""
-        self._wishes.add((scope, reason[:REASON_MAX]))
+        self._requests.add((scope, reason[:REASON_MAX]))
 
     @property
-    def wanted(self) -> tuple[StopScope, str]:
+    def requested(self) -> tuple[StopScope, str]:
         """The scope and reason of the pending request. Empty once agreed, in case training continues."""
-        return _NOTHING if self.is_agreed else max(self._wishes)
+        return _NO_REQUEST if self.is_agreed else max(self._requests)
 
     def step_over(self, quorum: Quorum, is_alone: bool) -> bool:
         """End a step in this quorum, committed or not. Returns True the first time a stop is agreed.
@@ -61,20 +61,20 @@ class StopAgreement:
             is_alone: the lighthouse is unreachable and this replica has one rank, so it needs no agreement.
         """
         if quorum is not self._quorum:
-            self._quorum, self._said = quorum, self._said_in(quorum)
-        said = self._said
-        if said == _NOTHING and is_alone and self.wanted[0] is StopScope.GROUP:
-            said = self.wanted
-        if self.is_agreed or said[0] is StopScope.NONE:
+            self._quorum, self._announced = quorum, self._announced_in(quorum)
+        announced = self._announced
+        if announced == _NO_REQUEST and is_alone and self.requested[0] is StopScope.GROUP:
+            announced = self.requested
+        if self.is_agreed or announced[0] is StopScope.NONE:
             return False
-        self.is_agreed, (self.scope, self.reason) = True, said
+        self.is_agreed, (self.scope, self.reason) = True, announced
         return True
 
-    def _said_in(self, quorum: Quorum) -> tuple[StopScope, str]:
+    def _announced_in(self, quorum: Quorum) -> tuple[StopScope, str]:
         """Return the widest stop request in the quorum that applies to this replica, with its reason."""
-        heard = [
+        requests = [
             (participant.stops, participant.stop_reason)
             for participant in quorum.participants
             if participant.stops is StopScope.JOB or participant.replica_id == self._replica_id
         ]
-        return max(heard, default=_NOTHING)
+        return max(requests, default=_NO_REQUEST)

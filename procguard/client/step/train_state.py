@@ -253,8 +253,8 @@ class Phases:
     def __init__(self, update_status: Callable[[Phase, int], None]) -> None:
         self._update_status = update_status
         self._lock = threading.RLock()  # a signal handler may report progress
-        self._under_way: Counter[Phase] = Counter()
-        self._told = Phase.COMPUTE
+        self._active: Counter[Phase] = Counter()
+        self._reported_phase = Phase.COMPUTE
         self._progress_count = 0
         self._expects_steps = True
 
@@ -262,7 +262,7 @@ class Phases:
         """Increment the progress counter."""
         with self._lock:
             self._progress_count += 1
-            self._update_status(self._told, self._progress_count)
+            self._update_status(self._reported_phase, self._progress_count)
 
     def expect_steps(self, expects: bool) -> None:
         """Pass False after the last step to pause hang detection for the final checkpoint."""
@@ -281,8 +281,8 @@ class Phases:
 
     def _count(self, phase: Phase, change: int) -> None:
         with self._lock:
-            self._under_way[phase] += change
-            self._told = max(
-                [each for each, count in self._under_way.items() if count], default=Phase.COMPUTE
+            self._active[phase] += change
+            self._reported_phase = max(
+                [each for each, count in self._active.items() if count], default=Phase.COMPUTE
             )
         self.progressed()

@@ -68,8 +68,8 @@ class AwaitedFuture(Future[Any], ABC):
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the future is resolved. As in torchft, return True even after a failure."""
-        limit = self._timeout if timeout is None else a_timedelta("timeout", timeout)
-        if self._is_under_way():
+        limit = self._timeout if timeout is None else require_timedelta("timeout", timeout)
+        if self._is_pending():
             limit = self._await_own_device(limit)
             with self._waiting():
                 self._await(limit)
@@ -88,7 +88,7 @@ class AwaitedFuture(Future[Any], ABC):
         """Return this future. Time spent in its ``result`` does not count as computation."""
         return self
 
-    def _is_under_way(self) -> bool:
+    def _is_pending(self) -> bool:
         """Return whether ``wait`` has anything left to do."""
         return not self.done()
 
@@ -135,16 +135,18 @@ class WrappedFuture(AwaitedFuture):
         try:
             Future.result(self, limit.total_seconds())
         except concurrent.futures.TimeoutError:  # differs from the built-in TimeoutError in Python 3.10
-            self._give_up(TimeoutError(f"a wrapped future has no result after {limit.total_seconds():g} s"))
+            self._use_default(
+                TimeoutError(f"a wrapped future has no result after {limit.total_seconds():g} s")
+            )
 
     def _completed(self, inner: Any) -> None:
         result, error = _outcome(inner)
         if error is None:
             self._settle(result)
         else:
-            self._give_up(error)
+            self._use_default(error)
 
-    def _give_up(self, error: Exception) -> None:
+    def _use_default(self, error: Exception) -> None:
         if not self.done():
             self._on_error(error)
             self._settle(self._default)
@@ -206,7 +208,7 @@ class ManagedWork(AwaitedFuture):
         if not self.done():
             self._fail(error)
 
-    def _is_under_way(self) -> bool:
+    def _is_pending(self) -> bool:
         return (self._work is not None and not self.done()) or self._has_failed
 
     def _await_own_device(self, limit: timedelta) -> timedelta:
@@ -231,8 +233,8 @@ class ManagedWork(AwaitedFuture):
         if error is None and self._finish is not None:
             try:
                 self._finish()
-            except Exception as refused:  # noqa: BLE001  # buffers that cannot be divided
-                error = without_frames(refused)
+            except Exception as raised:  # noqa: BLE001  # buffers that cannot be divided
+                error = without_frames(raised)
         if error is not None:
             self._fail(error)
         self._settle(self._value)
@@ -257,7 +259,7 @@ def _outcome(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception
     return None, error if isinstance(error, Exception) else RuntimeError(repr(error))
 
 
-def scaled(buffers: Sequence[Any], divisor: int) -> None:
+def divide_in_place(buffers: Sequence[Any], divisor: int) -> None:
     """Divide arrays or tensors in place, rounding integers down."""
     if divisor == 1:
         return
@@ -268,7 +270,7 @@ def scaled(buffers: Sequence[Any], divisor: int) -> None:
             buffer //= divisor  # noqa: PLW2901
 
 
-def changeable(buffer: Any) -> Any:
+def writable_view(buffer: Any) -> Any:
     """Return an array as is, or a detached view of a tensor's local shard for in-place changes."""
     return local(buffer).detach() if hasattr(buffer, "detach") else buffer
 
@@ -279,13 +281,13 @@ def op_name(op: Any) -> Any:
     return name.lower() if isinstance(name, str) else op
 
 
-def zeroed(buffers: Sequence[Any]) -> None:
+def fill_zeros(buffers: Sequence[Any]) -> None:
     """Fill the buffers with zeros, which is what a nonparticipating replica contributes."""
     for buffer in buffers:
         buffer[...] = 0
 
 
-def a_timedelta(what: str, value: Any) -> timedelta:
+def require_timedelta(what: str, value: Any) -> timedelta:
     """Return ``value`` if it is a ``timedelta``. Otherwise raise ``UsageError``: a number has no unit."""
     if not isinstance(value, timedelta):
         raise UsageError(f"{what} is {value!r}; use a timedelta, such as timedelta(seconds=60)")

@@ -23,7 +23,7 @@ def ranks(request: pytest.FixtureRequest) -> Iterator[GroupRanks[Any]]:
 
 
 @pytest.mark.parametrize(
-    ("rank", "quorum_id", "timeout", "words"),
+    ("rank", "quorum_id", "timeout", "pattern"),
     [
         (1, 1, LONG, "rank 1 is not one of 1"),
         (0, 2**63, LONG, "64 bits"),
@@ -31,10 +31,10 @@ def ranks(request: pytest.FixtureRequest) -> Iterator[GroupRanks[Any]]:
     ],
 )
 def test_configure_rejects_invalid_arguments(
-    ranks: GroupRanks[Any], rank: int, quorum_id: int, timeout: timedelta, words: str
+    ranks: GroupRanks[Any], rank: int, quorum_id: int, timeout: timedelta, pattern: str
 ) -> None:
     (group,) = ranks.add(1)
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=pattern):
         group.configure([group.handle()], rank, quorum_id, timeout)
     ranks.configure([group], 1)
 

@@ -72,7 +72,7 @@ def test_one_replica_needs_no_sockets(ranks: Ranks) -> None:
 
 
 @pytest.mark.parametrize(
-    ("buffers", "op", "words"),
+    ("buffers", "op", "pattern"),
     [
         ([np.ones(1)], "mean", "'mean'.*sum, avg, max, min"),
         ([np.ones(1), np.ones(1, bool)], "sum", "buffer 1 has dtype bool"),
@@ -82,23 +82,23 @@ def test_one_replica_needs_no_sockets(ranks: Ranks) -> None:
         ([np.broadcast_to(1.0, 3)], "sum", "buffer 0 is read-only"),
     ],
 )
-def test_allreduce_rejects_invalid_arguments(ranks: Ranks, buffers: list[Any], op: str, words: str) -> None:
+def test_allreduce_rejects_invalid_arguments(ranks: Ranks, buffers: list[Any], op: str, pattern: str) -> None:
     groups = ranks.connected(2)
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=pattern):
         groups[0].allreduce(buffers, op)
     assert_works(ranks, groups)
 
 
 @pytest.mark.parametrize(
-    ("handles", "words"),
+    ("handles", "pattern"),
     [
         (["a:1", "b"], "'b' is not host:port"),
         (["a:1", "b:99999"], "'b:99999'"),
     ],
 )
-def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], words: str) -> None:
+def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], pattern: str) -> None:
     (group,) = ranks.add(1)
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=pattern):
         group.configure(handles, 0, 1, LONG)
     ranks.configure([group], 1)
 
@@ -235,13 +235,13 @@ def test_an_abort_before_the_result_is_copied_leaves_the_buffers(
 
 def test_abort_does_not_wait_for_a_copy_in_progress(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = ranks.connected(2)
-    deliver, is_copying, go_on = Payload.deliver, threading.Event(), threading.Event()
+    deliver, is_copying, may_finish = Payload.deliver, threading.Event(), threading.Event()
     mine = np.ones(3)
 
     def deliver_slowly(payload: Payload) -> list[Any]:
         if payload.buffers[0] is mine:
             is_copying.set()
-            assert go_on.wait(DEADLINE_S)
+            assert may_finish.wait(DEADLINE_S)
         return deliver(payload)
 
     monkeypatch.setattr(Payload, "deliver", deliver_slowly)
@@ -251,7 +251,7 @@ def test_abort_does_not_wait_for_a_copy_in_progress(ranks: Ranks, monkeypatch: p
     first.abort(1)
     assert not works[0].get_future().done()
     assert isinstance(error_of(works[1].get_future()), CollectiveAborted)
-    go_on.set()
+    may_finish.set()
     assert works[0].wait() and mine.tolist() == [2, 2, 2]  # it was complete before the abort
 
 

@@ -77,9 +77,9 @@ def test_another_program_on_the_peers_port_is_reported(ranks: Ranks) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         handle = f"127.0.0.1:{server.getsockname()[1]}"
         blocked = ranks.start(group.configure, [group.handle(), handle], 0, 1, LONG)
-        visitor, _ = server.accept()
-        with visitor:
-            visitor.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        connection, _ = server.accept()
+        with connection:
+            connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
             assert f"rank 1 ({handle}) is not a ProcGuard process group" in str(error_of(blocked))
 
 
@@ -97,23 +97,23 @@ def test_an_early_peer_reconnects_after_being_dropped(ranks: Ranks, monkeypatch:
 def test_unknown_clients_on_the_port_do_not_disturb_the_ring(ranks: Ranks) -> None:
     groups = ranks.add(3)
     place = Place(2, 1, tuple(group.handle() for group in groups))
-    silent, talkers = [], []
+    silent, noisy = [], []
     for group in groups:
         call_port(group.handle()).close()
         silent += [call_port(group.handle()) for _ in range(5)]
         silent += [call_port(group.handle(), b"PGRING\r\n\0")]  # a valid prefix, then no more data
-        talkers += [call_port(group.handle(), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)]
-        talkers += [call_port(group.handle(), os.urandom(4096))]
-        talkers += [call_port(group.handle(), b"PGRING\r\n" + bytes(20))]
+        noisy += [call_port(group.handle(), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)]
+        noisy += [call_port(group.handle(), os.urandom(4096))]
+        noisy += [call_port(group.handle(), b"PGRING\r\n" + bytes(20))]
     for group in groups[:2]:  # rank 1 is only expected to connect to rank 2
-        talkers.append(call_port(group.handle()))
-        greet(talkers[-1], Kind.HELLO, place)
+        noisy.append(call_port(group.handle()))
+        greet(noisy[-1], Kind.HELLO, place)
     ranks.configure(groups, 2)
     assert_works(ranks, groups)
-    assert all(is_closed_by_peer(stranger) for stranger in talkers)
+    assert all(is_closed_by_peer(client) for client in noisy)
     assert_works(ranks, groups)
-    for stranger in silent + talkers:
-        stranger.close()
+    for client in silent + noisy:
+        client.close()
 
 
 def test_idle_connections_do_not_block_configure(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,8 +124,8 @@ def test_idle_connections_do_not_block_configure(ranks: Ranks, monkeypatch: pyte
     ranks.configure(groups, 2)
     assert is_closed_by_peer(silent[0])  # the oldest connection was dropped
     assert_works(ranks, groups)
-    for stranger in silent:
-        stranger.close()
+    for client in silent:
+        client.close()
 
 
 def test_connections_without_a_greeting_are_closed(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:

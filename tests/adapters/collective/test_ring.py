@@ -105,7 +105,7 @@ def test_empty_buffers_are_accepted(ranks: Ranks, buffers: list[Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("buffers", "op", "words"),
+    ("buffers", "op", "pattern"),
     [
         ([np.ones(12)], "sum", "sum of 12 float64.*sum of 10 float64|sum of 10 float64.*sum of 12 float64"),
         ([np.ones(10, np.int32)], "sum", "10 int32.*10 float64|10 float64.*10 int32"),
@@ -117,7 +117,7 @@ def test_empty_buffers_are_accepted(ranks: Ranks, buffers: list[Any]) -> None:
     ],
 )
 def test_mismatched_collectives_fail_on_all_ranks(
-    ranks: Ranks, buffers: list[Any], op: str, words: str
+    ranks: Ranks, buffers: list[Any], op: str, pattern: str
 ) -> None:
     first, second = groups = ranks.connected(2)
     mine = np.ones(10)
@@ -125,7 +125,7 @@ def test_mismatched_collectives_fail_on_all_ranks(
     for future in futures:
         error = error_of(future)
         assert isinstance(error, CollectiveError)
-        with pytest.raises(CollectiveError, match=words):
+        with pytest.raises(CollectiveError, match=pattern):
             raise error
     assert (mine == 1).all() and all((buffer == 1).all() for buffer in buffers)
     ranks.configure(groups, 2)

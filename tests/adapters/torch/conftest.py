@@ -36,9 +36,9 @@ def pytest_unconfigure():
 
 @pytest.fixture(scope="module")
 def cluster():
-    patient = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
+    long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
     nursery = shared_nursery()
-    with lighthouse(*patient) as address:
+    with lighthouse(*long_timeouts) as address:
         yield nursery, address
 
 

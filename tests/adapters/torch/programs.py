@@ -101,7 +101,7 @@ def is_alone_after_kill(manager):
 
 
 def await_turn(dies):
-    """Start the victim after the first replica, and its successor after a step without it."""
+    """Start the victim after the first replica, and its replacement after a step without it."""
     await_file("first joined" if dies else "trained alone")
     if not dies:
         Path("victim rejoined").touch()
@@ -470,18 +470,18 @@ def raw_dtensors(dims):
     return result
 
 
-def misprepared(mistake):
+def misprepared(error_case):
     model = Net()
     sgd, _ = optimizer_of(model)
-    if mistake == "root not sharded":
+    if error_case == "root not sharded":
         fully_shard(model.blocks[0], mesh=whole_mesh())
-    elif mistake == "ranks differ":
+    elif error_case == "ranks differ":
         model.head = torch.nn.Linear(7, 1 + dist.get_rank())
     else:
         distribute(model, "tp" if replica() else "fsdp")
-    if mistake != "optimizer first":
+    if error_case != "optimizer first":
         sgd, _ = optimizer_of(model)
-    least = 2 if mistake == "replicas differ" else 1
+    least = 2 if error_case == "replicas differ" else 1
     scheduler = torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
     _, model, optimizer, _ = prepare(model, sgd, None, scheduler, min_replica_size=least)
     for _ in range(2):

@@ -110,7 +110,7 @@ def test_each_sample_is_trained_on_once_per_epoch() -> None:
             job.check()
         except AssertionError as error:
             raise AssertionError(f"Job(Random({seed}))") from error
-    assert longest > ROUNDS / 2, "steps are committed, or nothing was tested"
+    assert longest > ROUNDS / 2, "the schedules must commit steps"
 
 
 def test_shuffled_epochs_differ_and_follow_from_the_seed() -> None:
@@ -129,10 +129,10 @@ def test_reading_ahead_follows_a_change_and_reads_nothing_twice() -> None:
     def read(count: int) -> list[int]:
         return [next(reads)[0] for _ in range(count)]
 
-    ahead.aim(Place(1), 2, {})
+    ahead.seek(Place(1), 2, {})
     assert read(3) == [1, 3, 5]
-    ahead.aim(Place(3), 2, {})  # as predicted
+    ahead.seek(Place(3), 2, {})  # as predicted
     assert read(1) == [7]
-    ahead.aim(Place(4), 1, {Place(6): "kept"})  # now the only replica; 5 and 7 are already being read
+    ahead.seek(Place(4), 1, {Place(6): "kept"})  # now the only replica; 5 and 7 are already being read
     assert read(4) == [4, 5, 6, 7]
     assert [ahead.arrived().share for _ in range(4)] == [1, 3, 5, 7]

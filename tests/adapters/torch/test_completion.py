@@ -1,4 +1,4 @@
-"""``hurry`` briefly waits for an operation in the calling thread and reports its completion."""
+"""``wait_briefly`` briefly waits for an operation in the calling thread and reports its completion."""
 
 from __future__ import annotations
 
@@ -6,19 +6,23 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.adapters.torch.completion import Operation, hurry
+from procguard.adapters.torch.completion import Operation, wait_briefly
 
 
-class Begun:
+class FakeOperation:
     """A fake operation that either completes during the wait or keeps running."""
 
     def __init__(self, *, ends: bool, problem: Exception | None = None) -> None:
-        self.told: list[Exception | None] = []
+        self.reported: list[Exception | None] = []
         self.waits = 0
         self._ends = ends
         self._has_ended = False
         self.operation = Operation(
-            lambda: self._has_ended, lambda: problem, self.told.append, lambda: self._has_ended, self._wait
+            lambda: self._has_ended,
+            lambda: problem,
+            self.reported.append,
+            lambda: self._has_ended,
+            self._wait,
         )
 
     def _wait(self, timeout_s: float) -> None:
@@ -27,19 +31,19 @@ class Begun:
 
 
 def test_the_waiting_thread_reports_completion() -> None:
-    begun = Begun(ends=True)
-    hurry(begun.operation)
-    assert begun.told == [None]
+    fake = FakeOperation(ends=True)
+    wait_briefly(fake.operation)
+    assert fake.reported == [None]
 
 
 def test_the_waiting_thread_reports_the_error() -> None:
     problem = RuntimeError("connection closed by peer")
-    begun = Begun(ends=True, problem=problem)
-    hurry(begun.operation)
-    assert begun.told == [problem]
+    fake = FakeOperation(ends=True, problem=problem)
+    wait_briefly(fake.operation)
+    assert fake.reported == [problem]
 
 
 def test_an_unfinished_operation_is_left_to_the_watcher() -> None:
-    begun = Begun(ends=False)
-    hurry(begun.operation)
-    assert (begun.told, begun.waits) == ([], 1)
+    fake = FakeOperation(ends=False)
+    wait_briefly(fake.operation)
+    assert (fake.reported, fake.waits) == ([], 1)

@@ -22,7 +22,7 @@ from procguard.adapters.torch.trainer_manager import resume  # noqa: E402
 from tests.replicas import LONG, RULES, World  # noqa: E402
 
 
-def a_model() -> Any:
+def make_model() -> Any:
     torch.manual_seed(7)
     return torch.nn.Sequential(*[torch.nn.Linear(4, 4) for _ in range(3)])
 
@@ -33,7 +33,7 @@ def images(rank: int) -> Any:
 
 def expected_gradients() -> list[Any]:
     """Return the gradients of both replicas' images as one batch, which the average must equal."""
-    model = a_model()
+    model = make_model()
     model(torch.cat([images(0), images(1)])).square().mean().backward()
     return [parameter.grad for parameter in model.parameters()]
 
@@ -48,7 +48,7 @@ def assert_gradients(model: Any, wanted: list[Any]) -> None:
 
 @pytest.mark.parametrize("bucket_cap_mb", [25, 1e-5])
 def test_gradients_are_the_average_in_one_bucket_or_in_many(world: World, bucket_cap_mb: float) -> None:
-    models = [a_model() for _ in world.replicas]
+    models = [make_model() for _ in world.replicas]
 
     def step(rank: int, replica: Replica) -> None:
         parallel = DistributedDataParallel(replica, models[rank], bucket_cap_mb)
@@ -64,7 +64,7 @@ def test_gradients_are_the_average_in_one_bucket_or_in_many(world: World, bucket
 
 def train(world: World, loop: Callable[[Any, Optimizer, Any], None], steps: int = 3) -> list[Any]:
     """Train two replicas, each step written as ``loop(parallel, optimizer, images)``; return their models."""
-    models = [a_model() for _ in world.replicas]
+    models = [make_model() for _ in world.replicas]
     parallels = [
         DistributedDataParallel(replica, model) for replica, model in zip(world.replicas, models, strict=True)
     ]
@@ -81,14 +81,14 @@ def train(world: World, loop: Callable[[Any, Optimizer, Any], None], steps: int 
 
 def train_alone(loop: Callable[[Any, Any, Any], None], steps: int = 3) -> Any:
     """Train the reference: a single model that sees the images of both replicas."""
-    model = a_model()
+    model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     for _ in range(steps):
         loop(model, optimizer, torch.cat([images(0), images(1)]))
     return model
 
 
-def plainly(model: Any, optimizer: Any, batch: Any) -> None:
+def plain_loop(model: Any, optimizer: Any, batch: Any) -> None:
     optimizer.zero_grad()
     model(batch).square().mean().backward()
     optimizer.step()
@@ -115,7 +115,7 @@ def in_two_passes(model: Any, optimizer: Any, batch: Any) -> None:
     optimizer.step()
 
 
-@pytest.mark.parametrize("loop", [plainly, keeping_gradients, clipping, in_two_passes])
+@pytest.mark.parametrize("loop", [plain_loop, keeping_gradients, clipping, in_two_passes])
 def test_common_loops_match_single_process_training(
     world: World, loop: Callable[[Any, Any, Any], None]
 ) -> None:
@@ -139,7 +139,7 @@ def test_a_replica_can_skip_a_batch(world: World) -> None:
 
     one, other = train(world, loop)
     torch.testing.assert_close(one.state_dict(), other.state_dict())
-    alone = a_model()
+    alone = make_model()
     sgd = torch.optim.SGD(alone.parameters(), lr=0.1, momentum=0.9)
     for _ in range(3):
         sgd.zero_grad()
@@ -150,7 +150,7 @@ def test_a_replica_can_skip_a_batch(world: World) -> None:
 
 def test_skipping_the_synchronizing_backward_raises_and_does_not_block_peers(world: World) -> None:
     def step(rank: int, replica: Replica) -> Any:
-        model = a_model()
+        model = make_model()
         parallel, optimizer = DistributedDataParallel(replica, model), torch.optim.SGD(model.parameters())
         optimizer = Optimizer(replica, optimizer)
         optimizer.zero_grad()
@@ -200,7 +200,7 @@ def test_two_wrapped_models_may_share_an_optimizer(world: World) -> None:
 
     world.gather()
     world.all_do(step)
-    for model in sum(models, []):  # noqa: RUF017  # it is two lists
+    for model in sum(models, []):  # noqa: RUF017  # only two lists
         torch.testing.assert_close(model.running_mean, torch.full((4,), 0.15))
 
 
@@ -304,7 +304,7 @@ def training_the_last_layers(
     world: World, *, frozen: bool = True
 ) -> tuple[list[Any], Callable[[int, Replica], bool]]:
     """Return one model per replica and a step function. ``frozen`` freezes the first layer initially."""
-    models = [a_model() for _ in world.replicas]
+    models = [make_model() for _ in world.replicas]
     wrapped = []
     for replica, model in zip(world.replicas, models, strict=True):
         model[0].requires_grad_(not frozen)
@@ -365,7 +365,7 @@ def test_grad_scaler_requires_a_synchronous_quorum(world: World) -> None:
 @pytest.mark.parametrize("inside", [True, False])
 def test_gradients_of_compiled_modules_are_averaged(world: World, inside: bool) -> None:
     """The eager backend is enough, because this tests how Dynamo handles the hooks."""
-    models = [a_model() for _ in world.replicas]
+    models = [make_model() for _ in world.replicas]
 
     def compiled(rank: int, replica: Replica) -> Any:
         if inside:
@@ -416,7 +416,7 @@ def test_a_replica_with_a_different_model_fails_and_peers_lose_one_step(world: W
 # --- buckets ---
 
 
-class Recorder:
+class RecordingManager:
     """A fake Manager that records the buffers passed to ``allreduce``, in order."""
 
     use_async_quorum = True
@@ -425,7 +425,7 @@ class Recorder:
         self.reduced: list[Any] = []
         self.lost: list[Callable[[], None]] = []
         self.errors: list[Exception] = []
-        self.refuses: Exception | None = None
+        self.error: Exception | None = None
 
     def require_alike(self, description: str) -> Callable[[], None]:
         self.alike = [description]
@@ -435,16 +435,16 @@ class Recorder:
         pass
 
     def num_participants(self) -> int:
-        if self.refuses is not None:
-            raise self.refuses
+        if self.error is not None:
+            raise self.error
         return 1
 
     def is_participating(self) -> bool:
         return True
 
     def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Any = None) -> Any:
-        if self.refuses is not None:
-            raise self.refuses
+        if self.error is not None:
+            raise self.error
         assert op == "sum"
         self.reduced.append(buffers)
         self.lost.append(on_lost)
@@ -468,7 +468,7 @@ def memory_of(parameter: Any) -> int:
 
 
 def test_bucket_reduction_overlaps_the_backward_pass() -> None:
-    manager, model, seen = Recorder(), a_model(), []
+    manager, model, seen = RecordingManager(), make_model(), []
     parallel = DistributedDataParallel(manager, model, bucket_cap_mb=1e-5)
     model[0].weight.register_hook(lambda gradient: seen.append(len(manager.reduced)))
     parallel(images(0)).sum().backward()
@@ -476,7 +476,7 @@ def test_bucket_reduction_overlaps_the_backward_pass() -> None:
 
 
 def test_gradients_are_views_of_a_reused_bucket() -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     for _ in range(3):
         model.zero_grad()
@@ -485,7 +485,7 @@ def test_gradients_are_views_of_a_reused_bucket() -> None:
 
 
 def test_an_abandoned_reduction_keeps_its_buffer_and_gradients_get_a_new_one() -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
     manager.lost[0]()
@@ -498,7 +498,10 @@ def test_an_abandoned_reduction_keeps_its_buffer_and_gradients_get_a_new_one() -
 
 
 def test_an_unused_parameter_is_reduced_as_zeros_in_bucket_order() -> None:
-    manager, model = Recorder(), torch.nn.ModuleList([torch.nn.Linear(2, 2, bias=False) for _ in range(3)])
+    manager, model = (
+        RecordingManager(),
+        torch.nn.ModuleList([torch.nn.Linear(2, 2, bias=False) for _ in range(3)]),
+    )
     parallel = DistributedDataParallel(manager, model, bucket_cap_mb=1e-5)
     parallel.forward = lambda x: model[0](model[1](x))
     for _ in range(2):  # in the second iteration, the bucket contains stale values
@@ -512,8 +515,8 @@ def test_an_unused_parameter_is_reduced_as_zeros_in_bucket_order() -> None:
 
 
 def test_layers_frozen_during_training_stay_unchanged() -> None:
-    model = a_model()
-    parallel = DistributedDataParallel(Recorder(), model)
+    model = make_model()
+    parallel = DistributedDataParallel(RecordingManager(), model)
     adamw = torch.optim.AdamW(model.parameters(), weight_decay=0.5)
 
     def step() -> list[Any]:
@@ -529,25 +532,25 @@ def test_layers_frozen_during_training_stay_unchanged() -> None:
 
 
 def test_quorum_errors_are_reported_instead_of_raised_in_backward() -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
-    manager.refuses = QuorumTimeout("nobody came")
+    manager.error = QuorumTimeout("no quorum formed")
     parallel(images(0)).sum().backward()
-    assert manager.errors == [manager.refuses]
-    manager.refuses = UsageError("allreduce needs a quorum")
+    assert manager.errors == [manager.error]
+    manager.error = UsageError("allreduce needs a quorum")
     with pytest.raises(UsageError, match="needs a quorum"):
         parallel(images(0)).sum().backward()
-    manager.refuses = None
+    manager.error = None
     parallel(images(0)).sum().backward()  # the state of the failed pass is discarded
     assert len(manager.reduced) == 1
 
 
 def test_buckets_of_an_interrupted_backward_are_not_reused() -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model, bucket_cap_mb=1e-5)
 
     def fail(gradient: Any) -> None:
-        raise MemoryError("of the user's")
+        raise MemoryError("user error")
 
     handle = model[0].weight.register_hook(fail)
     with pytest.raises(MemoryError):
@@ -561,7 +564,7 @@ def test_buckets_of_an_interrupted_backward_are_not_reused() -> None:
 
 
 def test_no_sync_accumulates() -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     with parallel.no_sync():
         parallel(images(0)).sum().backward()
@@ -582,7 +585,7 @@ def test_no_sync_accumulates() -> None:
     ],
 )
 def test_reallocated_gradients_return_to_the_bucket(change: Callable[[Any], Any]) -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
     change(model)
@@ -593,7 +596,7 @@ def test_reallocated_gradients_return_to_the_bucket(change: Callable[[Any], Any]
 
 
 def test_gradients_that_the_loop_keeps_are_not_overwritten() -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
     kept = [parameter.grad for parameter in model.parameters()]
@@ -604,11 +607,11 @@ def test_gradients_that_the_loop_keeps_are_not_overwritten() -> None:
     del kept
     model.zero_grad()
     parallel(images(0)).sum().backward()
-    assert manager.reduced[1].data_ptr() == manager.reduced[2].data_ptr(), "nobody holds that any more"
+    assert manager.reduced[1].data_ptr() == manager.reduced[2].data_ptr(), "the released bucket is reused"
 
 
 def test_activation_checkpointing_gives_correct_gradients() -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
 
     def twice(call: Callable[[Any], Any]) -> Any:
@@ -616,14 +619,14 @@ def test_activation_checkpointing_gives_correct_gradients() -> None:
 
     twice(lambda x: torch.utils.checkpoint.checkpoint(parallel, x, use_reentrant=False)).backward()
     got = [parameter.grad.clone() for parameter in model.parameters()]
-    plain = a_model()
+    plain = make_model()
     twice(plain).backward()
     torch.testing.assert_close(got, [parameter.grad for parameter in plain.parameters()])
     assert manager.errors == []
 
 
 def test_each_dtype_has_buckets_of_its_own_and_strides_are_kept() -> None:
-    manager = Recorder()
+    manager = RecordingManager()
     convolution = torch.nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last)
     model = torch.nn.ModuleList([convolution, torch.nn.Linear(2, 2).double()])
     parallel = DistributedDataParallel(manager, model)
@@ -634,16 +637,16 @@ def test_each_dtype_has_buckets_of_its_own_and_strides_are_kept() -> None:
 
 
 def test_unfreezing_layers_requires_a_synchronous_quorum() -> None:
-    model = a_model()
+    model = make_model()
     model[0].requires_grad_(False)
-    parallel = DistributedDataParallel(Recorder(), model)
+    parallel = DistributedDataParallel(RecordingManager(), model)
     model.requires_grad_(True)
     with pytest.raises(UsageError, match="use_async_quorum=False"):
         parallel(images(0)).sum().backward()
 
 
 def test_layers_that_are_frozen_in_one_wrapper_may_be_trained_in_another() -> None:
-    encoder, manager = a_model(), Recorder()
+    encoder, manager = make_model(), RecordingManager()
     encoder.requires_grad_(False)
     whole = DistributedDataParallel(manager, torch.nn.Sequential(encoder, torch.nn.Linear(4, 4)))
     encoder.requires_grad_(True)
@@ -654,26 +657,26 @@ def test_layers_that_are_frozen_in_one_wrapper_may_be_trained_in_another() -> No
 
 
 def test_frozen_layers_removed_from_the_model_are_freed() -> None:
-    model = a_model()
+    model = make_model()
     model[0].requires_grad_(False)
-    parallel, given_up = DistributedDataParallel(Recorder(), model), weakref.ref(model[0].weight)
+    parallel, removed = DistributedDataParallel(RecordingManager(), model), weakref.ref(model[0].weight)
     model[0] = torch.nn.Identity()
     gc.collect()
-    assert given_up() is None
+    assert removed() is None
     assert parallel.trained() == bytes([0, 0, 1, 1, 1, 1])
     parallel(images(0)).sum().backward()
 
 
 def test_sparse_gradients_are_rejected() -> None:
     embedding = torch.nn.Embedding(4, 2, sparse=True)
-    sparse = DistributedDataParallel(Recorder(), embedding)
+    sparse = DistributedDataParallel(RecordingManager(), embedding)
     with pytest.raises(UsageError, match="sparse=False"):
         sparse(torch.tensor([1])).sum().backward()
 
 
 def test_a_layer_used_inside_and_after_a_reentrant_checkpoint_gets_both_gradients() -> None:
     layer, x = torch.nn.Linear(2, 2), torch.ones(1, 2, requires_grad=True)
-    parallel = DistributedDataParallel(Recorder(), layer)
+    parallel = DistributedDataParallel(RecordingManager(), layer)
     parallel.forward = lambda x: layer(torch.utils.checkpoint.checkpoint(layer, x, use_reentrant=True))
     parallel(x).sum().backward()
     wanted = torch.nn.Linear(2, 2)
@@ -697,22 +700,22 @@ def test_a_layer_shared_by_reentrant_segments_costs_one_step_and_blames_no_batch
 
 
 def test_the_wrapper_is_freed_without_garbage_collection() -> None:
-    model = a_model()
-    parallel = DistributedDataParallel(Recorder(), model)
+    model = make_model()
+    parallel = DistributedDataParallel(RecordingManager(), model)
     parallel(images(0)).sum().backward()
     reference, alike = weakref.ref(parallel), parallel._manager.alike
     gc.disable()  # the collector may run late, because it counts objects and not bytes
     try:
         del parallel
         assert reference() is None
-        assert alike == [], "another model may be next"
+        assert alike == [], "the description is withdrawn, so that another model can be wrapped"
     finally:
         gc.enable()
     model(images(0)).sum().backward()  # the wrapper's hooks are now no-ops
 
 
 def test_a_manager_is_freed_with_its_wrapper_while_the_model_is_kept() -> None:
-    manager, model = Recorder(), a_model()
+    manager, model = RecordingManager(), make_model()
     parallel, reference = DistributedDataParallel(manager, model), weakref.ref(manager)
     parallel(images(0)).sum().backward()
     del manager, parallel
@@ -722,12 +725,12 @@ def test_a_manager_is_freed_with_its_wrapper_while_the_model_is_kept() -> None:
 
 def test_invalid_modules_and_options_are_rejected() -> None:
     with pytest.raises(UsageError, match="ReLU has no parameter"):
-        DistributedDataParallel(Recorder(), torch.nn.ReLU())
+        DistributedDataParallel(RecordingManager(), torch.nn.ReLU())
     with pytest.raises(UsageError, match="bucket_cap_mb is 0"):
-        DistributedDataParallel(Recorder(), a_model(), 0)
-    encoder = a_model()
-    first = DistributedDataParallel(Recorder(), encoder)
+        DistributedDataParallel(RecordingManager(), make_model(), 0)
+    encoder = make_model()
+    first = DistributedDataParallel(RecordingManager(), encoder)
     with pytest.raises(UsageError, match="averaged twice"):
-        DistributedDataParallel(Recorder(), torch.nn.Sequential(encoder, a_model()))
+        DistributedDataParallel(RecordingManager(), torch.nn.Sequential(encoder, make_model()))
     del first
-    DistributedDataParallel(Recorder(), encoder)
+    DistributedDataParallel(RecordingManager(), encoder)

@@ -26,7 +26,7 @@ from procguard.adapters.torch import (  # noqa: E402
 )
 
 
-class Steps:
+class FakeManager:
     """A fake Manager whose quorum the test controls."""
 
     def __init__(self, rank: int | None = 0, participants: int = 1) -> None:
@@ -80,7 +80,7 @@ def numbers(count: int, batch_size: int, **how: Any) -> Any:
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_each_step_gets_its_own_batch_whatever_workers_have_read(workers: int) -> None:
-    random, manager = Random(3), Steps()
+    random, manager = Random(3), FakeManager()
     loader = ElasticLoader(manager, numbers(1_000, 2, num_workers=workers), batches_per_step=2)
     for _ in range(150):
         if random.random() < 0.3:
@@ -96,23 +96,23 @@ def test_each_step_gets_its_own_batch_whatever_workers_have_read(workers: int) -
 class BadDisk:
     """A dataset of integers in which the first read of one sample fails, in any process."""
 
-    def __init__(self, told: Path) -> None:
-        self.told = told
+    def __init__(self, marker: Path) -> None:
+        self.marker = marker
 
     def __len__(self) -> int:
         return 100
 
     def __getitem__(self, number: int) -> int:
-        if number == 6 and not self.told.exists():
-            self.told.touch()
-            raise OSError("of the disk")
+        if number == 6 and not self.marker.exists():
+            self.marker.touch()
+            raise OSError("disk error")
         return number
 
 
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_batch_that_failed_to_load_is_retried(tmp_path: Path, workers: int) -> None:
-    manager = Steps()
-    loader = ElasticLoader(manager, DataLoader(BadDisk(tmp_path / "told"), 2, num_workers=workers))
+    manager = FakeManager()
+    loader = ElasticLoader(manager, DataLoader(BadDisk(tmp_path / "failed"), 2, num_workers=workers))
     seen = []
     while manager.committed < 8:
         try:
@@ -125,7 +125,7 @@ def test_a_batch_that_failed_to_load_is_retried(tmp_path: Path, workers: int) ->
 
 
 def test_a_loop_over_epochs_sees_each_sample_once_per_epoch() -> None:
-    manager = Steps()
+    manager = FakeManager()
     weight = torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0))
     loader = ElasticLoader(manager, numbers(10, 4, shuffle=True), seed=5)
@@ -138,12 +138,12 @@ def test_a_loop_over_epochs_sees_each_sample_once_per_epoch() -> None:
             optimizer.step()
             seen.update(batch.tolist())
             steps += 1
-    assert steps == manager.begun == 5, "zero_grad begins no step of its own"
+    assert steps == manager.begun == 5, "zero_grad must not begin another step"
     assert seen == dict.fromkeys(range(10), 2)
 
 
 def test_a_trailing_zero_grad_begins_the_step_of_the_next_batch() -> None:
-    manager = Steps()
+    manager = FakeManager()
     weight = torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0))
     for _ in ElasticLoader(manager, numbers(10, 5)):
@@ -156,7 +156,7 @@ def test_a_trailing_zero_grad_begins_the_step_of_the_next_batch() -> None:
 
 
 def test_a_healing_replica_gets_a_placeholder_and_a_failed_heal_discards_the_step() -> None:
-    manager = Steps(rank=None, participants=2)
+    manager = FakeManager(rank=None, participants=2)
     loader = ElasticLoader(manager, numbers(10, 5))
     assert loader.take().tolist() == [0, 1, 2, 3, 4] and not manager.errors
     manager.should_commit()
@@ -166,7 +166,7 @@ def test_a_healing_replica_gets_a_placeholder_and_a_failed_heal_discards_the_ste
 
 
 def test_the_sampler_rejects_a_prefetching_data_loader() -> None:
-    manager = Steps()
+    manager = FakeManager()
     sampler = ElasticSampler(manager, range(10), 2, shuffle=False)
     assert next(iter(DataLoader(range(10), batch_sampler=sampler))).tolist() == [0, 1]
     with pytest.raises(UsageError, match="wrap it in ElasticLoader"):
@@ -174,13 +174,13 @@ def test_the_sampler_rejects_a_prefetching_data_loader() -> None:
 
 
 def test_loops_that_would_lose_samples_are_rejected() -> None:
-    manager = Steps()
+    manager = FakeManager()
     loader = ElasticLoader(manager, numbers(10, 1), batches_per_step=2)
     loader.take()
     manager.should_commit()
     with pytest.raises(UsageError, match="took 1 of its 2 batches"):
         loader.take()
-    manager = Steps()
+    manager = FakeManager()
     loader = ElasticLoader(manager, numbers(10, 1))
     loader.take()
     manager.start_quorum()
@@ -206,7 +206,7 @@ class Endless(IterableDataset):  # type: ignore[misc]
 
 
 @pytest.mark.parametrize(
-    ("loader", "said"),
+    ("loader", "pattern"),
     [
         (lambda: [[1, 2], [3, 4]], "list.*DataLoader"),
         (lambda: DataLoader(Endless()), "Endless is an IterableDataset"),
@@ -218,9 +218,9 @@ class Endless(IterableDataset):  # type: ignore[misc]
         (lambda: numbers(0, 2), "dataset_size is 0"),
     ],
 )
-def test_unsupported_loaders_are_rejected(loader: Callable[[], Any], said: str) -> None:
-    with pytest.raises(UsageError, match=said):
-        ElasticLoader(Steps(), loader())
+def test_unsupported_loaders_are_rejected(loader: Callable[[], Any], pattern: str) -> None:
+    with pytest.raises(UsageError, match=pattern):
+        ElasticLoader(FakeManager(), loader())
 
 
 def test_two_real_replicas_share_an_epoch(world: World) -> None:
@@ -235,7 +235,7 @@ def test_two_real_replicas_share_an_epoch(world: World) -> None:
         for batch in loader:
             optimizer.zero_grad()
             if replica.steps_begun() == 2:
-                replica.report_error(RuntimeError("of the test"))
+                replica.report_error(RuntimeError("injected"))
             parallel(batch[:, None].float()).mean().backward()
             if optimizer.step():
                 seen += batch.tolist()

@@ -14,12 +14,12 @@ from torch.utils.data import DataLoader, WeightedRandomSampler  # noqa: E402
 from procguard.adapters.torch import ElasticLoader  # noqa: E402
 from procguard.adapters.torch.global_batch import GlobalBatch  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
-from tests.adapters.torch.test_elastic_loader import Steps  # noqa: E402
+from tests.adapters.torch.test_elastic_loader import FakeManager  # noqa: E402
 
 
 def run(make_loader, memberships, **options):
     """Return the batches of each step, as the given numbers of replicas take them together."""
-    managers = [Steps(rank) for rank in range(max(memberships))]
+    managers = [FakeManager(rank) for rank in range(max(memberships))]
     loaders = [ElasticLoader(manager, make_loader(), **options) for manager in managers]
     steps = []
     for count in memberships:
@@ -82,11 +82,11 @@ def test_samples_and_random_numbers_do_not_depend_on_membership_or_workers():
 )
 def test_a_size_that_does_not_fit_is_rejected(options, named):
     with pytest.raises(UsageError, match=named):
-        ElasticLoader(Steps(), DataLoader(range(40), 4), **options)
+        ElasticLoader(FakeManager(), DataLoader(range(40), 4), **options)
 
 
 def test_peeking_loads_each_batch_once_and_ends_with_the_step():
-    manager, loaded = Steps(), []
+    manager, loaded = FakeManager(), []
     source = DataLoader(range(40), 2, collate_fn=lambda batch: loaded.append(batch) or batch)
     batches = ElasticLoader(manager, source, global_batch_size=4).micro_batches()
     assert batches.peek() == batches.peek() == list(batches) == loaded == [[0, 1], [2, 3]]
@@ -123,11 +123,11 @@ def test_a_batch_sampler_keeps_its_batches():
     steps = run(lambda: DataLoader(range(6), batch_sampler=Buckets()), [2, 1, 2])
     assert [batch[:-1] for step in steps for batch in step] == [[0, 1, 2], [3], [4, 5], [3], [4, 5]]
     with pytest.raises(UsageError, match="Buckets"):
-        ElasticLoader(Steps(), DataLoader(range(6), batch_sampler=Buckets()), global_batch_size=6)
+        ElasticLoader(FakeManager(), DataLoader(range(6), batch_sampler=Buckets()), global_batch_size=6)
 
 
 def test_a_position_saved_by_release_25e89d7_resumes_with_the_same_samples():
-    manager, descriptions = Steps(), []
+    manager, descriptions = FakeManager(), []
     manager.committed = 5
     manager.require_alike = lambda text: descriptions.append(text) or (lambda: None)
     loader = ElasticLoader(manager, DataLoader(range(20), 3, shuffle=True), seed=7, batches_per_step=2)

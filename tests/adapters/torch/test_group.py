@@ -106,7 +106,7 @@ def test_one_replica_needs_no_peer(ranks: Ranks) -> None:
 
 def test_allreduce_rejects_invalid_arguments(ranks: Ranks) -> None:
     groups = ranks.connected(2)
-    for buffers, op, words in [
+    for buffers, op, pattern in [
         ([torch.ones(1)], "mean", "'mean'.*sum, avg, max, min"),
         ([torch.ones(1), torch.ones(1, dtype=torch.bool)], "sum", r"buffer 1 has dtype torch\.bool"),
         ([torch.ones(1, dtype=torch.int16)], "sum", "int16"),
@@ -115,21 +115,21 @@ def test_allreduce_rejects_invalid_arguments(ranks: Ranks) -> None:
         ([torch.ones(2).to_sparse()], "sum", "dense"),
         ([torch.ones(1, device="meta")], "sum", "is on meta"),
     ]:
-        with pytest.raises(UsageError, match=words):
+        with pytest.raises(UsageError, match=pattern):
             groups[0].allreduce(buffers, op)
     assert_works(ranks, groups)
 
 
 @pytest.mark.parametrize(
-    ("handles", "words"),
+    ("handles", "pattern"),
     [
         (["a:1", "b"], "'b' is not host:port"),
         (["a:99999"], "a:99999"),
     ],
 )
-def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], words: str) -> None:
+def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], pattern: str) -> None:
     (group,) = ranks.add(1)
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=pattern):
         group.configure(handles, 0, 1, LONG)
     ranks.configure([group], 1)
 
@@ -249,11 +249,11 @@ def test_nccl_without_cuda_suggests_gloo() -> None:
         ProcessGroupNCCL()
 
 
-LEAVES_IN_THE_MIDDLE = """
+EXIT_DURING_ALLREDUCE = """
 import os, sys, threading, torch
 from datetime import timedelta
 from procguard.adapters.torch.group import ProcessGroupGloo
-for last in sys.argv[1:]:  # each in a process of its own, which has not to import torch
+for statement in sys.argv[1:]:  # fork for each statement, so that torch is imported only once
     if not os.fork():
         break
     _, status = os.wait()
@@ -267,21 +267,23 @@ threads = [threading.Thread(target=group.configure, args=(handles, rank, 1, time
 [thread.start() for thread in threads]
 [thread.join() for thread in threads]
 work = groups[0].allreduce([torch.ones(1000)])
-exec(last)
-print(last)
+exec(statement)
+print(statement)
 """
 
 
 def test_a_process_exits_cleanly_with_an_operation_in_flight() -> None:
     """The threads of torch could otherwise crash the interpreter or delay its exit for ten minutes."""
-    lasts = ["groups[0].abort(1)", "pass", "groups[1].shutdown()"]
+    final_statements = ["groups[0].abort(1)", "pass", "groups[1].shutdown()"]
     ended = subprocess.run(
-        [sys.executable, "-c", LEAVES_IN_THE_MIDDLE, *lasts],
+        [sys.executable, "-c", EXIT_DURING_ALLREDUCE, *final_statements],
         cwd=REPOSITORY,
         capture_output=True,
         text=True,
         timeout=3 * DEADLINE_S,
         check=False,
     )
-    assert ended.stdout.splitlines() == [line for last in lasts for line in (last, "0")], ended.stderr
+    assert ended.stdout.splitlines() == [
+        line for statement in final_statements for line in (statement, "0")
+    ], ended.stderr
     assert ended.returncode == 0

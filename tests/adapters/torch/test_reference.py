@@ -254,13 +254,13 @@ def test_healing_rejects_another_layout_by_name(job):
 
 
 def test_prepare_rejects_another_layout_by_name(job):
-    job.start("misprepared", 0, 2, mistake="replicas differ")
-    for result in job.results(job.start("misprepared", 1, 2, mistake="replicas differ")):
+    job.start("misprepared", 0, 2, error_case="replicas differ")
+    for result in job.results(job.start("misprepared", 1, 2, error_case="replicas differ")):
         assert "blocks.0.down.weight" in result["rejected"] and "Shard(dim=1)" in result["rejected"]
 
 
 @pytest.mark.parametrize(
-    ("mistake", "named"),
+    ("error_case", "named"),
     [
         ("root not sharded", "blocks.1.up.weight"),
         ("ranks differ", "rank 1"),
@@ -268,10 +268,10 @@ def test_prepare_rejects_another_layout_by_name(job):
         ("scheduler stepped twice", "scheduler.step()"),
     ],
 )
-def test_prepare_rejects_what_would_train_differently(job, mistake, named):
-    if mistake == "scheduler stepped twice":
+def test_prepare_rejects_what_would_train_differently(job, error_case, named):
+    if error_case == "scheduler stepped twice":
         require_fsdp2()
-    for result in job.run("misprepared", ranks=2, mistake=mistake):
+    for result in job.run("misprepared", ranks=2, error_case=error_case):
         assert named in result["rejected"]
 
 

@@ -124,7 +124,7 @@ def test_models_that_take_turns_keep_their_gradients_apart(job, widths):
 
 def test_a_gan_that_counts_with_enumerate_is_warned_and_then_rejected(job):
     survivor, restarted = with_kill(job, "gan", index="own")
-    until(lambda: any(each.code == 0 for each in survivor + restarted), "a replica has ended")
+    until(lambda: any(each.code == 0 for each in survivor + restarted), "a replica has exited")
     (result,) = job.results([each for each in survivor + restarted if each.code == 0][:1])
     assert "loader.enumerate()" in result["rejected"] and "enumerate(loader) begins again" in job.logs()
 

@@ -25,13 +25,13 @@ from tests.client.fakes import KILLED, LEFT, TOLD_TO_END, notice, participant
 MINUTE = timedelta(seconds=60)
 
 
-class Member:
+class FakeManager:
     """A fake Manager for replica c, after a step with replicas a and b."""
 
     def __init__(self) -> None:
         self.present = [participant(name) for name in "abc"]
-        self.heard: list[Notice] = []
-        self.hears, self.stops = True, False
+        self.notifications: list[Notice] = []
+        self.is_notified, self.stops = True, False
 
     def replica_id(self) -> str:
         return "c"
@@ -40,10 +40,10 @@ class Member:
         return tuple(self.present)
 
     def failures(self) -> list[Notice]:
-        return self.heard
+        return self.notifications
 
     def hears_of_peers(self) -> bool:
-        return self.hears
+        return self.is_notified
 
     def should_stop(self) -> bool:
         return self.stops
@@ -52,10 +52,10 @@ class Member:
         return nullcontext()
 
 
-class Time:
+class FakeTime:
     """A fake ``time`` module. Each sleep advances the clock and delivers one failure notification."""
 
-    def __init__(self, member: Member, *notices: Notice) -> None:
+    def __init__(self, member: FakeManager, *notices: Notice) -> None:
         self.now = 0.0
         self._member, self._notices = member, [*notices]
 
@@ -64,7 +64,7 @@ class Time:
 
     def sleep(self, seconds: float) -> None:
         self.now += seconds
-        self._member.heard += self._notices[:1]
+        self._member.notifications += self._notices[:1]
         del self._notices[:1]
 
 
@@ -106,76 +106,76 @@ def test_evaluation_uses_a_common_seed_and_restores_the_random_state() -> None:
 
 
 def test_the_first_surviving_replica_is_the_writer() -> None:
-    member = Member()
-    succession = Succession(member)  # type: ignore[arg-type]
-    member.heard.append(notice("a", cause=KILLED))
-    assert not succession.is_ours(), "b lives"
-    member.heard.append(notice("b", cause=TOLD_TO_END))
-    assert succession.is_ours()
+    member = FakeManager()
+    election = Succession(member)  # type: ignore[arg-type]
+    member.notifications.append(notice("a", cause=KILLED))
+    assert not election.is_ours(), "b is still alive"
+    member.notifications.append(notice("b", cause=TOLD_TO_END))
+    assert election.is_ours()
 
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_a_writer_that_left_gracefully_may_not_have_written(is_written: bool) -> None:
     """Its disk may have been full, or it was asked to stop while another replica was writing."""
-    member = Member()
-    succession = Succession(member, lambda: is_written)  # type: ignore[arg-type]
-    member.heard += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
-    assert succession.is_ours() is not is_written
+    member = FakeManager()
+    election = Succession(member, lambda: is_written)  # type: ignore[arg-type]
+    member.notifications += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
+    assert election.is_ours() is not is_written
 
 
 def test_saving_after_training_is_left_to_the_first_replica_that_finished() -> None:
-    member = Member()
-    succession = Succession(member)  # type: ignore[arg-type]
-    member.heard += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
-    assert not succession.is_first_alive()
-    succession.has_written = True
-    assert succession.is_first_alive(), "b left without"
+    member = FakeManager()
+    election = Succession(member)  # type: ignore[arg-type]
+    member.notifications += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
+    assert not election.is_first_alive()
+    election.has_written = True
+    assert election.is_first_alive(), "b left without writing"
 
 
 def test_a_restarted_replica_is_not_the_writer_of_earlier_checkpoints() -> None:
-    member = Member()
-    succession = Succession(member)  # type: ignore[arg-type]
-    member.heard += [notice("a", cause=KILLED), notice("b", cause=KILLED)]
+    member = FakeManager()
+    election = Succession(member)  # type: ignore[arg-type]
+    member.notifications += [notice("a", cause=KILLED), notice("b", cause=KILLED)]
     member.present = [participant("a", 2), participant("c")]
-    assert succession.is_ours()
-    assert not Succession(member).is_ours(), "what is to be written from now on"  # type: ignore[arg-type]
+    assert election.is_ours()
+    assert not Succession(member).is_ours(), "the restarted replica a writes later checkpoints"  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("hears", [True, False])
-def test_a_writer_missing_from_the_quorum_is_replaced_only_without_notifications(hears: bool) -> None:
-    member = Member()
-    succession = Succession(member)  # type: ignore[arg-type]
-    member.hears = hears
-    assert not succession.is_ours()
+@pytest.mark.parametrize("is_notified", [True, False])
+def test_a_writer_missing_from_the_quorum_is_replaced_only_without_notifications(is_notified: bool) -> None:
+    member = FakeManager()
+    election = Succession(member)  # type: ignore[arg-type]
+    member.is_notified = is_notified
+    assert not election.is_ours()
     member.present = [participant("c")]
-    assert succession.is_ours() is not hears
+    assert election.is_ours() is not is_notified
 
 
 @pytest.mark.parametrize(
-    ("told", "is_ours", "waits_s"),
+    ("notices", "is_ours", "waits_s"),
     [
         ([notice("a", cause=KILLED), notice("b", cause=LEFT)], True, 0.1),
         ([], False, 60),
     ],
 )
 def test_a_replica_waits_until_the_writers_ahead_of_it_exit_or_time_out(
-    told: list[Notice], is_ours: bool, waits_s: float, monkeypatch: pytest.MonkeyPatch
+    notices: list[Notice], is_ours: bool, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    member = Member()
-    monkeypatch.setattr(trainer_manager, "time", time := Time(member, *told))
-    succession = Succession(member)  # type: ignore[arg-type]
-    succession.await_writer(MINUTE)
-    assert succession.is_ours() is is_ours
+    member = FakeManager()
+    monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member, *notices))
+    election = Succession(member)  # type: ignore[arg-type]
+    election.await_writer(MINUTE)
+    assert election.is_ours() is is_ours
     assert time.now == pytest.approx(waits_s, abs=0.06)
 
 
-@pytest.mark.parametrize(("why", "waits_s"), [("written", 0), ("deaf", 0), ("stops", 5)])
+@pytest.mark.parametrize(("why", "waits_s"), [("written", 0), ("not notified", 0), ("stops", 5)])
 def test_the_wait_for_the_writer_ends_early_when_it_cannot_help(
     why: str, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A stopping replica still waits briefly, because its peers may be stopping too."""
-    member = Member()
-    member.stops, member.hears = why == "stops", why != "deaf"
-    monkeypatch.setattr(trainer_manager, "time", time := Time(member))
+    member = FakeManager()
+    member.stops, member.is_notified = why == "stops", why != "not notified"
+    monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member))
     Succession(member, lambda: why == "written").await_writer(MINUTE)  # type: ignore[arg-type]
     assert time.now == pytest.approx(waits_s, abs=0.06)

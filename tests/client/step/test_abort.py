@@ -26,7 +26,7 @@ PAIR = quorum(1, participant("a", 1), participant("b", 2))
 NEXT = quorum(2, participant("a", 1), participant("c", 3))
 
 
-class Stage:
+class Harness:
     """The ``FencedAbort`` of replica ``a`` at ``step``. ``later`` holds the scheduled calls."""
 
     def __init__(self) -> None:
@@ -41,157 +41,157 @@ class Stage:
             lambda: self.step,
             lambda delay, call: self.later.append((delay, call)),
         )
-        self.told: list[Notice] = []
-        self.abort.on_failure(self.told.append)
+        self.reported: list[Notice] = []
+        self.abort.on_failure(self.reported.append)
 
     def hear(self, *notices: Notice, epoch: int = EPOCH) -> None:
         self.abort.peers_over(epoch, notices)
 
-    def let_time_pass(self) -> None:
+    def run_scheduled_calls(self) -> None:
         for _, call in self.later:
             call()
 
 
 @pytest.fixture
-def stage() -> Stage:
-    stage = Stage()
-    assert stage.abort.install(PAIR)
-    return stage
+def harness() -> Harness:
+    harness = Harness()
+    assert harness.abort.install(PAIR)
+    return harness
 
 
 def test_a_peer_failure_aborts_collectives_and_transfers_and_is_reported(
-    stage: Stage, caplog: pytest.LogCaptureFixture
+    harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stage.hear(notice("b", 2))
-    assert stage.pg.aborted == [PAIR.quorum_id.packed]
-    assert stage.transport.is_aborted
-    assert stage.told == stage.abort.failures() == [notice("b", 2)]
+    harness.hear(notice("b", 2))
+    assert harness.pg.aborted == [PAIR.quorum_id.packed]
+    assert harness.transport.is_aborted
+    assert harness.reported == harness.abort.failures() == [notice("b", 2)]
     assert "Peer failure received: replica b, killed by SIGKILL (incarnation 1000.2)" in caplog.text
 
 
-def test_a_failure_outside_the_quorum_is_reported_without_an_abort(stage: Stage) -> None:
-    stage.hear(notice("c", 3))
-    assert stage.pg.aborted == []
-    assert not stage.transport.is_aborted
-    assert stage.told == [notice("c", 3)]
+def test_a_failure_outside_the_quorum_is_reported_without_an_abort(harness: Harness) -> None:
+    harness.hear(notice("c", 3))
+    assert harness.pg.aborted == []
+    assert not harness.transport.is_aborted
+    assert harness.reported == [notice("c", 3)]
 
 
-def test_duplicate_notices_are_reported_once(stage: Stage) -> None:
-    stage.hear(notice("b", 2), notice("c", 3))
-    stage.hear(notice("b", 2), notice("c", 3))
-    stage.hear(notice("b", 7))
-    assert stage.told == [notice("b", 2), notice("c", 3), notice("b", 7)]
+def test_duplicate_notices_are_reported_once(harness: Harness) -> None:
+    harness.hear(notice("b", 2), notice("c", 3))
+    harness.hear(notice("b", 2), notice("c", 3))
+    harness.hear(notice("b", 7))
+    assert harness.reported == [notice("b", 2), notice("c", 3), notice("b", 7)]
 
 
 def test_a_notice_that_precedes_its_quorum_prevents_the_install() -> None:
-    stage = Stage()
-    stage.hear(notice("b", 2))
-    assert not stage.abort.install(PAIR)
-    assert stage.pg.aborted == []
-    assert stage.abort.install(NEXT)
+    harness = Harness()
+    harness.hear(notice("b", 2))
+    assert not harness.abort.install(PAIR)
+    assert harness.pg.aborted == []
+    assert harness.abort.install(NEXT)
 
 
-def test_between_rounds_nothing_is_aborted(stage: Stage) -> None:
-    stage.abort.begin_round()
-    stage.hear(notice("b", 2))
-    assert stage.pg.aborted == []
-    assert stage.told == [notice("b", 2)]
+def test_between_rounds_nothing_is_aborted(harness: Harness) -> None:
+    harness.abort.begin_round()
+    harness.hear(notice("b", 2))
+    assert harness.pg.aborted == []
+    assert harness.reported == [notice("b", 2)]
 
 
-def test_an_error_aborts_only_the_quorum_that_it_names(stage: Stage) -> None:
-    stage.abort.end(QuorumId(EPOCH, 9), "late")
-    assert stage.pg.aborted == []
-    stage.abort.end(PAIR.quorum_id, "error")
-    assert stage.pg.aborted == [PAIR.quorum_id.packed]
+def test_an_error_aborts_only_the_quorum_that_it_names(harness: Harness) -> None:
+    harness.abort.end(QuorumId(EPOCH, 9), "late")
+    assert harness.pg.aborted == []
+    harness.abort.end(PAIR.quorum_id, "error")
+    assert harness.pg.aborted == [PAIR.quorum_id.packed]
 
 
-def test_a_departure_aborts_after_a_grace_period(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
-    stage.hear(notice("b", 2, LEFT, step=0))
-    assert stage.pg.aborted == []
-    assert [delay for delay, _ in stage.later] == [DEPARTURE_GRACE_S]
+def test_a_departure_aborts_after_a_grace_period(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+    harness.hear(notice("b", 2, LEFT, step=0))
+    assert harness.pg.aborted == []
+    assert [delay for delay, _ in harness.later] == [DEPARTURE_GRACE_S]
     assert "Peer departure received: replica b, left" in caplog.text
-    stage.let_time_pass()
-    assert stage.pg.aborted == [PAIR.quorum_id.packed]
+    harness.run_scheduled_calls()
+    assert harness.pg.aborted == [PAIR.quorum_id.packed]
 
 
-def test_a_delayed_departure_abort_spares_the_next_quorum(stage: Stage) -> None:
-    stage.hear(notice("b", 2, LEFT, step=0))
-    stage.abort.begin_round()
-    stage.abort.install(NEXT)
-    stage.let_time_pass()
-    assert stage.pg.aborted == []
+def test_a_delayed_departure_abort_spares_the_next_quorum(harness: Harness) -> None:
+    harness.hear(notice("b", 2, LEFT, step=0))
+    harness.abort.begin_round()
+    harness.abort.install(NEXT)
+    harness.run_scheduled_calls()
+    assert harness.pg.aborted == []
 
 
-def test_the_departure_of_a_peer_at_a_later_step_aborts_nothing(stage: Stage) -> None:
-    stage.hear(notice("b", 2, LEFT, step=1))
-    assert stage.later == []
-    assert stage.told == [notice("b", 2, LEFT, step=1)], "but it is told"
+def test_the_departure_of_a_peer_at_a_later_step_aborts_nothing(harness: Harness) -> None:
+    harness.hear(notice("b", 2, LEFT, step=1))
+    assert harness.later == []
+    assert harness.reported == [notice("b", 2, LEFT, step=1)], "the departure is still reported"
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit])
 def test_a_callback_error_is_logged_and_later_callbacks_still_run(
-    stage: Stage, caplog: pytest.LogCaptureFixture, error: type[BaseException]
+    harness: Harness, caplog: pytest.LogCaptureFixture, error: type[BaseException]
 ) -> None:
     def broken(notice: Notice) -> None:
-        raise error("of the user's")
+        raise error("user error")
 
-    told: list[Notice] = []
-    stage.abort.on_failure(broken)
-    stage.abort.on_failure(told.append)
-    stage.hear(notice("b", 2), notice("c", 3))
-    assert told == [notice("b", 2), notice("c", 3)]
-    assert caplog.text.count(f"{error.__name__}: of the user's") == 2
+    reported: list[Notice] = []
+    harness.abort.on_failure(broken)
+    harness.abort.on_failure(reported.append)
+    harness.hear(notice("b", 2), notice("c", 3))
+    assert reported == [notice("b", 2), notice("c", 3)]
+    assert caplog.text.count(f"{error.__name__}: user error") == 2
 
 
 def test_callbacks_run_even_if_the_process_groups_abort_raises(
-    stage: Stage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(quorum_id: int) -> None:
-        raise RuntimeError("NCCL says no")
+        raise RuntimeError("NCCL abort failed")
 
-    monkeypatch.setattr(stage.pg, "abort", broken)
-    stage.hear(notice("b", 2))
-    assert stage.told == [notice("b", 2)]
-    assert "NCCL says no" in caplog.text
+    monkeypatch.setattr(harness.pg, "abort", broken)
+    harness.hear(notice("b", 2))
+    assert harness.reported == [notice("b", 2)]
+    assert "NCCL abort failed" in caplog.text
 
 
 def test_the_failures_kept_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(abort_module, "FAILURES_KEPT_MAX", 2)
-    stage = Stage()
-    stage.hear(notice("b"), notice("c"), notice("d"))
-    assert stage.abort.failures() == [notice("c"), notice("d")]
-    assert len(stage.told) == 3
+    harness = Harness()
+    harness.hear(notice("b"), notice("c"), notice("d"))
+    assert harness.abort.failures() == [notice("c"), notice("d")]
+    assert len(harness.reported) == 3
 
 
 # --- eviction of this replica -------------------------------------------------------------------------
 
 
-def test_an_eviction_aborts_the_quorum_without_calling_failure_callbacks(stage: Stage) -> None:
-    stage.abort.incarnation_over(EPOCH, life(1), STOPPED)
-    assert stage.pg.aborted == [PAIR.quorum_id.packed]
-    assert stage.told == stage.abort.failures() == [], "it is no peer"
+def test_an_eviction_aborts_the_quorum_without_calling_failure_callbacks(harness: Harness) -> None:
+    harness.abort.incarnation_over(EPOCH, life(1), STOPPED)
+    assert harness.pg.aborted == [PAIR.quorum_id.packed]
+    assert harness.reported == harness.abort.failures() == [], "an eviction is not a peer failure"
 
 
 def test_a_quorum_with_this_replicas_evicted_incarnation_is_not_installed() -> None:
-    stage = Stage()
-    stage.abort.incarnation_over(EPOCH, life(1), STOPPED)
-    assert not stage.abort.install(PAIR)
-    assert stage.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
+    harness = Harness()
+    harness.abort.incarnation_over(EPOCH, life(1), STOPPED)
+    assert not harness.abort.install(PAIR)
+    assert harness.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
 
 
 def test_a_late_eviction_of_an_earlier_incarnation_is_ignored() -> None:
     """The listener may report it long after the trainer has rejoined over its own connection."""
-    stage = Stage()
-    assert stage.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
-    stage.abort.incarnation_over(EPOCH, life(1), STOPPED)
-    assert stage.pg.aborted == []
+    harness = Harness()
+    assert harness.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
+    harness.abort.incarnation_over(EPOCH, life(1), STOPPED)
+    assert harness.pg.aborted == []
 
 
-def test_exclusion_from_a_newer_quorum_aborts_the_current_one(stage: Stage) -> None:
-    stage.abort.excluded(QuorumId(EPOCH, 1))
-    assert stage.pg.aborted == []
-    stage.abort.excluded(QuorumId(EPOCH, 2))
-    assert stage.pg.aborted == [PAIR.quorum_id.packed]
-    stage.abort.begin_round()
-    stage.abort.excluded(QuorumId(EPOCH, 3))
-    assert len(stage.pg.aborted) == 1
+def test_exclusion_from_a_newer_quorum_aborts_the_current_one(harness: Harness) -> None:
+    harness.abort.excluded(QuorumId(EPOCH, 1))
+    assert harness.pg.aborted == []
+    harness.abort.excluded(QuorumId(EPOCH, 2))
+    assert harness.pg.aborted == [PAIR.quorum_id.packed]
+    harness.abort.begin_round()
+    harness.abort.excluded(QuorumId(EPOCH, 3))
+    assert len(harness.pg.aborted) == 1

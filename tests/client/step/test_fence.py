@@ -50,7 +50,7 @@ def test_a_quorum_with_a_failed_member_is_not_installed() -> None:
     fence.receive(notice("b", 2), EPOCH, 0)
     assert not fence.install(trio())
     assert fence.current is None
-    assert fence.install(trio(2, b=5)), "a later life of the same replica"
+    assert fence.install(trio(2, b=5)), "a later incarnation of the same replica"
 
 
 def test_a_quorum_with_a_departed_member_is_not_installed() -> None:
@@ -97,7 +97,7 @@ def test_each_incarnations_failure_is_new_only_once_in_any_order() -> None:
         False,
         True,
     ]
-    assert not fence.install(trio(b=6)), "the greatest of them counts"
+    assert not fence.install(trio(b=6)), "the latest failed incarnation counts"
 
 
 def test_a_notice_repeated_in_a_later_epoch_is_not_new() -> None:
@@ -113,7 +113,7 @@ def test_a_notice_does_not_apply_to_quorums_of_a_later_lighthouse() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     assert fence.install(trio(1, LATER))
-    assert fence.receive(notice("b", 2), EPOCH, 0) == Outcome(False), "heard again, late"
+    assert fence.receive(notice("b", 2), EPOCH, 0) == Outcome(False), "a late duplicate"
 
 
 def test_a_readopted_incarnation_that_fails_again_aborts_the_quorum() -> None:
@@ -121,7 +121,7 @@ def test_a_readopted_incarnation_that_fails_again_aborts_the_quorum() -> None:
     fence.receive(notice("b", 2), EPOCH, 0)
     fence.install(trio(1, LATER))
     outcome = fence.receive(notice("b", 2), LATER, 0)
-    assert outcome == Outcome(False, trio(1, LATER).quorum_id), "told once, but ended all the same"
+    assert outcome == Outcome(False, trio(1, LATER).quorum_id), "a duplicate still aborts the quorum"
     fence.begin_round()
     assert not fence.install(trio(2, LATER))
 
@@ -130,12 +130,12 @@ def test_fencing_works_with_lower_incarnations_after_a_clock_rollback() -> None:
     """The first old member raises the lighthouse's epoch, but a new replica may have joined earlier."""
     fence = Fence()
     fence.receive(notice("b", 9), EPOCH, 0)
-    newcomer = participant("b", 1)._replace(incarnation=life(1, EPOCH - 100))
-    assert fence.install(quorum(1, participant("a", 1), newcomer, epoch=LATER))
-    ended = notice("b")._replace(incarnation=newcomer.incarnation)
+    joiner = participant("b", 1)._replace(incarnation=life(1, EPOCH - 100))
+    assert fence.install(quorum(1, participant("a", 1), joiner, epoch=LATER))
+    ended = notice("b")._replace(incarnation=joiner.incarnation)
     assert fence.receive(ended, LATER, 0).abort == quorum(1, participant("a"), epoch=LATER).quorum_id
     fence.begin_round()
-    assert not fence.install(quorum(2, participant("a", 1), newcomer, epoch=LATER))
+    assert not fence.install(quorum(2, participant("a", 1), joiner, epoch=LATER))
 
 
 def test_the_failure_history_is_bounded_and_drops_the_oldest_entry(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -40,7 +40,7 @@ OWN = {"step": 5, "batches_committed": 20, "committed_in": 9}
 STATE = {"procguard": OWN, "user": {DEFAULT_PART: {"weights": 1}}}
 
 
-class Stage:
+class Harness:
     """The ``Formation`` of replica ``a``, which has committed five steps."""
 
     def __init__(
@@ -65,24 +65,24 @@ class Stage:
             as_process_group(self.pg),
             self.transport,
             self.abort,
-            Phases(lambda phase, signs: self.phases.append(phase)),
+            Phases(lambda phase, count: self.phases.append(phase)),
             self.state,
             "10.0.0.1",
         )
 
     def run(self, *answers: Any, allow_heal: bool = True, shrink_only: bool = False) -> Round:
         self.membership.answer(*answers)
-        this = Round(Terms(allow_heal, shrink_only), MINUTE, queued=QueuedWork())
-        self.formation.run(this)
-        return this
+        round_ = Round(Terms(allow_heal, shrink_only), MINUTE, queued=QueuedWork())
+        self.formation.run(round_)
+        return round_
 
     def rounds(self) -> list[int]:
         return [asked.round for asked in self.membership.asked]
 
 
-def of(number: int, *peers: Participant, own: int = 1) -> Callable[[Participant], Quorum]:
+def quorum_with(number: int, *peers: Participant, own: int = 1) -> Callable[[Participant], Quorum]:
     """Return a function that builds a quorum of the requester and these peers."""
-    return lambda asks: quorum(number, asks._replace(incarnation=life(own)), *peers)
+    return lambda request: quorum(number, request._replace(incarnation=life(own)), *peers)
 
 
 def peer(name: str = "b", number: int = 2, step: int = 5, committed_in: int = 9) -> Participant:
@@ -90,108 +90,108 @@ def peer(name: str = "b", number: int = 2, step: int = 5, committed_in: int = 9)
 
 
 @pytest.fixture
-def stage() -> Stage:
-    return Stage()
+def harness() -> Harness:
+    return Harness()
 
 
-def test_the_request_carries_the_replicas_progress_and_addresses(stage: Stage) -> None:
-    stage.state.fail()
-    stage.state.fail()
-    stage.run(of(1), shrink_only=True)
-    (asked,) = stage.membership.asked
+def test_the_request_carries_the_replicas_progress_and_addresses(harness: Harness) -> None:
+    harness.state.fail()
+    harness.state.fail()
+    harness.run(quorum_with(1), shrink_only=True)
+    (asked,) = harness.membership.asked
     assert asked[:10] == ("a", life(1), 1, 5, 9, 1, "10.0.0.1", True, 2, b"")
-    assert asked.ranks[0] == (stage.pg.handle(), "checkpoint 1")
-    assert stage.membership.timeouts_s == [60.0]
+    assert asked.ranks[0] == (harness.pg.handle(), "checkpoint 1")
+    assert harness.membership.timeouts_s == [60.0]
 
 
-def test_the_group_is_configured_with_all_handles_in_the_order_of_ranks(stage: Stage) -> None:
-    this = stage.run(of(1, peer("b"), peer("0")))
-    assert this.quorum is not None
-    packed = this.quorum.quorum_id.packed
-    assert stage.pg.configured == [(("handle of 0", ":1", "handle of b"), 1, packed)]
-    assert this.plan is not None
-    assert not this.behind
-    assert this.error is None
+def test_the_group_is_configured_with_all_handles_in_the_order_of_ranks(harness: Harness) -> None:
+    round_ = harness.run(quorum_with(1, peer("b"), peer("0")))
+    assert round_.quorum is not None
+    packed = round_.quorum.quorum_id.packed
+    assert harness.pg.configured == [(("handle of 0", ":1", "handle of b"), 1, packed)]
+    assert round_.plan is not None
+    assert not round_.behind
+    assert round_.error is None
 
 
-def test_a_quorum_that_stays_the_same_is_not_configured_again(stage: Stage) -> None:
+def test_a_quorum_that_stays_the_same_is_not_configured_again(harness: Harness) -> None:
     for _ in range(3):
-        stage.run(of(1, peer()))
-    assert len(stage.pg.configured) == 1
-    assert stage.rounds() == [1, 2, 3]
-    stage.run(of(2, peer()))
-    assert len(stage.pg.configured) == 2
+        harness.run(quorum_with(1, peer()))
+    assert len(harness.pg.configured) == 1
+    assert harness.rounds() == [1, 2, 3]
+    harness.run(quorum_with(2, peer()))
+    assert len(harness.pg.configured) == 2
 
 
 # --- quorums that are broken before they are in use ---------------------------------------------------
 
 
-def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(stage: Stage) -> None:
-    stage.abort.peers_over(EPOCH, (notice("b", 2),))
-    this = stage.run(of(1, peer("b")), of(2))
-    assert [quorum_id for _, _, quorum_id in stage.pg.configured] == [quorum(2, peer()).quorum_id.packed]
-    assert this.error is None
-    assert stage.rounds() == [1, 2]
-    asked = stage.membership.asked
-    assert [one.commit_failures for one in asked] == [0, BROKEN_QUORUM], "so that its id is another"
+def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(harness: Harness) -> None:
+    harness.abort.peers_over(EPOCH, (notice("b", 2),))
+    round_ = harness.run(quorum_with(1, peer("b")), quorum_with(2))
+    assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [quorum(2, peer()).quorum_id.packed]
+    assert round_.error is None
+    assert harness.rounds() == [1, 2]
+    asked = harness.membership.asked
+    assert [one.commit_failures for one in asked] == [0, BROKEN_QUORUM], "this forces a new quorum ID"
     assert not any(one.gave_up_step for one in asked)
 
 
-def test_a_quorum_with_this_replicas_evicted_incarnation_is_requested_again(stage: Stage) -> None:
-    stage.abort.incarnation_over(EPOCH, life(1), STOPPED)
-    stage.run(of(1, peer()), of(2, peer(), own=7))
-    assert len(stage.pg.configured) == 1
+def test_a_quorum_with_this_replicas_evicted_incarnation_is_requested_again(harness: Harness) -> None:
+    harness.abort.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.run(quorum_with(1, peer()), quorum_with(2, peer(), own=7))
+    assert len(harness.pg.configured) == 1
 
 
-def test_an_abort_during_configure_triggers_a_new_request(stage: Stage) -> None:
-    def strike(quorum_id: int) -> None:
-        stage.pg.at_configure = lambda quorum_id: None
-        stage.abort.peers_over(EPOCH, (notice("b", 2),))
+def test_an_abort_during_configure_triggers_a_new_request(harness: Harness) -> None:
+    def inject(quorum_id: int) -> None:
+        harness.pg.at_configure = lambda quorum_id: None
+        harness.abort.peers_over(EPOCH, (notice("b", 2),))
 
-    stage.pg.at_configure = strike
-    this = stage.run(of(1, peer("b"), peer("c", 3)), of(2, peer("c", 3)))
-    assert this.error is None
-    assert [rank for _, rank, _ in stage.pg.configured] == [0]
-    assert len(stage.membership.asked) == 2
+    harness.pg.at_configure = inject
+    round_ = harness.run(quorum_with(1, peer("b"), peer("c", 3)), quorum_with(2, peer("c", 3)))
+    assert round_.error is None
+    assert [rank for _, rank, _ in harness.pg.configured] == [0]
+    assert len(harness.membership.asked) == 2
 
 
-def test_a_second_failure_in_the_aborted_quorum_does_not_affect_the_next(stage: Stage) -> None:
+def test_a_second_failure_in_the_aborted_quorum_does_not_affect_the_next(harness: Harness) -> None:
     """No quorum is in use during the request, and an abort would persist in the transport's new round."""
 
-    def strike(quorum_id: int) -> None:
-        stage.pg.at_configure = lambda quorum_id: None
-        stage.abort.peers_over(EPOCH, (notice("b", 2),))
+    def inject(quorum_id: int) -> None:
+        harness.pg.at_configure = lambda quorum_id: None
+        harness.abort.peers_over(EPOCH, (notice("b", 2),))
 
-    def second(asks: Participant) -> Quorum:
-        stage.abort.peers_over(EPOCH, (notice("c", 3),))
-        return quorum(2, asks, peer("d", 4, step=8))
+    def second(request: Participant) -> Quorum:
+        harness.abort.peers_over(EPOCH, (notice("c", 3),))
+        return quorum(2, request, peer("d", 4, step=8))
 
-    stage.pg.at_configure = strike
-    stage.transport.states["checkpoint of d"] = STATE
-    this = stage.run(of(1, peer("b"), peer("c", 3)), second)
-    assert this.state == STATE
+    harness.pg.at_configure = inject
+    harness.transport.states["checkpoint of d"] = STATE
+    round_ = harness.run(quorum_with(1, peer("b"), peer("c", 3)), second)
+    assert round_.state == STATE
 
 
-def test_a_peer_that_cannot_be_reached_fails_the_step_and_frees_the_others(stage: Stage) -> None:
+def test_a_peer_that_cannot_be_reached_fails_the_step_and_frees_the_others(harness: Harness) -> None:
     packed = quorum(1, peer()).quorum_id.packed
-    stage.pg.refusals.append(CollectiveError("nobody listens there", packed))
-    this = stage.run(of(1, peer(step=8)))
-    assert isinstance(this.error, CollectiveError)
-    assert stage.pg.aborted == [packed]
-    assert stage.transport.is_aborted
-    assert this.state is None, "nothing is fetched in a step that is over"
-    this = stage.run(of(2, peer()))
-    assert this.error is None
+    harness.pg.refusals.append(CollectiveError("connection refused", packed))
+    round_ = harness.run(quorum_with(1, peer(step=8)))
+    assert isinstance(round_.error, CollectiveError)
+    assert harness.pg.aborted == [packed]
+    assert harness.transport.is_aborted
+    assert round_.state is None, "nothing is fetched in a failed step"
+    round_ = harness.run(quorum_with(2, peer()))
+    assert round_.error is None
 
 
-def test_an_error_during_formation_aborts_the_quorum_once_it_has_formed(stage: Stage) -> None:
+def test_an_error_during_formation_aborts_the_quorum_once_it_has_formed(harness: Harness) -> None:
     """Otherwise the peers would wait in a collective that this replica never joins."""
-    this = Round(Terms(), MINUTE)
-    assert this.fail(ValueError("in the forward pass"))
-    stage.membership.answer(of(1, peer(step=8)))
-    stage.formation.run(this)
-    assert stage.pg.aborted == [quorum(1, peer()).quorum_id.packed]
-    assert this.state is None
+    round_ = Round(Terms(), MINUTE)
+    assert round_.fail(ValueError("in the forward pass"))
+    harness.membership.answer(quorum_with(1, peer(step=8)))
+    harness.formation.run(round_)
+    assert harness.pg.aborted == [quorum(1, peer()).quorum_id.packed]
+    assert round_.state is None
 
 
 # --- no quorum ----------------------------------------------------------------------------------------
@@ -200,129 +200,131 @@ def test_an_error_during_formation_aborts_the_quorum_once_it_has_formed(stage: S
 def test_a_quorum_timeout_is_retried_up_to_quorum_retries(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    stage = Stage(quorum_retries=1)
-    this = stage.run(QuorumTimeout("first"), of(1))
-    assert this.quorum is not None
+    harness = Harness(quorum_retries=1)
+    round_ = harness.run(QuorumTimeout("first"), quorum_with(1))
+    assert round_.quorum is not None
     assert "first; retrying" in caplog.text
     with pytest.raises(QuorumTimeout, match="third"):
-        stage.run(QuorumTimeout("second"), QuorumTimeout("third"))
-    assert stage.rounds() == [1, 1, 2, 2], "asked again, a round gets the answer that came too late"
+        harness.run(QuorumTimeout("second"), QuorumTimeout("third"))
+    assert harness.rounds() == [1, 1, 2, 2], "a retry keeps its round number, so it can receive a late reply"
 
 
 # --- healing ------------------------------------------------------------------------------------------
 
 
-def test_a_lagging_replica_fetches_the_latest_state(stage: Stage) -> None:
-    stage.transport.states["checkpoint of b"] = STATE
-    this = stage.run(of(1, peer(step=8)))
-    assert this.state == STATE
-    assert this.behind, "until it has loaded it"
-    assert stage.phases == [Phase.HEAL, Phase.COMPUTE]
+def test_a_lagging_replica_fetches_the_latest_state(harness: Harness) -> None:
+    harness.transport.states["checkpoint of b"] = STATE
+    round_ = harness.run(quorum_with(1, peer(step=8)))
+    assert round_.state == STATE
+    assert round_.behind, "it stays behind until the state is loaded"
+    assert harness.phases == [Phase.HEAL, Phase.COMPUTE]
 
 
-def test_an_up_to_date_replica_serves_lagging_peers(stage: Stage) -> None:
-    this = stage.run(of(1, peer(step=3), peer("c", 3)))
-    assert stage.transport.sent == [(STATE, [1], 5)]
-    assert this.state is None
-    assert not this.behind
+def test_an_up_to_date_replica_serves_lagging_peers(harness: Harness) -> None:
+    round_ = harness.run(quorum_with(1, peer(step=3), peer("c", 3)))
+    assert harness.transport.sent == [(STATE, [1], 5)]
+    assert round_.state is None
+    assert not round_.behind
 
 
-def test_without_allow_heal_nothing_is_fetched_or_served(stage: Stage) -> None:
-    this = stage.run(of(1, peer(step=8)), allow_heal=False)
-    assert this.state is None
-    assert this.behind
-    stage.run(of(2, peer(step=3)), allow_heal=False)
-    assert stage.transport.sent == []
+def test_without_allow_heal_nothing_is_fetched_or_served(harness: Harness) -> None:
+    round_ = harness.run(quorum_with(1, peer(step=8)), allow_heal=False)
+    assert round_.state is None
+    assert round_.behind
+    harness.run(quorum_with(2, peer(step=3)), allow_heal=False)
+    assert harness.transport.sent == []
 
 
 def test_a_failed_fetch_leaves_the_replica_behind_without_failing_the_step(
-    stage: Stage, caplog: pytest.LogCaptureFixture
+    harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    this = stage.run(of(1, peer(step=8)))
-    assert this.behind
-    assert this.error is None
-    assert stage.pg.aborted == []
+    round_ = harness.run(quorum_with(1, peer(step=8)))
+    assert round_.behind
+    assert round_.error is None
+    assert harness.pg.aborted == []
     assert "from b" in caplog.text and "the source does not answer" in caplog.text
 
 
-def test_a_failure_of_the_source_aborts_the_fetch(stage: Stage) -> None:
-    stage.transport.states["checkpoint of b"] = STATE
-    stage.transport.at_fetch = lambda: stage.abort.peers_over(EPOCH, (notice("b", 2),))
-    assert stage.run(of(1, peer(step=8))).state is None
+def test_a_failure_of_the_source_aborts_the_fetch(harness: Harness) -> None:
+    harness.transport.states["checkpoint of b"] = STATE
+    harness.transport.at_fetch = lambda: harness.abort.peers_over(EPOCH, (notice("b", 2),))
+    assert harness.run(quorum_with(1, peer(step=8))).state is None
 
 
-def test_a_peer_failure_just_before_serving_does_not_fail_the_round(stage: Stage) -> None:
-    stage.transport.at_send = lambda: stage.abort.peers_over(EPOCH, (notice("b", 2),))
-    this = stage.run(of(1, peer(step=3)))
-    assert this.error is None
-    assert stage.transport.sent == []
+def test_a_peer_failure_just_before_serving_does_not_fail_the_round(harness: Harness) -> None:
+    harness.transport.at_send = lambda: harness.abort.peers_over(EPOCH, (notice("b", 2),))
+    round_ = harness.run(quorum_with(1, peer(step=3)))
+    assert round_.error is None
+    assert harness.transport.sent == []
 
 
-@pytest.mark.parametrize("error", [UnsupportedState("at model.hook: a function"), KeyError("of the user's")])
-def test_an_error_in_state_dict_is_raised_and_aborts_the_quorum(stage: Stage, error: Exception) -> None:
+@pytest.mark.parametrize("error", [UnsupportedState("at model.hook: a function"), KeyError("user error")])
+def test_an_error_in_state_dict_is_raised_and_aborts_the_quorum(harness: Harness, error: Exception) -> None:
     def broken() -> Any:
         raise error
 
-    stage.state.register(DEFAULT_PART, lambda part: None, broken)
+    harness.state.register(DEFAULT_PART, lambda part: None, broken)
     with pytest.raises(type(error)):
-        stage.run(of(1, peer(step=3)))
-    assert stage.pg.aborted == [quorum(1, peer()).quorum_id.packed], "nobody waits for its collectives"
-    assert stage.transport.is_aborted, "nor for its state"
+        harness.run(quorum_with(1, peer(step=3)))
+    assert harness.pg.aborted == [quorum(1, peer()).quorum_id.packed], (
+        "peers must not wait for its collectives"
+    )
+    assert harness.transport.is_aborted, "peers must not wait for its state"
 
 
 def test_an_unreadable_state_is_not_served_and_the_step_continues(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    stage = Stage(timeout=timedelta(milliseconds=2))
-    stage.state.disallow_read()
-    this = stage.run(of(1, peer(step=3)))
-    assert this.error is None
-    assert stage.transport.sent == []
-    assert stage.pg.aborted == []
+    harness = Harness(timeout=timedelta(milliseconds=2))
+    harness.state.disallow_read()
+    round_ = harness.run(quorum_with(1, peer(step=3)))
+    assert round_.error is None
+    assert harness.transport.sent == []
+    assert harness.pg.aborted == []
     assert "did not allow the state to be read for 0.001 s" in caplog.text
 
 
-def test_transfers_time_out_after_half_the_collective_timeout(stage: Stage) -> None:
+def test_transfers_time_out_after_half_the_collective_timeout(harness: Harness) -> None:
     """The peers can then finish their collective, and the step continues without the joining replica."""
-    stage.run(of(1, peer(step=8)))
-    stage.run(of(2, peer(step=3)))
-    assert stage.transport.silences == [MINUTE / 2, MINUTE / 2]
+    harness.run(quorum_with(1, peer(step=8)))
+    harness.run(quorum_with(2, peer(step=3)))
+    assert harness.transport.silences == [MINUTE / 2, MINUTE / 2]
 
 
-def test_before_the_first_step_all_replicas_load_one_state(stage: Stage) -> None:
-    stage.state.progress = Progress()
-    stage.run(of(1, peer(step=0, committed_in=0)))
-    assert [(ranks, step) for _, ranks, step in stage.transport.sent] == [([1], 0)]
-    alone = Stage(init_sync=False)
+def test_before_the_first_step_all_replicas_load_one_state(harness: Harness) -> None:
+    harness.state.progress = Progress()
+    harness.run(quorum_with(1, peer(step=0, committed_in=0)))
+    assert [(ranks, step) for _, ranks, step in harness.transport.sent] == [([1], 0)]
+    alone = Harness(init_sync=False)
     alone.state.progress = Progress()
-    alone.run(of(1, peer(step=0, committed_in=0)))
+    alone.run(quorum_with(1, peer(step=0, committed_in=0)))
     assert alone.transport.sent == []
 
 
-def test_without_allow_heal_replicas_start_with_their_own_state(stage: Stage) -> None:
-    stage.state.progress = Progress()
-    this = stage.run(of(1, peer("0", step=0, committed_in=0)), allow_heal=False)
-    assert this.plan is not None
-    assert this.plan.contributors == (0, 1)
-    assert not this.behind
+def test_without_allow_heal_replicas_start_with_their_own_state(harness: Harness) -> None:
+    harness.state.progress = Progress()
+    round_ = harness.run(quorum_with(1, peer("0", step=0, committed_in=0)), allow_heal=False)
+    assert round_.plan is not None
+    assert round_.plan.contributors == (0, 1)
+    assert not round_.behind
 
 
 # --- a round ------------------------------------------------------------------------------------------
 
 
 def test_a_round_keeps_its_first_error() -> None:
-    this = Round(Terms(), MINUTE)
+    round_ = Round(Terms(), MINUTE)
     first = CheckpointError("first")
-    assert this.fail(first)
-    assert not this.fail(CheckpointError("second"))
-    assert this.conclude() is first
+    assert round_.fail(first)
+    assert not round_.fail(CheckpointError("second"))
+    assert round_.conclude() is first
 
 
 def test_a_concluded_round_ignores_later_errors() -> None:
-    this = Round(Terms(), MINUTE)
-    assert this.conclude() is None
-    assert not this.fail(CheckpointError("late"))
-    assert this.error is None
+    round_ = Round(Terms(), MINUTE)
+    assert round_.conclude() is None
+    assert not round_.fail(CheckpointError("late"))
+    assert round_.error is None
 
 
 # --- one of several ranks -----------------------------------------------------------------------------
@@ -336,23 +338,23 @@ def ranked(entry: Participant, size: int = 2) -> Participant:
     return entry._replace(world_size=size, ranks=tuple(ranks))
 
 
-def of_groups(number: int, *peers: Participant, **own: Any) -> Callable[[Participant], Quorum]:
+def quorum_of_groups(number: int, *peers: Participant, **own: Any) -> Callable[[Participant], Quorum]:
     """Return a function that builds a quorum of two-rank groups. ``own`` overrides the requester's fields."""
 
-    def formed(asks: Participant) -> Quorum:
-        ours = ranked(asks._replace(incarnation=life(1), **own))
+    def formed(request: Participant) -> Quorum:
+        ours = ranked(request._replace(incarnation=life(1), **own))
         return quorum(number, ours, *map(ranked, peers))
 
     return formed
 
 
 @pytest.fixture
-def rank_1() -> Stage:
-    return Stage(membership=FakeMembership(group_rank=1, group_world_size=2))
+def rank_1() -> Harness:
+    return Harness(membership=FakeMembership(group_rank=1, group_world_size=2))
 
 
-def test_a_rank_connects_to_the_same_rank_of_other_groups(rank_1: Stage) -> None:
-    rank_1.run(of_groups(1, peer("b")))
+def test_a_rank_connects_to_the_same_rank_of_other_groups(rank_1: Harness) -> None:
+    rank_1.run(quorum_of_groups(1, peer("b")))
     (asked,) = rank_1.membership.asked
     assert (asked.world_size, len(asked.ranks)) == (2, 1)
     handles, me, _ = rank_1.pg.configured[0]
@@ -360,38 +362,38 @@ def test_a_rank_connects_to_the_same_rank_of_other_groups(rank_1: Stage) -> None
     assert me == 0
 
 
-def test_a_rank_heals_from_the_same_rank_of_another_group(rank_1: Stage) -> None:
+def test_a_rank_heals_from_the_same_rank_of_another_group(rank_1: Harness) -> None:
     rank_1.transport.states["checkpoint of b/1"] = STATE
-    this = rank_1.run(of_groups(1, peer(step=8)))
-    assert this.state == STATE
+    round_ = rank_1.run(quorum_of_groups(1, peer(step=8)))
+    assert round_.state == STATE
 
 
-def test_a_rank_that_is_ahead_of_its_group_heals_with_it(rank_1: Stage) -> None:
+def test_a_rank_that_is_ahead_of_its_group_heals_with_it(rank_1: Harness) -> None:
     rank_1.transport.states["checkpoint of b/1"] = STATE
-    this = rank_1.run(of_groups(1, peer(step=5), step=4))
-    assert this.behind
-    assert this.state == STATE
+    round_ = rank_1.run(quorum_of_groups(1, peer(step=5), step=4))
+    assert round_.behind
+    assert round_.state == STATE
 
 
-def test_ranks_at_different_steps_without_a_heal_source_raise(rank_1: Stage) -> None:
+def test_ranks_at_different_steps_without_a_heal_source_raise(rank_1: Harness) -> None:
     with pytest.raises(
         ProcGuardError, match="rank 1 of replica a is at step 5, another rank of it at step 4"
     ):
-        rank_1.run(of_groups(1, peer(step=4), step=4))
+        rank_1.run(quorum_of_groups(1, peer(step=4), step=4))
 
 
-def test_groups_of_different_sizes_cannot_train_together(rank_1: Stage) -> None:
-    def formed(asks: Participant) -> Quorum:
-        return quorum(1, ranked(asks._replace(incarnation=life(1))), ranked(peer("b"), size=4))
+def test_groups_of_different_sizes_cannot_train_together(rank_1: Harness) -> None:
+    def formed(request: Participant) -> Quorum:
+        return quorum(1, ranked(request._replace(incarnation=life(1))), ranked(peer("b"), size=4))
 
     with pytest.raises(UsageError, match="replica b has 4 ranks, replica a has 2: give all replica groups"):
         rank_1.run(formed)
 
 
-def test_a_rank_fails_the_step_instead_of_requesting_another_quorum(rank_1: Stage) -> None:
+def test_a_rank_fails_the_step_instead_of_requesting_another_quorum(rank_1: Harness) -> None:
     rank_1.abort.peers_over(EPOCH, (notice("b", 2),))
-    this = rank_1.run(of_groups(1, peer("b")))
+    round_ = rank_1.run(quorum_of_groups(1, peer("b")))
     assert rank_1.rounds() == [1]
-    assert isinstance(this.error, CollectiveError)
-    assert this.plan is not None
+    assert isinstance(round_.error, CollectiveError)
+    assert round_.plan is not None
     assert not rank_1.pg.configured

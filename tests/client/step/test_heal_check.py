@@ -8,42 +8,48 @@ from procguard.wire.divergence import StateSum, divergence_among, with_sum
 from tests.client.fakes import participant, quorum
 
 
-def saying(name, digest, healed_at, step=10):
+def with_digest(name, digest, healed_at, step=10):
     return participant(name, step=step, data=with_sum(b"", StateSum(True, (digest,), healed_at)))
 
 
-def stances(name, members, is_loaded=False):
+def comparisons(name, members, is_loaded=False):
     """Return the comparisons after a quorum at step 10, in a job with 20 steps per epoch."""
     step, formed = 10, quorum(1, *members)
     check, plan = HealCheck(lambda: step // 20), recovery_plan(formed, name, 0, True)
     if is_loaded:
         check.state_loaded()
-        assert check.stance(step) == (True, 10)
+        assert check.comparison(step) == (True, 10)
     check.observe(formed, plan, has_healed=plan.is_behind)
     found = {}
     for step in range(11, 70):
-        if stance := check.stance(step):
-            found[step] = stance.healed_at
+        if comparison := check.comparison(step):
+            found[step] = comparison.healed_at
     return found
 
 
 def test_all_members_compare_after_a_heal_and_at_the_next_epoch():
     members = [participant("a", step=10), participant("b")]
-    assert stances("a", members) == dict.fromkeys([11, 12, 20, 21], 0)
-    assert stances("b", members) == dict.fromkeys([11, 12, 20, 21], 10)
+    assert comparisons("a", members) == dict.fromkeys([11, 12, 20, 21], 0)
+    assert comparisons("b", members) == dict.fromkeys([11, 12, 20, 21], 10)
 
 
 def test_a_resumed_replica_triggers_comparisons_on_its_peers():
-    members = [participant("a", step=10), saying("b", 1, healed_at=10)]
-    assert stances("a", members).keys() == stances("b", members, is_loaded=True).keys() == {11, 12, 20, 21}
-    assert not stances("a", [participant("a", step=10), participant("b", step=10)])
+    members = [participant("a", step=10), with_digest("b", 1, healed_at=10)]
+    assert (
+        comparisons("a", members).keys()
+        == comparisons("b", members, is_loaded=True).keys()
+        == {11, 12, 20, 21}
+    )
+    assert not comparisons("a", [participant("a", step=10), participant("b", step=10)])
 
 
 def test_healed_replicas_are_the_suspects_even_as_a_majority():
-    members = [saying("a", 1, 8), saying("b", 1, 8), saying("c", 2, 0)]
+    members = [with_digest("a", 1, 8), with_digest("b", 1, 8), with_digest("c", 2, 0)]
     assert divergence_among(members).healing == ("a", "b")
     assert divergence_among(members[1:]).healing == ("b",)
 
 
 def test_the_majority_is_the_reference_if_replicas_that_never_healed_differ():
-    assert divergence_among([saying("a", 2, 0), saying("b", 1, 0), saying("c", 1, 8)]).healing == ("a",)
+    assert divergence_among(
+        [with_digest("a", 2, 0), with_digest("b", 1, 0), with_digest("c", 1, 8)]
+    ).healing == ("a",)

@@ -14,8 +14,8 @@ class Status:
     def __init__(self) -> None:
         self.shown: list[tuple[Phase, int]] = []
 
-    def __call__(self, phase: Phase, signs: int) -> None:
-        self.shown.append((phase, signs))
+    def __call__(self, phase: Phase, count: int) -> None:
+        self.shown.append((phase, count))
 
     @property
     def phase(self) -> Phase:
@@ -43,7 +43,7 @@ def test_a_phase_is_reported_for_the_duration_of_its_block(
 ) -> None:
     with phases.during(phase):
         phases.progressed()
-    assert status.shown == [(phase, 1), (phase, 2), (COMPUTE, 3)], "each a sign of progress"
+    assert status.shown == [(phase, 1), (phase, 2), (COMPUTE, 3)], "each change counts as progress"
 
 
 def test_an_exception_ends_the_phase(phases: Phases, status: Status) -> None:

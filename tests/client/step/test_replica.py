@@ -88,8 +88,8 @@ class Stage:
         )
         if step:
             self.replica.load_state_dict({"step": step, "batches_committed": 2 * step, "committed_in": 1})
-        self.told: list[Notice] = []
-        self.replica.on_failure(self.told.append)
+        self.reported: list[Notice] = []
+        self.replica.on_failure(self.reported.append)
 
     def _join(self, observer: Any) -> Any:
         self.observer = observer
@@ -133,14 +133,14 @@ def no_thread_is_left() -> Iterator[None]:
 
 def of(number: int, *peers: Participant, own: int = 1) -> Callable[[Participant], Quorum]:
     """Return a function that builds a quorum of the requester and these peers."""
-    return lambda asks: quorum(number, asks._replace(incarnation=life(own)), *peers)
+    return lambda request: quorum(number, request._replace(incarnation=life(own)), *peers)
 
 
 def peer(name: str = "b", number: int = 2, step: int = 0, committed_in: int = 0) -> Participant:
     return participant(name, number, step=step, committed_in=committed_in)
 
 
-def alike(*names: str, step: int = 5) -> list[Participant]:
+def synced_peers(*names: str, step: int = 5) -> list[Participant]:
     """Return peers with the same progress as ``Stage(step)``."""
     return [peer(name, ord(name) - ord("a") + 1, step, 1) for name in names]
 
@@ -150,24 +150,19 @@ def packed(number: int) -> int:
 
 
 @pytest.fixture
-def stage() -> Stage:
+def harness() -> Stage:
     """Return a replica that has committed five steps."""
     return Stage(5)
-
-
-@pytest.fixture
-def beginning() -> Stage:
-    return Stage()
 
 
 # --- commit -------------------------------------------------------------------------------------------
 
 
-def test_a_step_with_completed_collectives_commits(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_a_step_with_completed_collectives_commits(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     gradient = np.array([3.0, 1.0])
     work = replica.allreduce(gradient)
-    stage.pg.complete(add=1.0)
+    harness.pg.complete(add=1.0)
     assert work.wait()
     assert gradient.tolist() == [2.0, 1.0], "averaged over two"
     assert replica.should_commit()
@@ -175,137 +170,139 @@ def test_a_step_with_completed_collectives_commits(stage: Stage) -> None:
     assert replica.batches_committed() == 12
     assert replica.state_dict() == {"step": 6, "batches_committed": 12, "committed_in": packed(1)}
     assert replica.errored() is None
-    assert stage.membership.status["step"] == 6
+    assert harness.membership.status["step"] == 6
 
 
-def test_a_step_without_collectives_commits(stage: Stage) -> None:
-    assert stage.start(of(1)).should_commit()
+def test_a_step_without_collectives_commits(harness: Stage) -> None:
+    assert harness.start(of(1)).should_commit()
 
 
-def test_should_commit_waits_for_what_is_still_in_flight(stage: Stage) -> None:
-    stage.pg.others_are_at_work = True
-    replica = stage.start(of(1, *alike("b")))
+def test_should_commit_waits_for_what_is_still_in_flight(harness: Stage) -> None:
+    harness.pg.others_are_at_work = True
+    replica = harness.start(of(1, *synced_peers("b")))
     replica.allreduce(np.ones(2))
-    threading.Thread(target=stage.pg.complete).start()
+    threading.Thread(target=harness.pg.complete).start()
     assert replica.should_commit()
 
 
-def test_a_collective_timeout_fails_the_step_and_aborts_the_quorum(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_a_collective_timeout_fails_the_step_and_aborts_the_quorum(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     replica.allreduce(np.ones(2))
     assert not replica.should_commit(timedelta(milliseconds=1))
     assert isinstance(replica.errored(), CollectiveTimeout)
-    assert stage.pg.aborted == [packed(1)]
+    assert harness.pg.aborted == [packed(1)]
 
 
 def test_no_step_commits_below_min_replica_size() -> None:
-    stage = Stage(5, min_replica_size=2)
-    assert not stage.start(of(1)).should_commit()
-    assert stage.start(of(2, *alike("b"))).should_commit()
+    harness = Stage(5, min_replica_size=2)
+    assert not harness.start(of(1)).should_commit()
+    assert harness.start(of(2, *synced_peers("b"))).should_commit()
 
 
-def test_failures_are_counted_until_a_step_commits(stage: Stage) -> None:
+def test_failures_are_counted_until_a_step_commits(harness: Stage) -> None:
     for _ in range(2):
-        replica = stage.start(of(1, *alike("b")))
+        replica = harness.start(of(1, *synced_peers("b")))
         replica.report_error(ValueError("bad batch"))
         assert not replica.should_commit()
-    stage.start(of(2)).should_commit()
-    stage.start(of(3))
-    assert [asked.commit_failures for asked in stage.membership.asked] == [0, 1, 2, 0]
-    assert [asked.step for asked in stage.membership.asked] == [5, 5, 5, 6]
+    harness.start(of(2)).should_commit()
+    harness.start(of(3))
+    assert [asked.commit_failures for asked in harness.membership.asked] == [0, 1, 2, 0]
+    assert [asked.step for asked in harness.membership.asked] == [5, 5, 5, 6]
 
 
 def test_exceeding_max_retries_raises_with_the_last_error() -> None:
-    stage = Stage(5, max_retries=1)
-    stage.start(of(1)).report_error(ValueError("bad batch"))
-    assert not stage.replica.should_commit()
-    stage.start(of(2)).report_error(ValueError("bad batch"))
+    harness = Stage(5, max_retries=1)
+    harness.start(of(1)).report_error(ValueError("bad batch"))
+    assert not harness.replica.should_commit()
+    harness.start(of(2)).report_error(ValueError("bad batch"))
     with pytest.raises(ProcGuardError, match=r"2 steps in a row .* max_retries=1 .* error was: bad batch"):
-        stage.replica.should_commit()
-    assert stage.start(of(3)).should_commit(), "a caller that goes on may"
+        harness.replica.should_commit()
+    assert harness.start(of(3)).should_commit(), "the caller may continue after the error"
 
 
-def test_is_in_step_and_steps_begun_track_the_step(stage: Stage) -> None:
-    assert (stage.replica.is_in_step(), stage.replica.steps_begun()) == (False, 0)
-    replica = stage.start(of(1, *alike("b")))
+def test_is_in_step_and_steps_begun_track_the_step(harness: Stage) -> None:
+    assert (harness.replica.is_in_step(), harness.replica.steps_begun()) == (False, 0)
+    replica = harness.start(of(1, *synced_peers("b")))
     assert (replica.is_in_step(), replica.steps_begun()) == (True, 1)
     replica.should_commit()
     assert (replica.is_in_step(), replica.steps_begun()) == (False, 1)
 
 
-def test_an_abandoned_step_counts_as_failed(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b", step=3)))
-    assert stage.transport.is_serving
-    stage.start(of(2))
-    assert not stage.transport.is_serving, "the state may change from here on"
-    assert [asked.commit_failures for asked in stage.membership.asked] == [0, 1]
-    assert stage.pg.aborted == [packed(1)], "peers may wait for us in it"
+def test_an_abandoned_step_counts_as_failed(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b", step=3)))
+    assert harness.transport.is_serving
+    harness.start(of(2))
+    assert not harness.transport.is_serving, "the state may change from now on"
+    assert [asked.commit_failures for asked in harness.membership.asked] == [0, 1]
+    assert harness.pg.aborted == [packed(1)], "peers may be waiting in that quorum"
     assert replica.should_commit()
 
 
-def test_the_state_is_no_longer_served_when_should_commit_returns(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b", step=3)))
-    assert stage.transport.is_serving
+def test_the_state_is_no_longer_served_when_should_commit_returns(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b", step=3)))
+    assert harness.transport.is_serving
     replica.should_commit()
-    assert not stage.transport.is_serving
+    assert not harness.transport.is_serving
 
 
 # --- errors -------------------------------------------------------------------------------------------
 
 
-def test_a_failed_collective_fails_the_step_without_raising_or_changing_buffers(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_a_failed_collective_fails_the_step_without_raising_or_changing_buffers(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     gradient = np.array([3.0])
     work = replica.allreduce(gradient)
-    stage.pg.works[0].fail(CollectiveError("connection reset", packed(1)))
+    harness.pg.works[0].fail(CollectiveError("connection reset", packed(1)))
     assert work.wait()
     assert gradient.tolist() == [3.0]
-    assert stage.pg.aborted == [packed(1)], "whoever waits for us is freed"
-    assert replica.allreduce(gradient).wait(), "the rest of the step is not even tried"
-    assert len(stage.pg.works) == 1
+    assert harness.pg.aborted == [packed(1)], "waiting peers are unblocked"
+    assert replica.allreduce(gradient).wait(), "later collectives of the step are skipped"
+    assert len(harness.pg.works) == 1
     assert not replica.should_commit()
 
 
 def test_a_collective_error_from_allreduce_fails_the_step(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    harness: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replica = stage.start(of(1, *alike("b")))
+    replica = harness.start(of(1, *synced_peers("b")))
 
     def refuse(buffers: Any, op: str) -> None:
         raise CollectiveError("not connected", packed(1))
 
-    monkeypatch.setattr(stage.pg, "allreduce", refuse)
+    monkeypatch.setattr(harness.pg, "allreduce", refuse)
     assert replica.allreduce(np.ones(1)).wait()
     assert not replica.should_commit()
 
 
-def test_a_backend_error_from_allreduce_fails_the_step(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    def break_down(buffers: Any, op: str) -> None:
-        raise RuntimeError("of the backend's own")
+def test_a_backend_error_from_allreduce_fails_the_step(
+    harness: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def raise_error(buffers: Any, op: str) -> None:
+        raise RuntimeError("backend error")
 
-    replica = stage.start(of(1, *alike("b")))
-    monkeypatch.setattr(stage.pg, "allreduce", break_down)
+    replica = harness.start(of(1, *synced_peers("b")))
+    monkeypatch.setattr(harness.pg, "allreduce", raise_error)
     assert replica.allreduce(np.ones(1)).wait()
-    assert stage.pg.aborted == [packed(1)], "whoever waits for us is freed"
+    assert harness.pg.aborted == [packed(1)], "waiting peers are unblocked"
     assert not replica.should_commit()
 
 
 def test_an_unsupported_buffer_raises_and_fails_the_step(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    harness: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(buffers: Any, op: str) -> None:
         raise UsageError("int8 cannot be reduced")
 
-    replica = stage.start(of(1, *alike("b")))
-    monkeypatch.setattr(stage.pg, "allreduce", refuse)
+    replica = harness.start(of(1, *synced_peers("b")))
+    monkeypatch.setattr(harness.pg, "allreduce", refuse)
     with pytest.raises(UsageError, match="int8"):
         replica.allreduce(np.ones(1, np.int8))
-    assert stage.pg.aborted == [packed(1)]
+    assert harness.pg.aborted == [packed(1)]
     assert not replica.should_commit()
 
 
-def test_read_only_buffers_fail_the_step_of_a_healing_replica(stage: Stage) -> None:
-    replica = stage.start(of(1, peer("b", 2, 7, 7)))
+def test_read_only_buffers_fail_the_step_of_a_healing_replica(harness: Stage) -> None:
+    replica = harness.start(of(1, peer("b", 2, 7, 7)))
     read_only = np.ones(1)
     read_only.flags.writeable = False
     assert replica.allreduce(read_only).wait()
@@ -313,83 +310,83 @@ def test_read_only_buffers_fail_the_step_of_a_healing_replica(stage: Stage) -> N
 
 
 @pytest.mark.parametrize("timeout", [5, timedelta(0), timedelta(-1)])
-def test_an_invalid_timeout_is_rejected_without_side_effects(stage: Stage, timeout: Any) -> None:
+def test_an_invalid_timeout_is_rejected_without_side_effects(harness: Stage, timeout: Any) -> None:
     with pytest.raises(UsageError, match=r"timeout is .*timedelta"):
-        stage.replica.start_quorum(timeout=timeout)
-    replica = stage.start(of(1))
+        harness.replica.start_quorum(timeout=timeout)
+    replica = harness.start(of(1))
     for call in (replica.should_commit, lambda timeout: replica.wrap_future(Future(), 0, timeout)):
         with pytest.raises(UsageError, match=r"timeout is .*timedelta"):
             call(timeout)
     assert replica.should_commit()
 
 
-def test_an_error_of_an_old_quorum_changes_nothing(stage: Stage) -> None:
-    stage.start(of(1, *alike("b"))).should_commit()
-    replica = stage.start(of(2, *alike("c")))
-    replica.report_error(CollectiveError("of the step before", packed(1)))
+def test_an_error_of_an_old_quorum_changes_nothing(harness: Stage) -> None:
+    harness.start(of(1, *synced_peers("b"))).should_commit()
+    replica = harness.start(of(2, *synced_peers("c")))
+    replica.report_error(CollectiveError("from the previous step", packed(1)))
     assert replica.errored() is None
     assert replica.should_commit()
 
 
-def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(stage: Stage) -> None:
+def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(harness: Stage) -> None:
     """The old quorum's collectives fail during ``configure``, before the next quorum is in use."""
-    replica = stage.start(of(1, *alike("b")))
+    replica = harness.start(of(1, *synced_peers("b")))
     late = replica.allreduce(np.ones(1))
 
-    def strike(quorum_id: int) -> None:
-        stage.pg.abort(packed(1))
+    def inject(quorum_id: int) -> None:
+        harness.pg.abort(packed(1))
         replica.report_error(CollectiveAborted("quorum 1 ended", packed(1)))
 
-    stage.pg.at_configure = strike
-    stage.start(of(2, *alike("c")))
+    harness.pg.at_configure = inject
+    harness.start(of(2, *synced_peers("c")))
     assert late.get_future().done()
     assert replica.errored() is None
     assert replica.should_commit()
 
 
-def test_late_work_of_an_old_step_fails_that_step_only(stage: Stage) -> None:
+def test_late_work_of_an_old_step_fails_that_step_only(harness: Stage) -> None:
     """Backend errors carry no quorum ID, so they belong to the step that started the work."""
-    replica = stage.start(of(1, *alike("b")))
+    replica = harness.start(of(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
-    stage.start(of(1, *alike("b")))
-    stage.pg.works[0].fail(RuntimeError("NCCL"))
+    harness.start(of(1, *synced_peers("b")))
+    harness.pg.works[0].fail(RuntimeError("NCCL"))
     assert replica.errored() is None
 
 
-def test_an_error_reported_from_another_thread_unblocks_the_training_loop(stage: Stage) -> None:
-    stage.pg.others_are_at_work = True
-    replica = stage.start(of(1, *alike("b")))
+def test_an_error_reported_from_another_thread_unblocks_the_training_loop(harness: Stage) -> None:
+    harness.pg.others_are_at_work = True
+    replica = harness.start(of(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
     reporter = threading.Thread(target=lambda: replica.report_error(ValueError("from the data loader")))
     reporter.start()
     assert work.wait()
     reporter.join()
-    assert str(replica.errored()) == "from the data loader", "the first one stays"
+    assert str(replica.errored()) == "from the data loader", "the first error is kept"
     assert not replica.should_commit()
 
 
-def test_an_error_before_the_quorum_forms_fails_the_step_and_aborts_the_quorum(stage: Stage) -> None:
-    replica = stage.replica
+def test_an_error_before_the_quorum_forms_fails_the_step_and_aborts_the_quorum(harness: Stage) -> None:
+    replica = harness.replica
     replica.start_quorum()
     replica.report_error(ValueError("in the forward pass"))
-    stage.membership.answer(of(1, *alike("b")))
+    harness.membership.answer(of(1, *synced_peers("b")))
     assert replica.allreduce(np.ones(1)).wait()
-    assert stage.pg.works == []
+    assert harness.pg.works == []
     assert not replica.should_commit()
-    assert stage.pg.aborted == [packed(1)]
+    assert harness.pg.aborted == [packed(1)]
 
 
-def test_an_error_reported_outside_a_step_is_ignored(stage: Stage) -> None:
-    stage.replica.report_error(ValueError("early"))
-    replica = stage.start(of(1))
+def test_an_error_reported_outside_a_step_is_ignored(harness: Stage) -> None:
+    harness.replica.report_error(ValueError("early"))
+    replica = harness.start(of(1))
     assert replica.should_commit()
     replica.report_error(ValueError("late"))
     assert replica.errored() is None
-    assert stage.start(of(1)).should_commit()
+    assert harness.start(of(1)).should_commit()
 
 
-def test_a_wrapped_future_returns_its_default_instead_of_raising(stage: Stage) -> None:
-    replica = stage.start(of(1))
+def test_a_wrapped_future_returns_its_default_instead_of_raising(harness: Stage) -> None:
+    replica = harness.start(of(1))
     good, bad, cancelled = Future[int](), Future[int](), Future[int]()
     wrapped = [replica.wrap_future(future, -1) for future in (good, bad, cancelled)]
     good.set_result(3)
@@ -401,71 +398,71 @@ def test_a_wrapped_future_returns_its_default_instead_of_raising(stage: Stage) -
     assert not replica.should_commit()
 
 
-def test_should_commit_waits_for_the_users_future(stage: Stage) -> None:
-    replica, future = stage.start(of(1)), Future[int]()
+def test_should_commit_waits_for_the_users_future(harness: Stage) -> None:
+    replica, future = harness.start(of(1)), Future[int]()
     replica.wrap_future(future, -1)
     threading.Thread(target=future.set_exception, args=(ValueError("lost"),)).start()
     assert not replica.should_commit()
     assert str(replica.errored()) == "lost"
 
 
-def test_a_wrapped_future_that_times_out_fails_the_step(stage: Stage) -> None:
-    replica, future = stage.start(of(1)), Future[int]()
+def test_a_wrapped_future_that_times_out_fails_the_step(harness: Stage) -> None:
+    replica, future = harness.start(of(1)), Future[int]()
     wrapped = replica.wrap_future(future, -1, timedelta(milliseconds=1))
     assert wrapped.result() == -1
     assert "no result after 0.001 s" in str(replica.errored())
     assert not replica.should_commit()
 
 
-def test_a_future_wrapped_in_an_earlier_step_does_not_fail_this_one(stage: Stage) -> None:
+def test_a_future_wrapped_in_an_earlier_step_does_not_fail_this_one(harness: Stage) -> None:
     future = Future[int]()
-    wrapped = stage.start(of(1)).wrap_future(future, -1, timedelta(milliseconds=1))
-    assert not stage.replica.should_commit()
-    replica = stage.start(of(1))
+    wrapped = harness.start(of(1)).wrap_future(future, -1, timedelta(milliseconds=1))
+    assert not harness.replica.should_commit()
+    replica = harness.start(of(1))
     future.set_exception(ValueError("late"))
     assert wrapped.result(0) == -1
     assert replica.should_commit()
 
 
-def test_step_methods_raise_outside_a_step(stage: Stage) -> None:
-    replica = stage.replica
+def test_step_methods_raise_outside_a_step(harness: Stage) -> None:
+    replica = harness.replica
     for call in (replica.wait_quorum, replica.should_commit, lambda: replica.allreduce([])):
         with pytest.raises(UsageError, match="call start_quorum first"):
             call()
-    stage.start(of(1)).should_commit()
+    harness.start(of(1)).should_commit()
     for call in (replica.should_commit, lambda: replica.allreduce([])):
         with pytest.raises(UsageError, match="start_quorum"):
             call()
-    assert replica.num_participants() == 1, "facts may be asked for"
+    assert replica.num_participants() == 1, "queries still work"
 
 
 # --- failures of peers --------------------------------------------------------------------------------
 
 
-def test_a_peer_failure_after_the_last_collective_does_not_fail_the_step(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_a_peer_failure_after_the_last_collective_does_not_fail_the_step(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
-    stage.pg.complete()
-    stage.hear(notice("b", 2))
+    harness.pg.complete()
+    harness.hear(notice("b", 2))
     assert work.wait()
-    assert stage.pg.aborted == [packed(1)]
+    assert harness.pg.aborted == [packed(1)]
     assert replica.should_commit()
 
 
-def test_a_peer_failure_aborts_a_pending_collective_and_fails_the_step(stage: Stage) -> None:
-    stage.pg.others_are_at_work = True
-    replica = stage.start(of(1, *alike("b")))
+def test_a_peer_failure_aborts_a_pending_collective_and_fails_the_step(harness: Stage) -> None:
+    harness.pg.others_are_at_work = True
+    replica = harness.start(of(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
-    threading.Thread(target=lambda: stage.hear(notice("b", 2))).start()
+    threading.Thread(target=lambda: harness.hear(notice("b", 2))).start()
     assert work.wait()
     assert isinstance(replica.errored(), CollectiveAborted)
     assert not replica.should_commit()
-    assert stage.start(of(2)).should_commit()
+    assert harness.start(of(2)).should_commit()
 
 
-def test_an_abort_also_fails_later_collectives(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
-    stage.hear(notice("b", 2))
+def test_an_abort_also_fails_later_collectives(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
+    harness.hear(notice("b", 2))
     assert replica.errored() is None
     assert replica.allreduce(np.ones(1)).wait()
     assert not replica.should_commit()
@@ -473,81 +470,81 @@ def test_an_abort_also_fails_later_collectives(stage: Stage) -> None:
 
 @pytest.mark.parametrize(("left_at", "aborted"), [(4, True), (5, True), (6, False)])
 def test_a_departure_aborts_after_a_grace_period_unless_the_peer_was_ahead(
-    stage: Stage, left_at: int, aborted: bool
+    harness: Stage, left_at: int, aborted: bool
 ) -> None:
-    replica = stage.start(of(1, *alike("b")))
+    replica = harness.start(of(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
-    stage.hear(notice("b", 2, LEFT, step=left_at))
-    assert stage.pg.aborted == []
-    assert [delay for delay, _ in stage.membership.later] == ([0.3] if aborted else [])
-    for _, call in stage.membership.later:
+    harness.hear(notice("b", 2, LEFT, step=left_at))
+    assert harness.pg.aborted == []
+    assert [delay for delay, _ in harness.membership.later] == ([0.3] if aborted else [])
+    for _, call in harness.membership.later:
         call()
-    assert bool(stage.pg.aborted) is aborted
-    stage.pg.complete()
+    assert bool(harness.pg.aborted) is aborted
+    harness.pg.complete()
     assert replica.should_commit() is not aborted
 
 
-def test_a_departure_does_not_end_a_step_that_is_done_in_time(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_a_departure_does_not_end_a_step_that_is_done_in_time(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
-    stage.hear(notice("b", 2, LEFT, step=5))
-    stage.pg.complete()
+    harness.hear(notice("b", 2, LEFT, step=5))
+    harness.pg.complete()
     assert replica.should_commit()
-    stage.start(of(2))
-    for _, call in stage.membership.later:
+    harness.start(of(2))
+    for _, call in harness.membership.later:
         call()
-    assert stage.pg.aborted == []
+    assert harness.pg.aborted == []
 
 
-def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(stage: Stage) -> None:
-    stage.hear(notice("b", 2))
-    replica = stage.start(of(1, *alike("b", "c")), of(2, *alike("c")))
-    assert [quorum_id for _, _, quorum_id in stage.pg.configured] == [packed(2)]
+def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(harness: Stage) -> None:
+    harness.hear(notice("b", 2))
+    replica = harness.start(of(1, *synced_peers("b", "c")), of(2, *synced_peers("c")))
+    assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [packed(2)]
     assert replica.num_participants() == 2
-    assert replica.should_commit(), "no step is lost by it"
+    assert replica.should_commit(), "no step is lost"
 
 
-def test_a_failure_notification_that_overtakes_its_quorum_is_not_lost(stage: Stage) -> None:
-    def answer(asks: Participant) -> Quorum:
-        stage.hear(notice("b", 2))  # sent after the answer but received before it
-        return quorum(1, asks, *alike("b"))
+def test_a_failure_notification_that_overtakes_its_quorum_is_not_lost(harness: Stage) -> None:
+    def answer(request: Participant) -> Quorum:
+        harness.hear(notice("b", 2))  # sent after the answer but received before it
+        return quorum(1, request, *synced_peers("b"))
 
-    assert stage.start(answer, of(2)).should_commit()
-    assert [quorum_id for _, _, quorum_id in stage.pg.configured] == [packed(2)]
+    assert harness.start(answer, of(2)).should_commit()
+    assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [packed(2)]
 
 
-def test_each_failure_is_reported_once_and_recorded(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+def test_each_failure_is_reported_once_and_recorded(harness: Stage, caplog: pytest.LogCaptureFixture) -> None:
     def broken(notice: Notice) -> None:
-        raise ValueError("of the user's")
+        raise ValueError("user error")
 
-    stage.replica.on_failure(broken)
-    stage.start(of(1, *alike("b")))
+    harness.replica.on_failure(broken)
+    harness.start(of(1, *synced_peers("b")))
     for _ in range(2):
-        stage.hear(notice("b", 2), notice("c", 3, LEFT))
-    assert stage.told == stage.replica.failures() == [notice("b", 2), notice("c", 3, LEFT)]
-    assert caplog.text.count("ValueError: of the user's") == 2
+        harness.hear(notice("b", 2), notice("c", 3, LEFT))
+    assert harness.reported == harness.replica.failures() == [notice("b", 2), notice("c", 3, LEFT)]
+    assert caplog.text.count("ValueError: user error") == 2
 
 
-def test_an_eviction_aborts_the_step_and_the_next_step_rejoins(stage: Stage) -> None:
-    stage.pg.others_are_at_work = True
-    replica = stage.start(of(1, *alike("b")))
+def test_an_eviction_aborts_the_step_and_the_next_step_rejoins(harness: Stage) -> None:
+    harness.pg.others_are_at_work = True
+    replica = harness.start(of(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
-    threading.Thread(target=lambda: stage.observer.incarnation_over(EPOCH, life(1), STOPPED)).start()
+    threading.Thread(target=lambda: harness.observer.incarnation_over(EPOCH, life(1), STOPPED)).start()
     assert work.wait()
     assert not replica.should_commit()
-    stage.serve("b", 8)
-    stage.start(of(2, *alike("b", step=8), own=9))
-    assert replica.should_commit(), "no exception: it heals and goes on"
-    assert stage.weights == "theirs"
-    assert stage.told == []
-    stage.observer.incarnation_over(EPOCH, life(1), STOPPED)  # a late report of the old incarnation
-    assert stage.pg.aborted == [packed(1)]
+    harness.serve("b", 8)
+    harness.start(of(2, *synced_peers("b", step=8), own=9))
+    assert replica.should_commit(), "it heals and continues"
+    assert harness.weights == "theirs"
+    assert harness.reported == []
+    harness.observer.incarnation_over(EPOCH, life(1), STOPPED)  # a late report of the old incarnation
+    assert harness.pg.aborted == [packed(1)]
 
 
-def test_exclusion_from_a_newer_quorum_fails_the_step(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_exclusion_from_a_newer_quorum_fails_the_step(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
-    stage.observer.excluded(QuorumId(EPOCH, 2))
+    harness.observer.excluded(QuorumId(EPOCH, 2))
     assert not replica.should_commit()
 
 
@@ -556,38 +553,38 @@ def test_exclusion_from_a_newer_quorum_fails_the_step(stage: Stage) -> None:
 
 @pytest.mark.parametrize("error", [QuorumTimeout("no quorum"), LighthouseRejected("id in use")])
 def test_a_quorum_error_is_raised_by_every_step_method_until_the_next_step(
-    stage: Stage, error: Exception
+    harness: Stage, error: Exception
 ) -> None:
-    replica = stage.replica
-    stage.membership.answer(error)
+    replica = harness.replica
+    harness.membership.answer(error)
     replica.start_quorum()
     for call in (replica.wait_quorum, lambda: replica.allreduce(np.ones(1)), replica.should_commit):
         with pytest.raises(type(error)):
             call()
-    assert stage.start(of(1)).should_commit()
+    assert harness.start(of(1)).should_commit()
 
 
-def test_the_quorum_timeout_may_be_given_for_one_step(stage: Stage) -> None:
-    stage.start(of(1), timeout=timedelta(seconds=7))
-    stage.start(of(1), shrink_only=True)
-    assert stage.membership.timeouts_s == [7.0, 1.0]
-    assert [asked.shrink_only for asked in stage.membership.asked] == [False, True]
+def test_the_quorum_timeout_may_be_given_for_one_step(harness: Stage) -> None:
+    harness.start(of(1), timeout=timedelta(seconds=7))
+    harness.start(of(1), shrink_only=True)
+    assert harness.membership.timeouts_s == [7.0, 1.0]
+    assert [asked.shrink_only for asked in harness.membership.asked] == [False, True]
 
 
 def test_with_sync_quorums_start_quorum_waits_and_raises() -> None:
-    stage = Stage(5, use_async_quorum=False)
-    stage.membership.answer(QuorumTimeout("no quorum"))
+    harness = Stage(5, use_async_quorum=False)
+    harness.membership.answer(QuorumTimeout("no quorum"))
     with pytest.raises(QuorumTimeout):
-        stage.replica.start_quorum()
-    stage.membership.answer(of(1))
-    stage.replica.start_quorum()
-    assert stage.replica.should_commit()
+        harness.replica.start_quorum()
+    harness.membership.answer(of(1))
+    harness.replica.start_quorum()
+    assert harness.replica.should_commit()
 
 
-def test_members_and_hears_of_peers_reflect_the_quorum_and_the_lighthouse(stage: Stage) -> None:
-    replica, membership = stage.replica, stage.membership
+def test_members_and_hears_of_peers_reflect_the_quorum_and_the_lighthouse(harness: Stage) -> None:
+    replica, membership = harness.replica, harness.membership
     assert replica.members() == ()
-    stage.start(of(1, *alike("b", "c", step=5)))
+    harness.start(of(1, *synced_peers("b", "c", step=5)))
     assert [each.replica_id for each in replica.members()] == ["a", "b", "c"]
     assert not replica.hears_of_peers()
     membership.can_stand = True
@@ -596,18 +593,18 @@ def test_members_and_hears_of_peers_reflect_the_quorum_and_the_lighthouse(stage:
     assert not replica.hears_of_peers()
 
 
-def test_members_lists_healing_replicas_last(stage: Stage) -> None:
+def test_members_lists_healing_replicas_last(harness: Stage) -> None:
     """The heal may fail, and the peers would wait for the checkpoint that the first member must write."""
-    stage.start(of(1, peer("A", 9, step=3), *alike("b")))
-    assert [each.replica_id for each in stage.replica.members()] == ["a", "b", "A"]
+    harness.start(of(1, peer("A", 9, step=3), *synced_peers("b")))
+    assert [each.replica_id for each in harness.replica.members()] == ["a", "b", "A"]
 
 
 # --- healing ------------------------------------------------------------------------------------------
 
 
-def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(stage: Stage) -> None:
-    stage.serve("b", 8)
-    replica = stage.start(of(1, *alike("b", "c", step=8)))
+def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(harness: Stage) -> None:
+    harness.serve("b", 8)
+    replica = harness.start(of(1, *synced_peers("b", "c", step=8)))
     assert (replica.current_step(), replica.state_dict()["step"]) == (8, 5)
     assert replica.participating_rank() is None
     assert replica.batch_number() is None
@@ -615,135 +612,135 @@ def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(
     assert replica.num_participants() == 2
     gradient = np.array([5.0])
     replica.allreduce(gradient)
-    assert stage.pg.works[0].buffers[0].tolist() == [0.0]
-    stage.pg.complete(add=8.0)
-    assert gradient.tolist() == [4.0], "averaged over those who contribute"
-    assert stage.weights == "own"
+    assert harness.pg.works[0].buffers[0].tolist() == [0.0]
+    harness.pg.complete(add=8.0)
+    assert gradient.tolist() == [4.0], "averaged over the contributors"
+    assert harness.weights == "own"
     assert replica.should_commit()
-    assert stage.weights == "theirs"
-    assert replica.current_step() == 9, "it has taken the step that the others took"
+    assert harness.weights == "theirs"
+    assert replica.current_step() == 9, "it committed the same step as its peers"
     assert replica.batches_committed() == 18
 
 
-def test_a_quorum_that_changes_during_the_step_does_not_read_the_state(stage: Stage) -> None:
-    stage.membership.can_stand = True
-    replica = stage.start(lambda asks: of(1, *alike("b"))(asks)._replace(formation=1))
+def test_a_quorum_that_changes_during_the_step_does_not_read_the_state(harness: Stage) -> None:
+    harness.membership.can_stand = True
+    replica = harness.start(lambda request: of(1, *synced_peers("b"))(request)._replace(formation=1))
     replica.allreduce(np.ones(1))
-    stage.pg.complete()
+    harness.pg.complete()
     assert replica.should_commit()
     replica.start_quorum()
-    stage.membership.answer(of(2, *alike("c", step=0)))
-    stage.hear(notice("b", 2))
+    harness.membership.answer(of(2, *synced_peers("c", step=0)))
+    harness.hear(notice("b", 2))
     assert replica.num_participants() == 1
-    assert not stage.transport.sent
+    assert not harness.transport.sent
     assert replica.should_commit()
-    stage.membership.answer(of(3, *alike("c", step=0)))
+    harness.membership.answer(of(3, *synced_peers("c", step=0)))
     replica.start_quorum()
     replica.wait_quorum()
-    assert stage.transport.sent
+    assert harness.transport.sent
 
 
-def test_a_replica_that_fails_on_its_old_state_heals_before_the_next_step(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b", step=8)))
+def test_a_replica_that_fails_on_its_old_state_heals_before_the_next_step(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b", step=8)))
     replica.report_error(ValueError("the loss is NaN"))
     assert not replica.should_commit()
-    assert stage.weights == "own"
-    stage.membership.answer(of(2, *alike("b", step=9)))
-    stage.serve("b", 9)
+    assert harness.weights == "own"
+    harness.membership.answer(of(2, *synced_peers("b", step=9)))
+    harness.serve("b", 9)
     replica.start_quorum()
-    assert stage.weights == "theirs"
+    assert harness.weights == "theirs"
 
 
-def test_the_state_is_not_read_in_steps_in_which_no_replica_heals(stage: Stage) -> None:
+def test_the_state_is_not_read_in_steps_in_which_no_replica_heals(harness: Stage) -> None:
     reads = []
-    replica = stage.start(of(1, *alike("b")))
+    replica = harness.start(of(1, *synced_peers("b")))
     replica.register_state_dict_fn("counted", print, lambda: reads.append(replica.steps_begun()))
     for number in range(2, 10):
         if number % 2:
             replica.report_error(ValueError("this batch is skipped"))
         assert replica.should_commit() is not bool(number % 2)
-        stage.membership.answer(
-            lambda asks, n=number: of(n, peer("b", 2, asks.step, asks.committed_in))(asks)
+        harness.membership.answer(
+            lambda request, n=number: of(n, peer("b", 2, request.step, request.committed_in))(request)
         )
         replica.start_quorum()
     assert reads == []
 
 
 def test_with_sync_quorums_a_healing_replica_loads_first_and_contributes() -> None:
-    stage = Stage(5, use_async_quorum=False)
-    stage.serve("b", 8)
-    replica = stage.start(of(1, *alike("b", "c", step=8)))
-    assert stage.weights == "theirs"
+    harness = Stage(5, use_async_quorum=False)
+    harness.serve("b", 8)
+    replica = harness.start(of(1, *synced_peers("b", "c", step=8)))
+    assert harness.weights == "theirs"
     assert replica.current_step() == 8
     assert replica.participating_rank() == 0
-    assert replica.batch_number() == 16, "it goes on in the data where the others are"
+    assert replica.batch_number() == 16, "it continues at its peers' data position"
     assert replica.num_participants() == 3
     gradient = np.array([5.0])
     replica.allreduce(gradient)
     assert gradient.tolist() == [5.0]
-    stage.pg.complete()
+    harness.pg.complete()
     assert replica.should_commit()
 
 
 def test_a_contributor_that_could_not_heal_aborts_the_average() -> None:
-    stage = Stage(5, use_async_quorum=False)
-    replica = stage.start(of(1, *alike("b", step=8)))
+    harness = Stage(5, use_async_quorum=False)
+    replica = harness.start(of(1, *synced_peers("b", step=8)))
     replica.allreduce(np.array([5.0]))
-    assert not stage.pg.works and len(stage.pg.aborted) == 1, "peers would divide one gradient by two"
+    assert not harness.pg.works and len(harness.pg.aborted) == 1, "peers would divide one gradient by two"
     assert not replica.should_commit()
 
 
-def test_a_failed_fetch_prevents_the_commit_without_failing_the_peers_step(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b", step=8)))
+def test_a_failed_fetch_prevents_the_commit_without_failing_the_peers_step(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b", step=8)))
     gradient = np.array([5.0])
     replica.allreduce(gradient)
     assert replica.batch_number() is None
-    assert stage.pg.works[0].buffers[0].tolist() == [0.0], "it takes part, so that nobody waits in vain"
-    stage.pg.complete()
+    assert harness.pg.works[0].buffers[0].tolist() == [0.0], "it sends zeros, so that peers do not wait"
+    harness.pg.complete()
     assert not replica.should_commit()
-    assert stage.pg.aborted == []
+    assert harness.pg.aborted == []
     assert replica.current_step() == 5
-    stage.serve("b", 9)
-    assert stage.start(of(2, *alike("b", step=9))).should_commit()
+    harness.serve("b", 9)
+    assert harness.start(of(2, *synced_peers("b", step=9))).should_commit()
 
 
 def test_a_state_that_fails_to_load_is_discarded_and_fetched_again(
-    stage: Stage, caplog: pytest.LogCaptureFixture
+    harness: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stage.serve("b", 8)
-    stage.load_error = RuntimeError("out of memory")
-    replica = stage.start(of(1, *alike("b", step=8)))
+    harness.serve("b", 8)
+    harness.load_error = RuntimeError("out of memory")
+    replica = harness.start(of(1, *synced_peers("b", step=8)))
     replica.allreduce(np.ones(1))
-    stage.pg.complete()
+    harness.pg.complete()
     assert not replica.should_commit()
-    assert stage.pg.aborted == []
+    assert harness.pg.aborted == []
     assert "out of memory" in caplog.text
-    stage.load_error = None
-    stage.start(of(2, *alike("b", step=8)))
-    asked = stage.membership.asked[-1]
-    assert (asked.step, asked.committed_in, asked.commit_failures) == (0, 0, 1), "behind everybody"
+    harness.load_error = None
+    harness.start(of(2, *synced_peers("b", step=8)))
+    asked = harness.membership.asked[-1]
+    assert (asked.step, asked.committed_in, asked.commit_failures) == (0, 0, 1), "it counts as untrained"
     assert replica.should_commit()
     assert replica.current_step() == 9
 
 
-def test_repeated_load_failures_raise_checkpoint_error(stage: Stage) -> None:
-    stage.serve("b", 8)
-    stage.load_error = KeyError("layer.9.weight")
+def test_repeated_load_failures_raise_checkpoint_error(harness: Stage) -> None:
+    harness.serve("b", 8)
+    harness.load_error = KeyError("layer.9.weight")
     for number in range(1, LOADS_MAX):
-        assert not stage.start(of(number, *alike("b", step=8))).should_commit()
+        assert not harness.start(of(number, *synced_peers("b", step=8))).should_commit()
     with pytest.raises(CheckpointError, match="could not be loaded: KeyError"):
-        stage.start(of(LOADS_MAX, *alike("b", step=8))).should_commit()
+        harness.start(of(LOADS_MAX, *synced_peers("b", step=8))).should_commit()
 
 
-def test_a_source_serves_what_it_has_committed(stage: Stage) -> None:
-    stage.start(of(1, *alike("b", step=3)))
+def test_a_source_serves_what_it_has_committed(harness: Stage) -> None:
+    harness.start(of(1, *synced_peers("b", step=3)))
     own = {"step": 5, "batches_committed": 10, "committed_in": 1}
-    assert stage.transport.sent == [({"procguard": own, "user": {"default": "own"}}, [1], 5)]
+    assert harness.transport.sent == [({"procguard": own, "user": {"default": "own"}}, [1], 5)]
 
 
-def test_before_the_first_step_all_replicas_load_one_state(beginning: Stage) -> None:
-    replica = beginning.start(of(1, peer("b")))
-    assert replica.participating_rank() == 0, "this one's"
+def test_before_the_first_step_all_replicas_load_one_state() -> None:
+    replica = Stage().start(of(1, peer("b")))
+    assert replica.participating_rank() == 0, "this replica is the source"
     assert replica.num_participants() == 1
     assert replica.should_commit()
     other = Stage()
@@ -756,40 +753,40 @@ def test_before_the_first_step_all_replicas_load_one_state(beginning: Stage) -> 
 
 
 def test_replicas_in_the_initial_sync_count_toward_min_replica_size() -> None:
-    stage = Stage(min_replica_size=2)
-    assert stage.start(of(1, peer("b"))).should_commit()
+    harness = Stage(min_replica_size=2)
+    assert harness.start(of(1, peer("b"))).should_commit()
     alone = Stage(min_replica_size=2)
     assert not alone.start(of(1)).should_commit()
 
 
 def test_without_init_sync_each_replica_starts_with_its_own_state() -> None:
-    stage = Stage(init_sync=False)
-    replica = stage.start(of(1, peer("b")))
+    harness = Stage(init_sync=False)
+    replica = harness.start(of(1, peer("b")))
     assert replica.num_participants() == 2
-    assert stage.transport.sent == []
+    assert harness.transport.sent == []
     assert replica.should_commit()
 
 
 @pytest.mark.parametrize("use_async_quorum", [True, False])
 def test_without_allow_heal_a_lagging_replica_skips_the_step(use_async_quorum: bool) -> None:
-    stage = Stage(5, use_async_quorum=use_async_quorum)
-    stage.serve("b", 8)
-    replica = stage.start(of(1, *alike("b", step=8)), allow_heal=False)
+    harness = Stage(5, use_async_quorum=use_async_quorum)
+    harness.serve("b", 8)
+    replica = harness.start(of(1, *synced_peers("b", step=8)), allow_heal=False)
     assert (replica.num_participants(), replica.participating_rank()) == (1, None)
     assert not replica.should_commit()
-    assert stage.weights == "own"
+    assert harness.weights == "own"
     peer = Stage(8, use_async_quorum=use_async_quorum)
-    replica = peer.start(of(1, *alike("0", step=5), own=1), allow_heal=False)
-    assert (replica.num_participants(), replica.participating_rank()) == (1, 0), "averages are over it alone"
+    replica = peer.start(of(1, *synced_peers("0", step=5), own=1), allow_heal=False)
+    assert (replica.num_participants(), replica.participating_rank()) == (1, 0), "it is the only contributor"
     assert replica.should_commit()
 
 
-# --- who contributes ----------------------------------------------------------------------------------
+# --- contributors -------------------------------------------------------------------------------------
 
 
 def test_with_a_fixed_world_size_further_replicas_are_spares() -> None:
-    stage = Stage(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
-    replica = stage.start(of(1, *alike("b", "c")))
+    harness = Stage(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
+    replica = harness.start(of(1, *synced_peers("b", "c")))
     assert replica.num_participants() == 2
     assert replica.participating_rank() == 0
     spare = Stage(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
@@ -798,8 +795,8 @@ def test_with_a_fixed_world_size_further_replicas_are_spares() -> None:
     gradient = np.array([5.0])
     replica.allreduce(gradient)
     spare.pg.complete(add=6.0)
-    assert gradient.tolist() == [3.0], "zeros of its own, averaged over the two"
-    assert replica.should_commit(), "it takes the others' step"
+    assert gradient.tolist() == [3.0], "the spare sends zeros, and the sum is divided by two"
+    assert replica.should_commit(), "the spare commits with its peers"
 
 
 @pytest.mark.parametrize(
@@ -812,14 +809,14 @@ def test_a_healing_replica_contributes_in_place_of_a_spare_only_with_sync_quorum
 ) -> None:
     """Contributors are the first up-to-date replicas in async mode, and the first of all in sync mode."""
     rules = {"min_replica_size": 2, "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
-    stage = Stage(5, use_async_quorum=use_async_quorum, **rules)
-    stage.serve("b", 8)
-    stage.serve("c", 8)
-    replica = stage.start(of(1, *alike("b", "c", "d", step=8)))
+    harness = Stage(5, use_async_quorum=use_async_quorum, **rules)
+    harness.serve("b", 8)
+    harness.serve("c", 8)
+    replica = harness.start(of(1, *synced_peers("b", "c", "d", step=8)))
     assert (replica.num_participants(), replica.participating_rank()) == (present, rank)
     gradient = np.array([4.0])
     replica.allreduce(gradient)
-    stage.pg.complete(add=6.0)
+    harness.pg.complete(add=6.0)
     assert gradient.tolist() == [3.0 if rank is None else 5.0], "averaged over the two"
     assert replica.should_commit()
     assert replica.batches_committed() == 2 * 8 + 2
@@ -827,14 +824,14 @@ def test_a_healing_replica_contributes_in_place_of_a_spare_only_with_sync_quorum
 
 def test_too_few_contributors_commit_nothing_with_a_fixed_world_size() -> None:
     rules = {"min_replica_size": 2, "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
-    stage = Stage(8, **rules)
-    replica = stage.start(of(1, *alike("b", step=5)))
+    harness = Stage(8, **rules)
+    replica = harness.start(of(1, *synced_peers("b", step=5)))
     assert replica.num_participants() == 1
     assert not replica.should_commit(), "one heals, and the other alone is not enough"
 
 
-def test_there_are_no_participants_before_the_first_quorum(stage: Stage) -> None:
-    replica = stage.replica
+def test_there_are_no_participants_before_the_first_quorum(harness: Stage) -> None:
+    replica = harness.replica
     assert (replica.num_participants(), replica.participating_rank(), replica.is_participating()) == (
         0,
         None,
@@ -842,21 +839,21 @@ def test_there_are_no_participants_before_the_first_quorum(stage: Stage) -> None
     )
 
 
-def test_sums_are_not_divided_and_a_sequence_is_reduced_as_one(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_sums_are_not_divided_and_a_sequence_is_reduced_as_one(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     first, second = np.array([1.0]), np.array([2.0])
     work = replica.allreduce([first, second], op="sum")
-    stage.pg.complete(add=1.0)
+    harness.pg.complete(add=1.0)
     assert work.get_future().result(0) == [first, second]
     assert (first.tolist(), second.tolist()) == ([2.0], [3.0])
-    assert [work.op for work in stage.pg.works] == ["sum"]
+    assert [work.op for work in harness.pg.works] == ["sum"]
 
 
-def test_integers_are_averaged_too(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_integers_are_averaged_too(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     counts = np.array([3, 4])
     work = replica.allreduce(counts)
-    stage.pg.complete(add=4)
+    harness.pg.complete(add=4)
     assert work.wait()
     assert counts.tolist() == [3, 4]
     assert replica.should_commit()
@@ -865,132 +862,132 @@ def test_integers_are_averaged_too(stage: Stage) -> None:
 # --- state of the Manager itself ----------------------------------------------------------------------
 
 
-def test_the_managers_state_can_be_saved_and_loaded(stage: Stage) -> None:
-    stage.start(of(1)).should_commit()
+def test_the_managers_state_can_be_saved_and_loaded(harness: Stage) -> None:
+    harness.start(of(1)).should_commit()
     other = Stage()
-    other.replica.load_state_dict(stage.replica.state_dict())
-    assert other.replica.state_dict() == stage.replica.state_dict()
+    other.replica.load_state_dict(harness.replica.state_dict())
+    assert other.replica.state_dict() == harness.replica.state_dict()
     assert other.membership.status["step"] == 6
     other.replica.load_state_dict({"step": 3, "batches_committed": 4})
-    assert other.replica.state_dict()["committed_in"] == 0, "torchft's has none"
+    assert other.replica.state_dict()["committed_in"] == 0, "torchft's state dict lacks this key"
 
 
 @pytest.mark.parametrize(
     "state",
     [{}, {"step": 1}, {"step": "x", "batches_committed": 0}, {"step": -1, "batches_committed": 0}, None],
 )
-def test_load_state_dict_rejects_an_invalid_state(stage: Stage, state: Any) -> None:
+def test_load_state_dict_rejects_an_invalid_state(harness: Stage, state: Any) -> None:
     with pytest.raises(UsageError, match="not a state dict of a Manager"):
-        stage.replica.load_state_dict(state)
-    assert stage.replica.current_step() == 5
+        harness.replica.load_state_dict(state)
+    assert harness.replica.current_step() == 5
 
 
 # --- progress -----------------------------------------------------------------------------------------
 
 
-def test_waiting_for_a_collective_reports_the_collective_phase(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_waiting_for_a_collective_reports_the_collective_phase(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
-    stage.membership.phases.clear()
+    harness.membership.phases.clear()
     work.wait()  # times out immediately
-    assert stage.membership.phases == [Phase.COLLECTIVE, Phase.COMPUTE]
+    assert harness.membership.phases == [Phase.COLLECTIVE, Phase.COMPUTE]
 
 
-def test_loading_a_fetched_state_is_healing_and_not_computing(stage: Stage) -> None:
+def test_loading_a_fetched_state_is_healing_and_not_computing(harness: Stage) -> None:
     seen: list[Phase] = []
-    stage.serve("b", 8)
-    stage.start(of(1, *alike("b", step=8)))
-    stage.replica.set_state_dict_fns(lambda state: seen.append(stage.membership.status["phase"]), dict)
-    assert stage.replica.should_commit()
+    harness.serve("b", 8)
+    harness.start(of(1, *synced_peers("b", step=8)))
+    harness.replica.set_state_dict_fns(lambda state: seen.append(harness.membership.status["phase"]), dict)
+    assert harness.replica.should_commit()
     assert seen == [Phase.HEAL]
 
 
-def test_waiting_for_an_abandoned_steps_quorum_reports_the_quorum_phase(stage: Stage) -> None:
-    stage.replica.start_quorum()
-    stage.membership.wait_until_asked(1)
-    beginning = threading.Thread(target=stage.replica.start_quorum)
-    beginning.start()
-    stage.membership.wait_until_shown(Phase.QUORUM)
-    stage.membership.answer(of(1), of(2))
-    beginning.join(DEADLINE_S)
-    assert stage.replica.should_commit()
+def test_waiting_for_an_abandoned_steps_quorum_reports_the_quorum_phase(harness: Stage) -> None:
+    harness.replica.start_quorum()
+    harness.membership.wait_until_asked(1)
+    thread = threading.Thread(target=harness.replica.start_quorum)
+    thread.start()
+    harness.membership.wait_until_shown(Phase.QUORUM)
+    harness.membership.answer(of(1), of(2))
+    thread.join(DEADLINE_S)
+    assert harness.replica.should_commit()
 
 
-def test_report_progress_increments_the_progress_counter(stage: Stage) -> None:
-    before = stage.membership.status["progress"]
-    stage.replica.report_progress()
-    assert stage.membership.status["progress"] == before + 1
+def test_report_progress_increments_the_progress_counter(harness: Stage) -> None:
+    before = harness.membership.status["progress"]
+    harness.replica.report_progress()
+    assert harness.membership.status["progress"] == before + 1
 
 
-def test_a_pause_lasts_until_the_end_of_its_block(stage: Stage) -> None:
-    with stage.replica.pause_progress("checkpoint"):
-        stage.start(of(1))
-        assert stage.membership.status["phase"] is Phase.PAUSED, "whatever else is done meanwhile"
-    assert stage.membership.status["phase"] is Phase.COMPUTE
+def test_a_pause_lasts_until_the_end_of_its_block(harness: Stage) -> None:
+    with harness.replica.pause_progress("checkpoint"):
+        harness.start(of(1))
+        assert harness.membership.status["phase"] is Phase.PAUSED, "a step does not end the pause"
+    assert harness.membership.status["phase"] is Phase.COMPUTE
 
 
 # --- shutdown -----------------------------------------------------------------------------------------
 
 
-def test_shutting_down_leaves_at_the_step_reached_and_closes_everything(stage: Stage) -> None:
-    stage.start(of(1)).should_commit()
-    stage.replica.shutdown()
-    assert stage.membership.left_at == 6
-    assert stage.pg.is_shut_down
-    assert stage.transport.is_shut_down
-    stage.membership.left_at = None
-    stage.replica.shutdown()
-    assert stage.membership.left_at is None, "once is enough"
-    for call in (stage.replica.start_quorum, stage.replica.wait_quorum, stage.replica.should_commit):
+def test_shutting_down_leaves_at_the_step_reached_and_closes_everything(harness: Stage) -> None:
+    harness.start(of(1)).should_commit()
+    harness.replica.shutdown()
+    assert harness.membership.left_at == 6
+    assert harness.pg.is_shut_down
+    assert harness.transport.is_shut_down
+    harness.membership.left_at = None
+    harness.replica.shutdown()
+    assert harness.membership.left_at is None, "a second shutdown does nothing"
+    for call in (harness.replica.start_quorum, harness.replica.wait_quorum, harness.replica.should_commit):
         with pytest.raises(UsageError, match="shut down"):
             call()
 
 
-def test_shutdown_interrupts_wait_quorum(stage: Stage) -> None:
-    stage.replica.start_quorum()
-    stage.membership.wait_until_asked(1)
+def test_shutdown_interrupts_wait_quorum(harness: Stage) -> None:
+    harness.replica.start_quorum()
+    harness.membership.wait_until_asked(1)
     errors: list[Exception] = []
 
     def wait() -> None:
         try:
-            stage.replica.wait_quorum()
+            harness.replica.wait_quorum()
         except UsageError as error:
             errors.append(error)
 
     waiting = threading.Thread(target=wait)
     waiting.start()
-    stage.replica.shutdown()
+    harness.replica.shutdown()
     waiting.join(DEADLINE_S)
     assert "shut down" in str(errors[0])
 
 
-def test_shutting_down_frees_a_group_that_is_connecting(stage: Stage) -> None:
+def test_shutting_down_frees_a_group_that_is_connecting(harness: Stage) -> None:
     connecting, freed = threading.Event(), threading.Event()
 
     def connect(quorum_id: int) -> None:
         connecting.set()
         assert freed.wait(DEADLINE_S)
 
-    stage.pg.at_configure = connect
-    stage.pg.shutdown = lambda: (
-        setattr(stage.pg, "is_shut_down", True),
-        stage.pg.abort(packed(1)),
+    harness.pg.at_configure = connect
+    harness.pg.shutdown = lambda: (
+        setattr(harness.pg, "is_shut_down", True),
+        harness.pg.abort(packed(1)),
         freed.set(),
     )  # type: ignore[assignment]
-    stage.membership.answer(of(1, *alike("b")))
-    stage.replica.start_quorum()
+    harness.membership.answer(of(1, *synced_peers("b")))
+    harness.replica.start_quorum()
     assert connecting.wait(DEADLINE_S)
-    stage.replica.shutdown()
+    harness.replica.shutdown()
     assert freed.is_set()
-    assert not stage.replica._quorum_thread._thread.is_alive()
+    assert not harness.replica._quorum_thread._thread.is_alive()
 
 
 # --- a forked child -----------------------------------------------------------------------------------
 
 
-def test_a_replica_is_inert_in_a_forked_child(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    replica = stage.start(of(1, *alike("b")))
-    status = dict(stage.membership.status)
+def test_a_replica_is_inert_in_a_forked_child(harness: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
+    status = dict(harness.membership.status)
     monkeypatch.setattr("os.getpid", lambda: replica._pid + 1)
     replica.report_error(ValueError("the child's own"))
     replica.report_progress()
@@ -998,8 +995,8 @@ def test_a_replica_is_inert_in_a_forked_child(stage: Stage, monkeypatch: pytest.
         pass
     replica.shutdown()
     assert replica.errored() is None
-    assert stage.membership.status == status
-    assert stage.membership.left_at is None
+    assert harness.membership.status == status
+    assert harness.membership.left_at is None
     assert replica.current_step() == 5
     for call in (replica.start_quorum, replica.should_commit, lambda: replica.allreduce([])):
         with pytest.raises(UsageError, match="a forked child, such as a data loader, cannot use it"):
@@ -1011,67 +1008,67 @@ def test_a_replica_is_inert_in_a_forked_child(stage: Stage, monkeypatch: pytest.
 
 def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
     """The training loop continues while other threads abort, complete collectives and report errors."""
-    stage = Stage(5)
-    stage.pg.others_are_at_work = True
-    replica, steps = stage.replica, 60
+    harness = Stage(5)
+    harness.pg.others_are_at_work = True
+    replica, steps = harness.replica, 60
     begun = [threading.Semaphore(0) for _ in range(3)]
 
-    def strike(blow: Callable[[int], None], mine: threading.Semaphore) -> None:
+    def inject(fault: Callable[[int], None], mine: threading.Semaphore) -> None:
         for number in range(1, steps + 1):
             assert mine.acquire(timeout=DEADLINE_S)
-            blow(number)
+            fault(number)
 
-    blows: list[Callable[[int], None]] = [
-        lambda number: stage.hear(notice("b", number + 1)),
-        lambda number: stage.pg.complete(),
+    faults: list[Callable[[int], None]] = [
+        lambda number: harness.hear(notice("b", number + 1)),
+        lambda number: harness.pg.complete(),
         lambda number: replica.report_error(ValueError("mine")),
     ]
-    strikers = [threading.Thread(target=strike, args=pair) for pair in zip(blows, begun, strict=True)]
-    for striker in strikers:
-        striker.start()
+    injectors = [threading.Thread(target=inject, args=pair) for pair in zip(faults, begun, strict=True)]
+    for injector in injectors:
+        injector.start()
     for number in range(1, steps + 1):
-        stage.membership.answer(of(2 * number, peer("b", number + 1, 5, 1)), of(2 * number + 1))
+        harness.membership.answer(of(2 * number, peer("b", number + 1, 5, 1)), of(2 * number + 1))
         replica.start_quorum()
         for mine in begun:
             mine.release()
         replica.allreduce(np.ones(1)).wait(timedelta(seconds=DEADLINE_S))
         replica.should_commit()
-        stage.membership._answers.clear()
-    for striker in strikers:
-        striker.join(DEADLINE_S)
-        assert not striker.is_alive()
-    assert len(stage.told) == steps
+        harness.membership._answers.clear()
+    for injector in injectors:
+        injector.join(DEADLINE_S)
+        assert not injector.is_alive()
+    assert len(harness.reported) == steps
 
 
-def test_a_notice_during_the_quorum_request_does_not_abort_the_new_round(stage: Stage) -> None:
-    replica = stage.start(of(1, *alike("b")))
+def test_a_notice_during_the_quorum_request_does_not_abort_the_new_round(harness: Stage) -> None:
+    replica = harness.start(of(1, *synced_peers("b")))
     assert replica.should_commit()
     replica.start_quorum()
-    stage.membership.wait_until_asked(2)
-    stage.hear(notice("b", 2))
-    assert not stage.transport.is_aborted and stage.pg.aborted == []
-    stage.membership.answer(of(2))
+    harness.membership.wait_until_asked(2)
+    harness.hear(notice("b", 2))
+    assert not harness.transport.is_aborted and harness.pg.aborted == []
+    harness.membership.answer(of(2))
     assert replica.should_commit()
 
 
-def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alone(stage: Stage) -> None:
+def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alone(harness: Stage) -> None:
     """This includes the buffers of a healing replica, which would otherwise be zeroed."""
-    replica = stage.replica
+    replica = harness.replica
 
-    def fail_first(asks: Participant) -> Quorum:
+    def fail_first(request: Participant) -> Quorum:
         asked.wait(DEADLINE_S)
         replica.report_error(ValueError("in another thread"))
-        return of(1, peer(step=8))(asks)
+        return of(1, peer(step=8))(request)
 
     asked, buffer = threading.Event(), np.ones(2)
-    stage.membership.answer(fail_first)
+    harness.membership.answer(fail_first)
     replica.start_quorum()
-    update, stage.membership.update_status = (
-        stage.membership.update_status,
+    update, harness.membership.update_status = (
+        harness.membership.update_status,
         lambda **fields: (update(**fields), asked.set()),
     )
     assert replica.allreduce(buffer).wait()
-    assert buffer.tolist() == [1.0, 1.0] and stage.pg.works == []
+    assert buffer.tolist() == [1.0, 1.0] and harness.pg.works == []
 
 
 # --- one of several ranks -----------------------------------------------------------------------------
@@ -1080,8 +1077,8 @@ def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alo
 def grouped(answer: Callable[[Participant], Quorum]) -> Callable[[Participant], Quorum]:
     """Wrap ``answer`` so that each member of its quorum has two ranks."""
 
-    def formed(asks: Participant) -> Quorum:
-        plain = answer(asks)
+    def formed(request: Participant) -> Quorum:
+        plain = answer(request)
         return plain._replace(participants=tuple([p._replace(ranks=p.ranks * 2) for p in plain.participants]))
 
     return formed
@@ -1095,40 +1092,40 @@ def rank_1() -> Stage:
 @pytest.mark.parametrize("outvoted", [False, True])
 def test_a_step_commits_only_if_all_ranks_vote_yes(rank_1: Stage, outvoted: bool) -> None:
     rank_1.membership.outvoted = outvoted
-    replica = rank_1.start(grouped(of(1, *alike("b"))))
+    replica = rank_1.start(grouped(of(1, *synced_peers("b"))))
     assert replica.should_commit() is not outvoted
     assert rank_1.membership.votes == [(1, True)]
     assert replica.current_step() == 5 + (not outvoted)
 
 
 def test_other_ranks_may_vote_as_late_as_their_collectives_time_out(rank_1: Stage) -> None:
-    for patience, limit_s in ((None, 2.0), (SECOND / 10, 2.0), (3 * SECOND, 6.0)):
-        rank_1.start(grouped(of(1, *alike("b"))))
-        rank_1.replica.should_commit(patience)
+    for timeout, limit_s in ((None, 2.0), (SECOND / 10, 2.0), (3 * SECOND, 6.0)):
+        rank_1.start(grouped(of(1, *synced_peers("b"))))
+        rank_1.replica.should_commit(timeout)
         assert rank_1.membership.vote_timeout_s == limit_s
 
 
 def test_a_rank_whose_step_failed_votes_no(rank_1: Stage) -> None:
-    replica = rank_1.start(grouped(of(1, *alike("b"))))
+    replica = rank_1.start(grouped(of(1, *synced_peers("b"))))
     replica.report_error(RuntimeError("no"))
     assert not replica.should_commit()
     assert rank_1.membership.votes == [(1, False)]
 
 
 def test_step_methods_raise_after_the_replica_group_is_lost(rank_1: Stage) -> None:
-    replica = rank_1.start(grouped(of(1, *alike("b"))))
-    rank_1.membership.group_error = ReplicaGroupLost("replica group a is over")
+    replica = rank_1.start(grouped(of(1, *synced_peers("b"))))
+    rank_1.membership.group_error = ReplicaGroupLost("replica group a has failed")
     for use in (replica.should_commit, replica.start_quorum, lambda: replica.allreduce(np.zeros(1))):
-        with pytest.raises(ReplicaGroupLost, match="replica group a is over"):
+        with pytest.raises(ReplicaGroupLost, match="replica group a has failed"):
             use()
     replica.shutdown()
     assert rank_1.membership.left_at == 5
 
 
 def test_an_unsupported_state_raises_before_any_peer_needs_it() -> None:
-    stage = Stage()
-    stage.transport.check = encode
-    stage.weights = {"since": timedelta(1)}
-    assert stage.start(of(1)).should_commit()
+    harness = Stage()
+    harness.transport.check = encode
+    harness.weights = {"since": timedelta(1)}
+    assert harness.start(of(1)).should_commit()
     with pytest.raises(UnsupportedState, match=r"state\['user'\]\['default'\]\['since'\]"):
-        stage.replica.start_quorum()
+        harness.replica.start_quorum()

@@ -17,17 +17,17 @@ from procguard.client.step.work import (
     CompletedWork,
     ManagedWork,
     WrappedFuture,
-    changeable,
+    divide_in_place,
+    fill_zeros,
     floating,
     is_finite,
     op_name,
-    scaled,
-    zeroed,
+    writable_view,
 )
 from procguard.errors import CollectiveAborted, CollectiveTimeout, UsageError
 
 ABORTED = CollectiveAborted("quorum 1 was aborted", 1)
-NOTHING_S = timedelta(0)
+ZERO = timedelta(0)
 MINUTE = timedelta(seconds=60)
 TimeoutErrors = (TimeoutError, concurrent.futures.TimeoutError)  # two classes in Python 3.10
 
@@ -51,7 +51,7 @@ class PlainWork:
         return self.future
 
 
-class Stage:
+class Harness:
     """A ``ManagedWork``. ``waiting`` counts current waiters, and ``finished`` counts calls of ``finish``."""
 
     def __init__(self, late: Exception | None = None, finish: Callable[[], None] | None = None) -> None:
@@ -70,7 +70,7 @@ class Stage:
         )
 
     def _finish(self) -> None:
-        assert not self.work.get_future().done(), "nobody sees what is not finished"
+        assert not self.work.get_future().done(), "the result must not be visible before finish"
         self.finished += 1
 
     def wait(self) -> AbstractContextManager[None]:
@@ -87,111 +87,111 @@ class Stage:
 
 
 def test_finish_runs_before_the_result_becomes_visible() -> None:
-    stage = Stage()
-    stage.inner.future.set_result("reduced")
-    assert stage.work.wait()
-    assert stage.work.get_future().result(0) == "buffers"
-    assert (stage.finished, stage.waiting, stage.waited) == (1, 0, 0), "there was nothing to wait for"
-    assert stage.errors == []
+    harness = Harness()
+    harness.inner.future.set_result("reduced")
+    assert harness.work.wait()
+    assert harness.work.get_future().result(0) == "buffers"
+    assert (harness.finished, harness.waiting, harness.waited) == (1, 0, 0), "there was nothing to wait for"
+    assert harness.errors == []
 
 
 def test_waiting_on_the_future_counts_as_waiting_in_the_collective() -> None:
-    stage = Stage()
+    harness = Harness()
     with pytest.raises(TimeoutErrors):
-        stage.work.get_future().result(0)
-    assert (stage.waiting, stage.waited) == (0, 1)
-    stage.inner.future.set_result("reduced")
-    stage.work.get_future().result()
-    assert stage.waited == 1, "there is nothing to wait for"
+        harness.work.get_future().result(0)
+    assert (harness.waiting, harness.waited) == (0, 1)
+    harness.inner.future.set_result("reduced")
+    harness.work.get_future().result()
+    assert harness.waited == 1, "there is nothing to wait for"
 
 
 def test_a_failure_is_reported_and_never_raised() -> None:
-    stage = Stage()
-    stage.inner.future.set_exception(ABORTED)
-    assert stage.work.wait()
-    assert set(stage.errors) == {ABORTED}
-    assert stage.work.get_future().result(0) == "buffers", "as they were"
-    assert stage.finished == 0
-    assert stage.waiting == 0
+    harness = Harness()
+    harness.inner.future.set_exception(ABORTED)
+    assert harness.work.wait()
+    assert set(harness.errors) == {ABORTED}
+    assert harness.work.get_future().result(0) == "buffers", "the buffers are unchanged"
+    assert harness.finished == 0
+    assert harness.waiting == 0
 
 
-@pytest.mark.parametrize("late", [CollectiveTimeout("too long", 1), RuntimeError("of the backend's own")])
+@pytest.mark.parametrize("late", [CollectiveTimeout("too long", 1), RuntimeError("backend error")])
 def test_a_wait_that_takes_too_long_is_reported_while_the_work_is_still_in_flight(late: Exception) -> None:
-    stage = Stage(late)
-    assert stage.work.wait(NOTHING_S)
-    assert stage.errors == [late]
-    assert stage.work.get_future().result() == "buffers", "who waits for the future need not wait longer"
-    stage.inner.future.set_exception(ABORTED)  # the abort that the report causes
-    assert stage.work.get_future().result(0) == "buffers"
+    harness = Harness(late)
+    assert harness.work.wait(ZERO)
+    assert harness.errors == [late]
+    assert harness.work.get_future().result() == "buffers", "the future resolves after the timeout"
+    harness.inner.future.set_exception(ABORTED)  # the abort that the report causes
+    assert harness.work.get_future().result(0) == "buffers"
 
 
 def test_every_wait_has_a_timeout() -> None:
-    stage = Stage(late=CollectiveTimeout("too long", 1))
-    assert stage.work.wait(timedelta(seconds=3))
-    assert stage.inner.timeouts == [timedelta(seconds=3)]
-    stage = Stage(late=CollectiveTimeout("too long", 1))
-    assert stage.work.wait()
-    assert stage.inner.timeouts == [MINUTE]
-    stage = Stage(late=CollectiveTimeout("too long", 1))
-    assert stage.work.get_future().result() == "buffers"
-    assert stage.inner.timeouts == [MINUTE]
+    harness = Harness(late=CollectiveTimeout("too long", 1))
+    assert harness.work.wait(timedelta(seconds=3))
+    assert harness.inner.timeouts == [timedelta(seconds=3)]
+    harness = Harness(late=CollectiveTimeout("too long", 1))
+    assert harness.work.wait()
+    assert harness.inner.timeouts == [MINUTE]
+    harness = Harness(late=CollectiveTimeout("too long", 1))
+    assert harness.work.get_future().result() == "buffers"
+    assert harness.inner.timeouts == [MINUTE]
 
 
 def test_a_float_timeout_is_rejected_without_failing_the_step() -> None:
-    stage = Stage()
+    harness = Harness()
     with pytest.raises(UsageError, match=r"timeout is 3\.0.*timedelta"):
-        stage.work.wait(3.0)  # type: ignore[arg-type]
-    assert stage.errors == []
+        harness.work.wait(3.0)  # type: ignore[arg-type]
+    assert harness.errors == []
 
 
 def test_a_wrapped_future_returns_its_default_on_timeout() -> None:
-    stage, inner = Stage(), Future[str]()
+    harness, inner = Harness(), Future[str]()
     wrapped = WrappedFuture(
-        inner, "default", timeout=NOTHING_S, on_error=stage.errors.append, waiting=stage.wait
+        inner, "default", timeout=ZERO, on_error=harness.errors.append, waiting=harness.wait
     )
     assert wrapped.get_future().result() == "default"
-    assert "no result after 0 s" in str(stage.errors)
+    assert "no result after 0 s" in str(harness.errors)
     inner.set_result("late")
     assert wrapped.get_future().result() == "default"
-    assert len(stage.errors) == 1
+    assert len(harness.errors) == 1
 
 
 def test_an_error_in_finish_is_reported_and_completes_the_work() -> None:
     def broken() -> None:
         raise ValueError("output array is read-only")
 
-    stage = Stage(finish=broken)
-    stage.inner.future.set_result("reduced")
-    assert stage.work.wait()
-    assert "read-only" in str(stage.errors[0])
+    harness = Harness(finish=broken)
+    harness.inner.future.set_result("reduced")
+    assert harness.work.wait()
+    assert "read-only" in str(harness.errors[0])
 
 
 def test_canceled_work_is_reported_as_failed() -> None:
-    stage = Stage()
-    stage.inner.future.cancel()
-    stage.inner.future.set_running_or_notify_cancel()
-    assert stage.work.get_future().result(0) == "buffers"
-    assert isinstance(stage.errors[0], CancelledError)
+    harness = Harness()
+    harness.inner.future.cancel()
+    harness.inner.future.set_running_or_notify_cancel()
+    assert harness.work.get_future().result(0) == "buffers"
+    assert isinstance(harness.errors[0], CancelledError)
 
 
 def test_completed_work_returns_its_value_immediately() -> None:
     work = CompletedWork("buffers")
-    assert work.wait(NOTHING_S)
+    assert work.wait(ZERO)
     assert work.get_future().result(0) == "buffers"
 
 
 def test_divide_in_place_rounds_integers_down() -> None:
     floats, integers = np.array([3.0, 5.0]), np.array([3, -5])
-    scaled([floats, integers], 2)
+    divide_in_place([floats, integers], 2)
     assert floats.tolist() == [1.5, 2.5]
     assert integers.tolist() == [1, -3], "rounded down"
-    scaled([floats], 1)
+    divide_in_place([floats], 1)
     assert floats.tolist() == [1.5, 2.5]
 
 
 def test_fill_zeros_clears_buffers_in_place() -> None:
     buffers = [np.ones((2, 2)), np.ones(())]
-    zeroed(buffers)
+    fill_zeros(buffers)
     assert not any(buffer.any() for buffer in buffers)
 
 
@@ -216,8 +216,8 @@ def test_writable_view_detaches_tensors() -> None:
             return "detached"
 
     array = np.zeros(1)
-    assert changeable(array) is array
-    assert changeable(Tensor()) == "detached"
+    assert writable_view(array) is array
+    assert writable_view(Tensor()) == "detached"
 
 
 def test_a_process_group_can_convert_futures_to_its_own_type() -> None:

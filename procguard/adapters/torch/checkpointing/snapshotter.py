@@ -500,7 +500,7 @@ class Snapshotter:
             step = None
         elif waits and self._votes is not None:
             self._votes()  # the other ranks have completed the previous snapshot
-        patience_s = FINAL_STALL_S if waits and step is not None else 0.0
+        max_wait_s = FINAL_STALL_S if waits and step is not None else 0.0
         if step is not None and self._committed_round and (self._newest is None or self._newest.step != step):
             index = self._schedule.free_buffer()
             if index is not None and self._take(step, self._buffers[index], blocks=True):
@@ -517,7 +517,7 @@ class Snapshotter:
             if not leads:
                 write.await_others(OTHER_WRITER_S)
             write.write(part, read)
-            write.await_others(patience_s, self._ranks.check)
+            write.await_others(max_wait_s, self._ranks.check)
 
         if (earlier := self._write) is not None and earlier.step != step:
             earlier.cancel("the final checkpoint replaces it")
@@ -531,10 +531,10 @@ class Snapshotter:
                 buffer.release()
         elif write.error is not None:
             raise CheckpointError(f"could not write {self.directory.place(step)}: {write.error}")
-        elif patience_s:
+        elif max_wait_s:
             raise CheckpointError(
                 f"{self.directory.place(step)} is incomplete, because other ranks did not write their parts "
-                f"within {patience_s:g} s; end the training on all ranks, and share the directory among them"
+                f"within {max_wait_s:g} s; end the training on all ranks, and share the directory among them"
             )
 
     def announce_stop(self) -> None:

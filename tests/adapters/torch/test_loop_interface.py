@@ -87,20 +87,20 @@ def test_wrap_future_accepts_torch_and_concurrent_futures(world: World) -> None:
     assert replica.errored() is None
     bad: Any = torch.futures.Future()
     defaulted = replica.wrap_future(bad, "the default")
-    bad.set_exception(ValueError("of the user"))
+    bad.set_exception(ValueError("user error"))
     assert defaulted.wait() == "the default"
-    assert "of the user" in str(replica.errored())
+    assert "user error" in str(replica.errored())
     assert not replica.should_commit()
 
 
 # --- Optimizer ---
 
 
-class Committee:
+class ScriptedManager:
     """A fake Manager that returns scripted commit decisions."""
 
-    def __init__(self, *verdicts: bool) -> None:
-        self.verdicts = list(verdicts)
+    def __init__(self, *decisions: bool) -> None:
+        self.decisions = list(decisions)
         self.begun = 0
         self.parts: dict[str, tuple[Any, Any]] = {}
 
@@ -108,10 +108,10 @@ class Committee:
         self.begun += 1
 
     def is_in_step(self) -> bool:
-        return bool(self.verdicts)
+        return bool(self.decisions)
 
     def should_commit(self) -> bool:
-        return self.verdicts.pop(0)
+        return self.decisions.pop(0)
 
     def register_state_dict_fn(self, key: str, load_state_dict: Any, state_dict: Any) -> None:
         assert key not in self.parts
@@ -119,7 +119,7 @@ class Committee:
 
 
 def test_the_optimizer_begins_and_ends_the_step() -> None:
-    manager, weight = Committee(False, True), torch.nn.Parameter(torch.zeros(1))
+    manager, weight = ScriptedManager(False, True), torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0, momentum=0.5))
     values = []
     for _ in range(2):
@@ -134,7 +134,7 @@ def test_the_optimizer_begins_and_ends_the_step() -> None:
 
 
 def test_stepping_two_wrapped_optimizers_is_rejected_with_a_hint() -> None:
-    manager, weight = Committee(True), torch.nn.Parameter(torch.zeros(1))
+    manager, weight = ScriptedManager(True), torch.nn.Parameter(torch.zeros(1))
     first, second = (Optimizer(manager, torch.optim.SGD([weight])) for _ in range(2))
     first.step()
     with pytest.raises(UsageError, match="step the other one yourself when"):
@@ -144,7 +144,7 @@ def test_stepping_two_wrapped_optimizers_is_rejected_with_a_hint() -> None:
 def test_the_wrapper_behaves_like_a_torch_optimizer() -> None:
     weight = torch.nn.Parameter(torch.zeros(1))
     inner = torch.optim.SGD([weight], lr=1.0)
-    optimizer = OptimizerWrapper(Committee(True, True), inner)
+    optimizer = OptimizerWrapper(ScriptedManager(True, True), inner)
     assert isinstance(optimizer, torch.optim.Optimizer)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.5)
     for _ in range(2):
@@ -159,7 +159,7 @@ def test_the_wrapper_behaves_like_a_torch_optimizer() -> None:
     assert optimizer.defaults is inner.defaults and "SGD" in repr(optimizer)
 
 
-def scheduled(manager: Committee, make: Any) -> Any:
+def scheduled(manager: ScriptedManager, make: Any) -> Any:
     weight = torch.nn.Parameter(torch.ones(1))
     sgd = torch.optim.SGD([weight], lr=1.0)
     weight.grad = torch.zeros(1)
@@ -170,14 +170,14 @@ def test_a_scheduler_advances_only_on_committed_steps_and_heals() -> None:
     def milestones(sgd: Any) -> Any:
         return torch.optim.lr_scheduler.MultiStepLR(sgd, [2, 3], gamma=0.5)
 
-    source = Committee(True, False, True, False, False)
+    source = ScriptedManager(True, False, True, False, False)
     optimizer = scheduled(source, milestones)
     rates = []
     for _ in range(5):
         optimizer.step()
         rates.append(optimizer.param_groups[0]["lr"])
     assert rates == [1.0, 1.0, 0.5, 0.5, 0.5]
-    healed = Committee(True)
+    healed = ScriptedManager(True)
     late = scheduled(healed, milestones)
     late.load_state_dict(optimizer.state_dict())
     for key, (load, _) in healed.parts.items():
@@ -194,7 +194,7 @@ def state_stream_copy(state: Any) -> Any:
 
 
 def test_two_schedulers_of_one_manager_register_separate_state() -> None:
-    manager = Committee()
+    manager = ScriptedManager()
     for _ in range(2):
         scheduled(manager, lambda sgd: torch.optim.lr_scheduler.StepLR(sgd, 1))
     assert len(manager.parts) == 2
@@ -202,28 +202,28 @@ def test_two_schedulers_of_one_manager_register_separate_state() -> None:
 
 def test_a_scheduler_that_needs_a_metric_is_rejected_with_a_hint() -> None:
     with pytest.raises(UsageError, match=r"ReduceLROnPlateau\.step .*'metrics'.* when optimizer\.step\(\)"):
-        scheduled(Committee(), torch.optim.lr_scheduler.ReduceLROnPlateau)
+        scheduled(ScriptedManager(), torch.optim.lr_scheduler.ReduceLROnPlateau)
     with pytest.raises(UsageError, match="scheduler is a float without step"):
-        scheduled(Committee(), lambda sgd: 0.1)
+        scheduled(ScriptedManager(), lambda sgd: 0.1)
 
 
 # --- DistributedSampler ---
 
 
 def test_sampler_shards_are_disjoint_and_cover_the_dataset(monkeypatch: pytest.MonkeyPatch) -> None:
-    def sync_stores(replica_rank: int, group_rank: int) -> list[int]:
+    def share_of(replica_rank: int, group_rank: int) -> list[int]:
         sampler = DistributedSampler(range(12), replica_rank, 3, group_rank, 2, shuffle=True, seed=3)
         assert sampler.global_world_size == 6
         return list(sampler)
 
-    shares = [sync_stores(replica_rank, group_rank) for replica_rank in range(3) for group_rank in range(2)]
-    assert sorted(number for sync_stores in shares for number in sync_stores) == list(range(12))
+    shares = [share_of(replica_rank, group_rank) for replica_rank in range(3) for group_rank in range(2)]
+    assert sorted(number for share in shares for number in share) == list(range(12))
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
     assert DistributedSampler(range(12), 2, 3).global_rank == 5
     wrong = {"replica_rank 3 of num_replica_groups 3": (3, 3, 0, 1), "group_rank 2 of": (0, 3, 2, 2)}
-    for words, arguments in wrong.items():
-        with pytest.raises(UsageError, match=words):
+    for pattern, arguments in wrong.items():
+        with pytest.raises(UsageError, match=pattern):
             DistributedSampler(range(12), *arguments)
 
 
