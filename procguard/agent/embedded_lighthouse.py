@@ -6,25 +6,22 @@ reach its port can join the job, so an untrusted network needs a separate lighth
 
 from __future__ import annotations
 
-import logging
-import sys
-import threading
 import time
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from subprocess import DEVNULL
+from tempfile import TemporaryDirectory
+from typing import BinaryIO
 
 from procguard.errors import ProtocolError, SignalException, UsageError
-from procguard.process.exits import Exit, WorkerState
-from procguard.process.manager import ProcessManager
+from procguard.system.helper_process import HelperProcess
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.codec import decode, encode
 from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import MemberState, Snapshot, SnapshotRequest
 
-_log = logging.getLogger(__name__)
-
-NAME = "lighthouse"
-CHECK_S, RETRY_S = 0.2, 2.0
-"""How often its process is checked, and the minimum time between two restarts."""
+CHECK_S = 0.2
+"""The delay before the lighthouse is restarted."""
 START_TIMEOUT_S = 60.0
 LAST_NODES_S = 10.0
 """How long the other nodes get to learn that the run has ended, and to leave."""
@@ -41,27 +38,27 @@ class EmbeddedLighthouse:
 
     def __init__(self, port: int, bind: str) -> None:
         self._loopback, self.port = "::1" if ":" in bind else "127.0.0.1", port
-        self._manager = ProcessManager()
-        command = [sys.executable, "-m", "procguard.lighthouse.cli", "--port", str(port), "--bind"]
-        options = [bind, "--insecure", "--http-port", "0", "--log-level", "warning"]
-        folder = ["--state-dir", str(self._manager.state_dir)]
-        settings = {"command": [*command, *options, *folder], "on_supervisor_death": "kill"}
-        try:
-            self._manager.register_worker_config(NAME, settings)
-            self._manager.start_worker(NAME)
-            self._await_answer()
-        except BaseException:
-            self._manager.close()
-            raise
-        self._closing = threading.Event()
-        self._keeper = threading.Thread(target=self._keep_running, name="procguard-lighthouse", daemon=True)
-        self._keeper.start()
+        with ExitStack() as stack:
+            try:
+                directory = TemporaryDirectory(prefix="procguard_lighthouse_", ignore_cleanup_errors=True)
+                log = stack.enter_context(Path(stack.enter_context(directory), "lighthouse.log").open("a+b"))
+                self._helper = HelperProcess(
+                    "procguard.lighthouse.cli",
+                    *("--port", str(port), "--bind", bind, "--insecure", "--http-port", "0"),
+                    *("--log-level", "warning", "--state-dir", directory.name),
+                    stdout=DEVNULL,
+                    stderr=log,
+                )
+            except OSError as error:
+                raise UsageError(f"cannot start the job's lighthouse: {error}") from None
+            stack.callback(self._helper.close)
+            self._wait_until_listening(log)
+            self._helper.keep_running("the lighthouse", CHECK_S)
+            self._stack = stack.pop_all()
 
     def close(self) -> None:
-        """Stop it immediately."""
-        self._closing.set()
-        self._keeper.join()
-        self._manager.close()
+        """Stop the lighthouse without waiting for the other nodes."""
+        self._stack.close()
 
     def __enter__(self) -> EmbeddedLighthouse:
         return self
@@ -76,29 +73,17 @@ class EmbeddedLighthouse:
             while time.monotonic() < until and self._has_members():
                 time.sleep(LOOK_S)
 
-    def _keep_running(self) -> None:
-        while not self._closing.wait(CHECK_S):
-            status = self._manager.get_worker_status(NAME)
-            if status.pid is None and status.last_exit is not None:
-                try:
-                    self._manager.start_worker(NAME)
-                except UsageError as error:
-                    _log.warning("Failed to restart the lighthouse: %s", error)
-                else:
-                    _log.warning("Restarted the lighthouse, which %s", _ending(status.last_exit))
-                self._closing.wait(RETRY_S)
-
     def _has_running_nodes(self) -> bool:
         found = self._ask(LAST_NODES_S)
         runs = [job.run for job in found.jobs if job.run] if found else []
         return any(run.nodes and run.status.end is RunEnd.OPEN for run in runs)
 
-    def _await_answer(self) -> None:
-        until = time.monotonic() + START_TIMEOUT_S
+    def _wait_until_listening(self, log: BinaryIO) -> None:
+        deadline = time.monotonic() + START_TIMEOUT_S
         while self._ask() is None:
-            state = self._manager.get_worker_status(NAME).state
-            if state is not WorkerState.RUNNING or time.monotonic() > until:
-                *_, why = self._manager.tail(NAME).decode(errors="replace").strip().split("Error: ")
+            if self._helper.process.poll() is not None or time.monotonic() > deadline:
+                log.seek(0)
+                *_, why = log.read().decode(errors="replace").strip().split("Error: ")
                 raise UsageError(
                     f"cannot start the job's lighthouse: {why or 'no response'}\n"
                     "Choose another port with --rdzv-conf lighthouse_port=PORT on all nodes, "
@@ -114,10 +99,6 @@ class EmbeddedLighthouse:
     def _ask(self, timeout_s: float = 10 * LOOK_S) -> Snapshot | None:
         """Return a snapshot, or None if the lighthouse does not answer in time."""
         return _snapshot(self._loopback, self.port, "", timeout_s)
-
-
-def _ending(exit_: Exit) -> str:
-    return f"was killed by {exit_.signal}" if exit_.signal else f"exited with code {exit_.code}"
 
 
 def accepts_nodes(host: str, port: int, job_id: str) -> bool:

@@ -1,7 +1,7 @@
 """Starts and cleans up a demo run's lighthouse and replicas, and reads their logs and journals.
 
-Every process carries the run's marker, so that ``close`` can find it, as can the keeper if the demo is
-killed. Each runs in its own session, so that Ctrl-C reaches only the demo.
+Each is a ``HelperProcess``, so it exits even if the demo is killed. The replicas' listeners then exit on their
+own. ``close`` does not wait for that: it finds them by a marker in their environment and kills them.
 """
 
 from __future__ import annotations
@@ -17,15 +17,19 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
 from procguard.demo.faults import name_of
 from procguard.demo.journal import Entry, parse
-from procguard.demo.keeper import MARK, sweep
+from procguard.system.helper_process import HelperProcess, describe_exit
 
 STEP_TIME_MS = 20
 COLLECTIVE_TIMEOUT_S = 5
 STEPS_MAX = 1_000_000
 """Never reached, because the demo stops the replicas much earlier."""
-KEEPER_TIMEOUT_S = 10.0
+MARK = "PROCGUARD_DEMO_RUN"
+"""The marker environment variable. Its value is the run's unique directory."""
+KILL_TIMEOUT_S = 5.0
 LOG_LINES_SHOWN = 5
 STEERING = (
     "PROCGUARD_",
@@ -69,7 +73,6 @@ class Life:
             yield parse(self.name, line.decode())
 
     def close(self) -> None:
-        self.process.wait()
         self._journal.close()
 
 
@@ -87,14 +90,7 @@ class Processes:
         self._proactive = proactive
         self._seed = seed
         self._environ = _environment(folder)
-        self._keeper = subprocess.Popen(
-            [sys.executable, "-m", "procguard.demo.keeper", str(folder)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            cwd=folder,
-            env={name: value for name, value in self._environ.items() if name != MARK},
-            start_new_session=True,
-        )
+        self._helpers: list[HelperProcess] = []
         self.lives: list[Life] = []
         self._lighthouse: subprocess.Popen[bytes] | None = None
         self._starts = 0
@@ -205,14 +201,16 @@ class Processes:
 
     def close(self) -> None:
         """Kill all remaining processes."""
-        sweep(str(self.folder))
-        if self._lighthouse is not None:
-            self._lighthouse.wait()
+        deadline = time.monotonic() + KILL_TIMEOUT_S
+        while (remaining := marked_processes(str(self.folder))) and time.monotonic() < deadline:
+            for process in remaining:
+                with suppress(psutil.Error):  # already exited
+                    process.kill()
+            time.sleep(0.02)
+        for helper in self._helpers:
+            helper.close()
         for life in self.lives:
             life.close()
-        assert self._keeper.stdin is not None
-        self._keeper.stdin.close()
-        self._keeper.wait(KEEPER_TIMEOUT_S)
 
     def __enter__(self) -> Processes:
         return self
@@ -222,15 +220,18 @@ class Processes:
 
     def _start(self, command: Sequence[str], log: Path, environ: dict[str, str]) -> subprocess.Popen[bytes]:
         with log.open("ab") as output:
-            return subprocess.Popen(
-                [sys.executable, "-m", *command],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                cwd=self.folder,
-                env={**self._environ, **environ},
-                start_new_session=True,
+            helper = HelperProcess(
+                *command, stdout=output, stderr=output, cwd=self.folder, env=self._environ | environ
             )
+        self._helpers.append(helper)
+        return helper.process
+
+
+def marked_processes(mark: str) -> list[psutil.Process]:
+    """Return the running processes whose environment has this marker."""
+    return [
+        each for each in psutil.process_iter(["environ"]) if (each.info["environ"] or {}).get(MARK) == mark
+    ]
 
 
 def free_port() -> int:
@@ -251,6 +252,5 @@ def _environment(folder: Path) -> dict[str, str]:
 
 
 def _obituary(name: str, code: int, log: Path) -> str:
-    how = f"was terminated by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
     last_words = "\n".join(log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:])
-    return f"{name} {how}; its log ends with:\n{last_words}"
+    return f"{name} {describe_exit(code)}; its log ends with:\n{last_words}"

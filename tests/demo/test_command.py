@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 from procguard.demo import command
-from procguard.demo.keeper import MARK, sweep
+from procguard.demo.processes import MARK, marked_processes
 from procguard.main import main
 
 DEADLINE_S = 240.0
@@ -71,7 +71,9 @@ def running(folder: Path, *flags: str) -> Iterator[Demo]:
         demo.process.kill()
         demo.process.communicate()
         for run in folder.iterdir():
-            sweep(str(run))
+            for process in marked_processes(str(run)):
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
 
 
 def test_the_job_survives(tmp_path: Path) -> None:
@@ -101,7 +103,7 @@ def test_a_failed_run_is_reported_and_its_logs_are_kept(tmp_path: Path) -> None:
         lighthouse.kill()
         code, _, errors = demo.end()
         assert code == 1
-        assert "the lighthouse was terminated by SIGKILL" in errors
+        assert "the lighthouse was killed by SIGKILL" in errors
         (folder,) = tmp_path.iterdir()
         assert f"Logs and journals are in {folder} (seed 7)" in errors
         assert (folder / "lighthouse.log").stat().st_size > 0

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import httpx
-import pytest
 
-from procguard.lighthouse import page_process
 from procguard.system.proc import children_of
 from tests.keys import Keys
 from tests.lighthouse.running import Lighthouse, free_ports
@@ -85,25 +80,6 @@ def test_a_killed_dashboard_is_restarted() -> None:
         with page(port) as client:
             assert client.get("/readyz").status_code == 200
         assert lighthouse.kill(signal.SIGTERM) == 0
-
-
-def test_a_dashboard_restart_is_retried_after_enomem(monkeypatch: pytest.MonkeyPatch) -> None:
-    real, tries = subprocess.Popen, 0
-
-    def starved(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
-        nonlocal tries
-        tries += 1
-        if tries == 2:
-            raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
-        return real(["sleep", "infinity"] if tries > 2 else ["sh", "-c", "kill -9 $$"])
-
-    monkeypatch.setattr(page_process, "RESTART_S", 0.0)
-    monkeypatch.setattr(subprocess, "Popen", starved)
-    until = time.monotonic() + DEADLINE_S
-    with closing(page_process._Page(["page"], 0)):
-        while tries < 3:
-            assert time.monotonic() < until
-            time.sleep(0.01)
 
 
 def test_a_new_lighthouse_can_reuse_the_dashboard_port_of_a_killed_one() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 
 import psutil
 
@@ -104,3 +105,13 @@ def test_signal_to_every_process_is_one_signal_and_a_second_one_kills(run, tmp_p
     job.communicate()
     assert job.returncode == 128 + signal.SIGTERM
     until(lambda: not any(map(lives, pids)), "the workers are killed")
+
+
+def test_a_lighthouse_that_cannot_listen_reports_its_error(run):
+    port = free_ports()
+    with socket.create_server(("127.0.0.1", port)):
+        job = run("pass", "--replicas=2", f"--master-port={port}")
+        _, errors = job.communicate()
+    assert job.returncode == 2
+    assert "cannot start the job's lighthouse" in errors
+    assert str(port) in errors

@@ -1,0 +1,99 @@
+"""``HelperProcess``: runs a Python module in a child process that cannot outlive this process."""
+
+from __future__ import annotations
+
+import logging
+import os
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from typing import Any
+
+from procguard.system.fork_lock import fork_lock
+from procguard.system.signals import signal_name
+from procguard.system.threads import JobThread
+
+_log = logging.getLogger(__name__)
+
+STOP_TIMEOUT_S = 3.0
+RESTART_INTERVAL_S = 2.0
+"""The minimum time between two restarts."""
+_EXEC_WITH_PDEATHSIG = """\
+import ctypes, os, sys
+ctypes.CDLL(None).prctl(1, 9, 0, 0, 0)  # PR_SET_PDEATHSIG, SIGKILL
+if os.getppid() == int(sys.argv[1]):
+    os.execv(sys.argv[2], sys.argv[2:])
+"""
+"""Replaces ``preexec_fn``, which can deadlock in a process that has threads."""
+
+
+class HelperProcess:
+    """Starts ``python -m module *arguments`` in its own session, so that Ctrl-C does not reach it.
+
+    The kernel kills the helper if this process exits for any reason. The helper's own children are not
+    tracked; use ``ProcessManager`` for process trees.
+
+    Args:
+        options: Passed to ``subprocess.Popen``.
+
+    Raises:
+        OSError: The process cannot be started.
+    """
+
+    process: subprocess.Popen[bytes]
+    """The most recently started process."""
+
+    def __init__(self, module: str, *arguments: str, **options: Any) -> None:
+        wrapper = [sys.executable, "-I", "-S", "-c", _EXEC_WITH_PDEATHSIG, str(os.getpid())]
+        self._command, self._options = [*wrapper, sys.executable, "-m", module, *arguments], options
+        self._closed = threading.Event()
+        # The kernel kills the helper when the *thread* that started it exits, so only this thread starts it.
+        self._thread = JobThread("procguard-helper")
+        try:
+            self._thread.submit(self._start).result()
+        except BaseException:
+            self._thread.close(STOP_TIMEOUT_S)
+            raise
+
+    def keep_running(self, name: str, delay_s: float, *, only_if_killed: bool = False) -> None:
+        """Restart the helper ``delay_s`` after each exit, until ``close``. ``name`` is for log messages."""
+
+        def restart_after_exits() -> None:
+            earliest = 0.0
+            while (code := self.process.wait()) < 0 or not only_if_killed:
+                if self._closed.wait(max(delay_s, earliest - time.monotonic())):
+                    return
+                earliest = time.monotonic() + RESTART_INTERVAL_S
+                try:
+                    self._start()
+                except OSError as error:  # the next iteration retries
+                    _log.warning("Failed to restart %s: %s", name, error)
+                    continue
+                if self._closed.is_set():  # close() may have signaled the previous process
+                    return
+                _log.warning("Restarted %s, which %s", name, describe_exit(code))
+
+        self._thread.call(restart_after_exits)
+
+    def close(self) -> None:
+        """Terminate the helper, kill it after a timeout, and wait for it to exit."""
+        self._closed.set()
+        self.process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(STOP_TIMEOUT_S)
+        self.process.kill()
+        self._thread.close(STOP_TIMEOUT_S)  # this also kills a process that was restarted meanwhile
+        self.process.wait()
+
+    def _start(self) -> None:
+        with fork_lock:
+            self.process = subprocess.Popen(
+                self._command, stdin=subprocess.DEVNULL, start_new_session=True, **self._options
+            )
+
+
+def describe_exit(code: int) -> str:
+    """Describe a ``Popen.returncode``, as in "was killed by SIGKILL"."""
+    return f"was killed by {signal_name(-code)}" if code < 0 else f"exited with code {code}"
