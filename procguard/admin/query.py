@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from enum import IntEnum
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -21,6 +22,7 @@ from procguard.env import (
     parse_seconds,
 )
 from procguard.errors import ConfigError, LighthouseError, LighthouseUnreachable, ProtocolError, UsageError
+from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.transport.zmq.key_files import find_person, read_member
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
@@ -28,15 +30,13 @@ from procguard.transport.zmq.keys import MemberKeys
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import Cause, Divergence, Incarnation, QuorumId
 from procguard.wire.protocol import Message
-from procguard.wire.snapshot_messages import (
-    Snapshot,
-    SnapshotRequest,
-)
+from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
 T = TypeVar("T")
 VARIABLE = "PROCGUARD_LIGHTHOUSE"
 PATIENCE_S = 1.0
 """How long to wait for a response before reconnecting."""
+FRAMES_MAX = 1_000
 
 
 class Target(NamedTuple):
@@ -45,6 +45,60 @@ class Target(NamedTuple):
     address: Address
     origin: str
     keys: MemberKeys | None = None
+
+
+class Observer:
+    """Sends requests to a lighthouse without joining a job, and reconnects after ``reconnect_s`` of silence.
+
+    Use ``request`` to block, or ``send`` and ``receive`` in an event loop. A ``read`` function converts a
+    frame to a response, or returns None to ignore the frame.
+    """
+
+    def __init__(self, transport: MemberTransport, reconnect_s: float = 3.0) -> None:
+        self.transport, self._reconnect_s = transport, reconnect_s
+        self.unanswered_since = self._reconnect_at = inf
+        """When the oldest unanswered request was sent, in monotonic seconds."""
+
+    def send(self, message: Message) -> None:
+        """Send a request without blocking."""
+        now = time.monotonic()
+        if now >= self._reconnect_at:
+            self._reconnect_at = inf
+            self.transport.reconnect()  # may try another address of the host name
+        self._reconnect_at = min(self._reconnect_at, now + self._reconnect_s)
+        self.unanswered_since = min(self.unanswered_since, now)
+        self.transport.send(encode(message))
+
+    def receive(self, read: Callable[[bytes], T | None]) -> list[T]:
+        """Return the responses that have arrived, oldest first, without blocking."""
+        responses = [each for each in map(read, self.transport.receive(FRAMES_MAX)) if each is not None]
+        if responses:
+            self.unanswered_since = self._reconnect_at = inf
+        return responses
+
+    def request(self, message: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T | None:
+        """Repeat a request until it is answered. Return None after ``timeout_s``."""
+        deadline = time.monotonic() + timeout_s
+        while (left_s := deadline - time.monotonic()) > 0:
+            self.send(message)
+            self.transport.wait(min(left_s, self._reconnect_s))
+            if responses := self.receive(read):
+                return responses[0]
+        return None
+
+    def close(self) -> None:
+        """Close the transport without waiting for unsent requests."""
+        if self.unanswered_since < inf:
+            self.transport.reconnect()  # drops them
+        self.transport.close()
+
+
+def read_snapshot(frame: bytes) -> Snapshot | None:
+    """Return the snapshot in a frame, or None if it holds anything else."""
+    with suppress(ProtocolError):
+        if isinstance(message := decode(frame), Snapshot):
+            return message
+    return None
 
 
 def find(flag: str | None, keys: str | None = None) -> Target:
@@ -90,17 +144,11 @@ def exchange(target: Target, question: Message, read: Callable[[bytes], T | None
         LighthouseUnreachable: No such response arrived in time.
     """
     address = target.address
-    with closing(ZmqMemberTransport(address.host, address.port, target.keys)) as transport:
-        until = time.monotonic() + timeout_s
-        while (left_s := until - time.monotonic()) > 0:
-            transport.send(encode(question))
-            transport.wait(min(left_s, PATIENCE_S))
-            for frame in transport.receive(count_max=1):
-                answer = read(frame)
-                if answer is not None:
-                    return answer
-            transport.reconnect()  # may try another address of the host name
-        refused = transport.explain()
+    transport = ZmqMemberTransport(address.host, address.port, target.keys)
+    with closing(Observer(transport, PATIENCE_S)) as observer:
+        if (answer := observer.request(question, read, timeout_s)) is not None:
+            return answer
+    refused = transport.explain()
     if refused:
         raise LighthouseUnreachable(f"No response from {address} ({target.origin}): {refused}")
     raise LighthouseUnreachable(

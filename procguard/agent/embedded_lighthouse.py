@@ -7,16 +7,16 @@ reach its port can join the job, so an untrusted network needs a separate lighth
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from subprocess import DEVNULL
 from tempfile import TemporaryDirectory
 from typing import BinaryIO
 
-from procguard.errors import ProtocolError, SignalException, UsageError
+from procguard.admin.query import Observer, read_snapshot
+from procguard.errors import SignalException, UsageError
 from procguard.system.helper_process import HelperProcess
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
-from procguard.wire.codec import decode, encode
 from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import MemberState, Snapshot, SnapshotRequest
 
@@ -74,13 +74,13 @@ class EmbeddedLighthouse:
                 time.sleep(LOOK_S)
 
     def _has_running_nodes(self) -> bool:
-        found = self._ask(LAST_NODES_S)
+        found = _snapshot(self._loopback, self.port, "", LAST_NODES_S)
         runs = [job.run for job in found.jobs if job.run] if found else []
         return any(run.nodes and run.status.end is RunEnd.OPEN for run in runs)
 
     def _wait_until_listening(self, log: BinaryIO) -> None:
         deadline = time.monotonic() + START_TIMEOUT_S
-        while self._ask() is None:
+        while _snapshot(self._loopback, self.port, "", 10 * LOOK_S) is None:
             if self._helper.process.poll() is not None or time.monotonic() > deadline:
                 log.seek(0)
                 *_, why = log.read().decode(errors="replace").strip().split("Error: ")
@@ -91,14 +91,10 @@ class EmbeddedLighthouse:
                 )
 
     def _has_members(self) -> bool:
-        found = self._ask(LAST_NODES_S)
+        found = _snapshot(self._loopback, self.port, "", LAST_NODES_S)
         return found is not None and any(
             member.state in _LIVING for job in found.jobs for member in job.members
         )
-
-    def _ask(self, timeout_s: float = 10 * LOOK_S) -> Snapshot | None:
-        """Return a snapshot, or None if the lighthouse does not answer in time."""
-        return _snapshot(self._loopback, self.port, "", timeout_s)
 
 
 def accepts_nodes(host: str, port: int, job_id: str) -> bool:
@@ -108,13 +104,5 @@ def accepts_nodes(host: str, port: int, job_id: str) -> bool:
 
 
 def _snapshot(host: str, port: int, job_id: str, timeout_s: float) -> Snapshot | None:
-    deadline = time.monotonic() + timeout_s
-    with closing(ZmqMemberTransport(host, port, None)) as transport:
-        transport.send(encode(SnapshotRequest(job_id)))
-        while (left_s := deadline - time.monotonic()) > 0:
-            transport.wait(left_s)
-            for frame in transport.receive(count_max=1):
-                with suppress(ProtocolError):
-                    if isinstance(answer := decode(frame), Snapshot):
-                        return answer
-    return None
+    with closing(Observer(ZmqMemberTransport(host, port))) as observer:
+        return observer.request(SnapshotRequest(job_id), read_snapshot, timeout_s)

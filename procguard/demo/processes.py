@@ -1,7 +1,7 @@
 """Starts and cleans up a demo run's lighthouse and replicas, and reads their logs and journals.
 
-Each is a ``HelperProcess``, so it exits even if the demo is killed. The replicas' listeners then exit on their
-own. ``close`` does not wait for that: it finds them by a marker in their environment and kills them.
+Each is a ``HelperProcess``, so it exits even if the demo is killed. The replicas' listeners then exit within
+seconds. ``close`` does not wait for that: it finds them by a marker in their environment and kills them.
 """
 
 from __future__ import annotations

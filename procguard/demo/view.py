@@ -13,14 +13,14 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
+from procguard.admin.query import Observer, read_snapshot
 from procguard.cli import incidents
 from procguard.demo.agreement import LastLook
 from procguard.demo.report import Result, headings, outcome, rows, timeline
 from procguard.demo.timeline import Chronicle, Milestone
 from procguard.env import parse_address
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
-from procguard.wire.codec import decode, encode
-from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot, SnapshotRequest
+from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, SnapshotRequest
 
 PLAIN_WIDTH = 120
 """The table width when there is no terminal."""
@@ -28,7 +28,6 @@ REDRAW_S = 0.15
 LINES_AROUND_TIMELINE = 9
 """The lines that the display needs in addition to the member rows and the timeline."""
 LINES_MIN = 5
-ANSWERS_MAX = 10
 MEMBER_COLUMNS = {
     "Replica": 7,
     "State": 7,
@@ -92,12 +91,14 @@ class LiveView(LineView):
     def __init__(self, console: Console) -> None:
         super().__init__(console)
         self._live = Live(console=console, auto_refresh=False, transient=True)
-        self._window: Window | None = None
+        self._lighthouse: Observer | None = None
+        self._job: JobView | None = None
         self._redraw_at = 0.0
         self._milestones: Sequence[Milestone] = ()
 
     def watch(self, address: str) -> None:
-        self._window = Window(address)
+        where = parse_address(address)
+        self._lighthouse = Observer(ZmqMemberTransport(where.host, where.port))
 
     def show(self, chronicle: Chronicle, waiting_for: str) -> None:
         self._milestones = chronicle.milestones
@@ -105,8 +106,11 @@ class LiveView(LineView):
         if now < self._redraw_at:
             return
         self._redraw_at = now + REDRAW_S
-        job = self._window.job() if self._window else None
-        self._live.update(self._picture(job, f"{now - self._began_at:7.3f} s  ... until {waiting_for}"))
+        if self._lighthouse:  # never blocks: it shows the response to the previous request
+            for snapshot in self._lighthouse.receive(read_snapshot):
+                self._job = snapshot.jobs[0] if snapshot.jobs else None
+            self._lighthouse.send(SnapshotRequest(""))
+        self._live.update(self._picture(self._job, f"{now - self._began_at:7.3f} s  ... until {waiting_for}"))
         self._live.refresh()
 
     def _picture(self, job: JobView | None, present: str) -> RenderableType:
@@ -124,31 +128,10 @@ class LiveView(LineView):
 
     def __exit__(self, *exception: object) -> None:
         self._live.stop()
-        if self._window:
-            self._window.close()
+        if self._lighthouse:
+            self._lighthouse.close()
         for line in timeline(self._milestones, self._began_at):
             say(self._console, line)
-
-
-class Window:
-    """Polls the lighthouse without blocking: each call sends a request and uses the latest response."""
-
-    def __init__(self, address: str) -> None:
-        where = parse_address(address)
-        self._transport = ZmqMemberTransport(where.host, where.port)
-        self._snapshot: Snapshot | None = None
-
-    def job(self) -> JobView | None:
-        """Return the most recently received view of the demo's job."""
-        for frame in self._transport.receive(ANSWERS_MAX):
-            answer = decode(frame)
-            if isinstance(answer, Snapshot):
-                self._snapshot = answer
-        self._transport.send(encode(SnapshotRequest("")))
-        return self._snapshot.jobs[0] if self._snapshot and self._snapshot.jobs else None
-
-    def close(self) -> None:
-        self._transport.close()
 
 
 def chosen_view(*, silent: bool) -> SilentView:

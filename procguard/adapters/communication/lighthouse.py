@@ -34,13 +34,14 @@ from procguard.adapters.communication.base import (
     FailureCallback,
     WorkerFailure,
 )
+from procguard.admin.query import FRAMES_MAX, Observer, read_snapshot
 from procguard.errors import ProtocolError, UsageError
 from procguard.system import proc
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.transport.zmq.key_files import find_person, read_member
-from procguard.wire.codec import decode, encode
+from procguard.wire.codec import decode
 from procguard.wire.legacy import is_legacy, version_mismatch
 from procguard.wire.messages import (
     DEFAULT_PORT,
@@ -58,10 +59,7 @@ DEFAULT_JOB = "default"
 LOOK_INTERVAL_S = 1.0
 EAGER_INTERVAL_S = 0.05
 """The polling interval while a ``wait_ready`` call is in progress."""
-FRAMES_COUNT_MAX = 1_000
 CLOSE_TIMEOUT_S = 5.0
-SILENCE_S = 3.0
-"""Reconnect after this long without a response."""
 RETURN_TIMEOUTS = 2.0
 """How many heartbeat timeouts after a lighthouse starts its members are still expected to reconnect."""
 
@@ -133,11 +131,11 @@ class LighthouseAdapter(CommunicationAdapter):
         with self._changed:
             if self._thread is not None:
                 return
-            transport = self._connect()
+            observer = Observer(self._connect())
             self._closing = self._transport_lost = False
             wakeup = self._wakeup = Wakeup()
             self._thread = threading.Thread(
-                target=self._run, args=(transport, wakeup), name="procguard-lighthouse-watch", daemon=True
+                target=self._run, args=(observer, wakeup), name="procguard-lighthouse-watch", daemon=True
             )
             self._thread.start()
             if not self._changed.wait_for(lambda: self._answer_count > 0, self._timeout_s):
@@ -263,9 +261,9 @@ class LighthouseAdapter(CommunicationAdapter):
         except UsageError as error:
             raise UsageError(f"communication.adapter_config: {error}") from None
 
-    def _run(self, transport: MemberTransport, wakeup: Wakeup) -> None:
+    def _run(self, observer: Observer, wakeup: Wakeup) -> None:
         try:
-            self._poll_lighthouse(transport, wakeup)
+            self._poll_lighthouse(observer, wakeup)
         except Exception:  # noqa: BLE001 - logged; the guard continues without the transport
             _log.exception("Lighthouse monitoring stopped; missed worker heartbeats will not be detected")
             self._go_on_without_transport()
@@ -275,34 +273,25 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._wakeup = None
                 self._changed.notify_all()
             wakeup.close()
-            transport.close()
+            observer.close()
 
-    def _poll_lighthouse(self, transport: MemberTransport, wakeup: Wakeup) -> None:
+    def _poll_lighthouse(self, observer: Observer, wakeup: Wakeup) -> None:
+        transport, request_at = observer.transport, -inf
         transport.listen(self._port + 1, [notice_topic(self._job_id)])
-        ask_at, asked_at, heard_at = -inf, inf, time.monotonic()
         while not self._closing:
             now = time.monotonic()
-            if now >= ask_at:
-                if now - asked_at >= LOOK_INTERVAL_S / 2:  # the previous request went unanswered
+            if now >= request_at:
+                if now - observer.unanswered_since >= LOOK_INTERVAL_S / 2:
                     self._report_heartbeats(*self._assumed_beats())
-                transport.send(encode(SnapshotRequest(self._job_id)))
-                asked_at = min(asked_at, now)
-                ask_at = now + (EAGER_INTERVAL_S if self._waiters else LOOK_INTERVAL_S)
-            if transport.wait(max(0.0, ask_at - now), (wakeup.fileno(),)):
+                observer.send(SnapshotRequest(self._job_id))
+                request_at = now + (EAGER_INTERVAL_S if self._waiters else LOOK_INTERVAL_S)
+            if transport.wait(max(0.0, request_at - now), (wakeup.fileno(),)):
                 wakeup.clear()
-                ask_at = -inf
-            answered, frames = self._answer_count, transport.receive(FRAMES_COUNT_MAX)
-            for frame in frames:
-                self._take_answer(frame, time.monotonic())
-            if self._answer_count > answered:
-                asked_at = inf
-            for frame in transport.notices(FRAMES_COUNT_MAX):
+                request_at = -inf
+            for snapshot in observer.receive(self._read_snapshot):
+                self._handle_snapshot(snapshot, time.monotonic())
+            for frame in transport.notices(FRAMES_MAX):
                 self._take_notice(frame)
-            now = time.monotonic()
-            heard_at = now if frames else heard_at
-            if now - heard_at >= SILENCE_S:
-                heard_at = now
-                transport.reconnect()
 
     def _go_on_without_transport(self) -> None:
         """Report assumed heartbeats until the adapter is closed."""
@@ -320,16 +309,14 @@ class LighthouseAdapter(CommunicationAdapter):
         if self._wakeup is not None:
             self._wakeup.wake()
 
-    def _take_answer(self, frame: bytes, now: float) -> None:
-        try:
-            snapshot = decode(frame)
-        except ProtocolError as error:
-            _log.warning("Dropped an invalid response from the lighthouse: %s", error)
-            return
-        if not isinstance(snapshot, Snapshot):
-            return
-        if not self._answer_count and is_legacy(frame):
+    def _read_snapshot(self, frame: bytes) -> Snapshot | None:
+        if (snapshot := read_snapshot(frame)) is None:
+            _log.warning("Dropped a response from the lighthouse that is not a valid snapshot")
+        elif not self._answer_count and is_legacy(frame):
             _log.warning("%s", version_mismatch("the lighthouse"))
+        return snapshot
+
+    def _handle_snapshot(self, snapshot: Snapshot, now: float) -> None:
         job = next((job for job in snapshot.jobs if job.job_id == self._job_id), None)
         with self._changed:
             self._job = job

@@ -14,12 +14,14 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping
+from contextlib import closing
 from datetime import timedelta
 from functools import partial
 
 from procguard.adapters.torchft.arguments import as_torchft_raises, count, seconds, text
 from procguard.adapters.torchft.connect import Endpoint, endpoint_of
 from procguard.adapters.torchft.results import Quorum, packed, quorum_of
+from procguard.admin.query import Observer
 from procguard.client.membership.lighthouse_client import LighthouseClient as MemberClient
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.client.membership.membership import TOKEN_BYTES, this_process
@@ -222,19 +224,10 @@ class _BeatingTransport(ZmqMemberTransport):
 def _check_reachable(endpoint: Endpoint, timeout_s: float) -> None:
     """Raise ``LighthouseUnreachable`` unless the lighthouse answers a query about a nonexistent job."""
     transport = ZmqMemberTransport(endpoint.address.host, endpoint.address.port, endpoint.keys)
-    try:
-        transport.send(encode(SnapshotRequest(secrets.token_hex(TOKEN_BYTES))))
-        give_up_at = time.monotonic() + timeout_s
-        while not transport.receive(1):
-            left_s = give_up_at - time.monotonic()
-            if left_s <= 0:
-                transport.reconnect()  # drop unsent frames, so that close does not linger
-                raise LighthouseUnreachable(
-                    explain_unreachable(endpoint.where, timeout_s, transport.explain())
-                )
-            transport.wait(left_s)
-    finally:
-        transport.close()
+    request = SnapshotRequest(secrets.token_hex(TOKEN_BYTES))
+    with closing(Observer(transport)) as observer:
+        if observer.request(request, lambda frame: frame, timeout_s) is None:
+            raise LighthouseUnreachable(explain_unreachable(endpoint.where, timeout_s, transport.explain()))
 
 
 def _close_all(members: Mapping[str, _Member]) -> None:
