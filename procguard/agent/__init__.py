@@ -1,8 +1,9 @@
 """The elastic agent, which starts a node's workers, restarts them together, and reports the root cause.
 
 ``command_line`` implements the ``procguard-run`` command. ``core`` makes decisions without I/O, and ``agent``
-carries them out, using ``workers`` for processes and a ``Rendezvous`` to form rounds with other nodes. Names
-and semantics follow torchrun and torch's elastic agent. The agent does not require torch.
+carries them out: ``worker_runner`` starts and stops the workers, ``worker_monitor`` detects hangs, and
+``round_calls`` forms rounds with other nodes. Names and semantics follow torchrun and torch's elastic agent.
+The agent does not require torch.
 """
 
 from __future__ import annotations

@@ -20,10 +20,9 @@ from procguard.agent.endpoints import Mode, Nodes, Plan
 from procguard.agent.failures import report
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.nodes import choose_plan, joined
-from procguard.agent.spec import Entrypoint, RunResult, WorkerSpec
+from procguard.agent.spec import Entrypoint, OnAgentDeath, RunResult, WorkerSpec
 from procguard.agent.torch_compat import plugins
 from procguard.agent.watch.health_port import well_meanwhile
-from procguard.agent.workers import OnAgentDeath
 from procguard.client.rendezvous.rounds import Rendezvous
 from procguard.errors import AgentError, ChildFailedError, UsageError
 

@@ -39,8 +39,8 @@ class Preparation:
         hook: WorkerHook,
         stack: ExitStack,
     ) -> None:
-        self._hook = hook
-        self._spec, self._logs, self._folder, self._run_id = spec, logs, folder, run_id
+        self.hook = hook
+        self._spec, self._logs, self.folder, self._run_id = spec, logs, folder, run_id
         self._reified: dict[int, dict[str, str]] = {}
         """The workers' environments, which a torch ``LogsSpecs`` may have added to."""
         self._call: FunctionCall | None = None
@@ -59,7 +59,7 @@ class Preparation:
             }
             destinations = reify(self._reified)
             return [reified_files(destinations, rank) for rank in ranks]
-        return [worker_files(self._logs, self._folder, attempt, rank) for rank in ranks]
+        return [worker_files(self._logs, self.folder, attempt, rank) for rank in ranks]
 
     def starts(
         self,
@@ -95,7 +95,7 @@ class Preparation:
             **self._reified.get(worker.local_rank, {}),
             ERROR_FILE: str(files.error_file or ""),
         }
-        environment |= self._hook.environment(
+        environment |= self.hook.environment(
             worker.local_rank, {**os.environ, **environment}, variables.get(progress_messages.VARIABLE, "")
         )
         output = Output(files.stdout or STDOUT_FD, files.stderr or STDERR_FD, foreground=True)

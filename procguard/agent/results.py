@@ -1,7 +1,8 @@
-"""``Ends``: records how the current round's workers exited, and derives the run's result."""
+"""``RoundState``: tracks the ranks, PIDs and exits of the current round's workers, and derives the result."""
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -9,10 +10,11 @@ from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 
+from procguard.agent.environment import places
 from procguard.agent.failures import exit_code_of
 from procguard.agent.files.error_files import read_error
 from procguard.agent.files.logs import WorkerFiles
-from procguard.agent.spec import ProcessFailure, RunResult, Worker, WorkerState
+from procguard.agent.spec import ProcessFailure, RunResult, Worker, WorkerGroup, WorkerState
 from procguard.client.rendezvous.rounds import Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE
 from procguard.process.exits import FAILURES, Exit, ExitKind
@@ -28,7 +30,6 @@ _ENDED_BY_AGENT = "raised an exception and was terminated by the agent while exi
 
 @dataclass
 class _End:
-    pid: int = -1
     hung: str = ""
     """The timeout for which the agent terminated it, if any."""
     has_own_signal: bool = False
@@ -37,25 +38,23 @@ class _End:
     at: float = inf
 
 
-class Ends:
-    """The exits of one round's workers, by local rank."""
+class RoundState:
+    """The workers of the current round, by local rank. Round 0 means that none has started yet."""
 
-    def __init__(self) -> None:
+    def __init__(self, group: WorkerGroup) -> None:
+        self.group, self.hostname = group, socket.gethostname()
         self.round = Round(0, 0, 0, (), "", 0)
+        self.files: Sequence[WorkerFiles] = ()
         self._ends: list[_End] = []
-        self._files: Sequence[WorkerFiles] = ()
         self._stop_began_at = inf
 
     def begin(self, round_: Round, files: Sequence[WorkerFiles]) -> None:
-        """Reset the records before a round's workers start."""
-        self.round = round_
-        self._ends = [_End() for _ in files]
-        self._files = files
-        self._stop_began_at = inf
-
-    def started(self, local_rank: int, pid: int) -> None:
-        """Record that a worker has started."""
-        self._ends[local_rank].pid = pid
+        """Assign the ranks and reset the records before a round's workers start."""
+        self.round, self.files, group = round_, files, self.group
+        group.workers = places(round_, group.spec.local_world_size)
+        group.group_rank, group.group_world_size = round_.group_rank, len(round_.nodes)
+        group.master_addr, group.master_port = round_.master_addr, round_.master_port
+        self._ends, self._stop_began_at = [_End() for _ in files], inf
 
     def ended(self, local_rank: int, exit_: Exit, at: float) -> None:
         """Record that a worker has exited."""
@@ -69,7 +68,7 @@ class Ends:
 
     def keep_stacks(self, local_rank: int, text: str) -> Path | None:
         """Save a worker's stack dump unless ``text`` is empty. Return the file's path if it exists."""
-        path = self._files[local_rank].error_file
+        path = self.files[local_rank].error_file
         if path is None:
             return None
         path = path.with_name(STACKS)
@@ -84,9 +83,10 @@ class Ends:
         self._stop_began_at = min(self._stop_began_at, at)
 
     @property
-    def ended_ranks(self) -> set[int]:
-        """The local ranks that have exited."""
-        return {rank for rank, end in enumerate(self._ends) if end.exit}
+    def pids(self) -> dict[int, int]:
+        """The PIDs of the running workers."""
+        started = zip(self.group.workers, self._ends, strict=False)
+        return {worker.local_rank: worker.id for worker, end in started if worker.id and not end.exit}
 
     @property
     def finished(self) -> frozenset[int]:
@@ -94,15 +94,15 @@ class Ends:
         ended = ((rank, end.exit) for rank, end in enumerate(self._ends))
         return frozenset(rank for rank, exit_ in ended if exit_ and exit_.kind is ExitKind.CLEAN)
 
-    def result(self, state: WorkerState, workers: Sequence[Worker], hostname: str) -> RunResult:
+    def result(self, state: WorkerState) -> RunResult:
         """Return the result of the run."""
         if state is WorkerState.SUCCEEDED:
-            return RunResult(state, {worker.global_rank: None for worker in workers[: len(self._ends)]})
-        return RunResult(state, failures={one.rank: one for one in self.failures(workers, hostname).values()})
+            return RunResult(state, {one.global_rank: None for one in self.group.workers[: len(self._ends)]})
+        return RunResult(state, failures={one.rank: one for one in self.failures().values()})
 
-    def failures(self, workers: Sequence[Worker], hostname: str) -> dict[int, ProcessFailure]:
+    def failures(self) -> dict[int, ProcessFailure]:
         """The failures so far, by local rank."""
-        found = (self._failure(worker, hostname) for worker in workers[: len(self._ends)])
+        found = map(self._failure, self.group.workers[: len(self._ends)])
         return {failure.local_rank: failure for failure in found if failure}
 
     @property
@@ -110,12 +110,12 @@ class Ends:
         """The local ranks that the agent terminated for a timeout."""
         return {rank for rank, end in enumerate(self._ends) if end.hung}
 
-    def _failure(self, worker: Worker, hostname: str) -> ProcessFailure | None:
+    def _failure(self, worker: Worker) -> ProcessFailure | None:
         """Return a worker's failure, or None if it has not failed or was only terminated with the others.
 
         A worker that wrote an error before the agent terminated it has failed, and may have been the first.
         """
-        end, files = self._ends[worker.local_rank], self._files[worker.local_rank]
+        end, files = self._ends[worker.local_rank], self.files[worker.local_rank]
         error = read_error(files.error_file) if files.error_file else None
         if end.exit is None:
             return None
@@ -127,7 +127,7 @@ class Ends:
         meaning = _MEANINGS.get(end.exit.code or 0, "")
         return ProcessFailure(
             local_rank=worker.local_rank,
-            pid=end.pid,
+            pid=worker.id or -1,
             exitcode=exit_code_of(end.exit),
             error_file=str(files.error_file) if error else "",
             message=error.message if error else "",
@@ -136,7 +136,7 @@ class Ends:
             text=_ENDED_BY_AGENT if by_agent else end.hung or f"{end.exit.text}{meaning}",
             traceback=error.traceback if error else "",
             stderr_file=str(files.stderr) if _holds_text(files.stderr) else "",
-            hostname=hostname,
+            hostname=self.hostname,
             ended_by_agent=by_agent or bool(end.hung and not end.has_own_signal),
             error_file_data=error.content if error else {},
         )

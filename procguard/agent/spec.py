@@ -6,7 +6,7 @@ import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from procguard.errors import UsageError
 
@@ -18,6 +18,7 @@ LOCAL_RANK_MACRO = "${local_rank}"
 """In a worker's arguments, this is replaced with its local rank."""
 
 Entrypoint = Callable[..., Any] | str
+OnAgentDeath = Literal["keep", "kill"]
 
 
 class WorkerState(str, Enum):
@@ -84,6 +85,21 @@ class WorkerSpec:
             name = words[0] if words and "python" in self.entrypoint else self.entrypoint
             return name.rpartition("/")[2]
         return str(getattr(self.entrypoint, "__qualname__", self.entrypoint))
+
+
+class AgentOptions(NamedTuple):
+    """The arguments of ``LocalElasticAgent`` that its components need."""
+
+    barrier_timeout_s: float
+    shutdown_timeout_s: float
+    restart_timeout_s: float
+    stuck_timeout_s: float | None
+    prefix: str | None
+    on_agent_death: OnAgentDeath
+    signal_names: str
+    diagnoses: bool
+    preload: tuple[str, ...] | None
+    """Additional packages for the standby. None disables warm restarts."""
 
 
 @dataclass

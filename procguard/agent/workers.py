@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal
 
+from procguard.agent.spec import OnAgentDeath
 from procguard.config.worker import LogRotation, WorkerConfig, parse_worker
 from procguard.errors import NodeUnfit, UsageError
 from procguard.process.events import WorkerEvent
@@ -20,8 +20,6 @@ from procguard.process.exits import Stop, StopReason
 from procguard.process.manager import Output, ProcessManager
 from procguard.process.spawn import NO_ROOM, Forker
 from procguard.system.signals import signal_name
-
-OnAgentDeath = Literal["keep", "kill"]
 
 _NAME = "local-rank-"
 _ADOPTED = ("-",)

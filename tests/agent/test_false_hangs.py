@@ -8,8 +8,8 @@ import time
 import psutil
 import pytest
 
-from procguard.agent.watch.other_nodes import OtherNodes
 from procguard.agent.watch.step_watch import StepWatch
+from procguard.agent.worker_monitor import OtherNodes
 from procguard.wire.progress_messages import Report
 from tests.adapters.communication.test_contract import eventually
 

@@ -61,7 +61,7 @@ class EventLines:
         finally:
             self.status(state, duration_ms=round((time.monotonic() - began_at) * 1000, 3))
 
-    def write(self, name: str, source: str, **fields: Any) -> None:
+    def write(self, name: str, source: str = "AGENT", **fields: Any) -> None:
         """Write an event."""
         metadata = {**self._common, "total_run_time": round(time.monotonic() - self._began_at, 3), **fields}
         line = {"name": name, "source": source, "timestamp": int(time.time() * 1000), "metadata": metadata}

@@ -10,12 +10,13 @@ import contextlib
 import json
 import logging
 import os
+import shutil
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from procguard.agent.files.logs import DefaultLogsSpecs, folder_name
+from procguard.agent.files.logs import DefaultLogsSpecs, folder_name, run_folder
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.process.records import FOLDER
 from procguard.system import proc
@@ -80,6 +81,31 @@ class RunFolder:
     def let_go(self) -> None:
         """Release the lock and keep the record for the next agent, as a crash would."""
         os.close(self._lock)
+
+
+@contextlib.contextmanager
+def open_run_directory(
+    specs: DefaultLogsSpecs, run_id: str, has_failed: Callable[[], bool]
+) -> Iterator[tuple[RunFolder | None, RunRecord | None]]:
+    """Lock and yield the directory and record of a crashed agent, or else a new directory and None.
+
+    The directory is None if log files are disabled. A temporary one is deleted afterward, unless the user may
+    need it.
+    """
+    folder, record = next(left_runs(specs, run_id), (None, None))
+    if folder is None and (path := run_folder(specs, run_id)):
+        folder = RunFolder.hold(path)
+    try:
+        yield folder, record
+    finally:
+        if folder:
+            folder.close()
+        if folder and specs.log_dir is None:
+            if specs.redirects:
+                _log.warning("Worker output was written to %s", folder.path)
+            path_was_logged = _log.isEnabledFor(logging.INFO) or specs.redirects
+            if not (any(folder.path.glob("attempt_*/*/*")) or path_was_logged or has_failed()):
+                shutil.rmtree(folder.path, ignore_errors=True)
 
 
 def left_runs(specs: DefaultLogsSpecs, run_id: str) -> Iterator[tuple[RunFolder, RunRecord]]:

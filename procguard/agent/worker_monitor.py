@@ -1,0 +1,158 @@
+"""``WorkerMonitor``: detects hung workers, and collects the evidence for a diagnosis."""
+
+from __future__ import annotations
+
+import logging
+import os
+import struct
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from procguard.agent import core
+from procguard.agent.diagnosis.collector import Share
+from procguard.agent.diagnosis.investigator import Investigator, Stall
+from procguard.agent.files.event_lines import EventLines
+from procguard.agent.results import RoundState
+from procguard.agent.spec import AgentOptions
+from procguard.agent.watch.liveness import Hang, Liveness
+from procguard.agent.watch.step_watch import StepWatch
+from procguard.agent.worker_hook import WorkerHook
+from procguard.agent.workers import Workers
+from procguard.process.health.process_tree import owner_of
+from procguard.system.threads import JobThread
+
+_log = logging.getLogger(__name__)
+
+NOTE = struct.Struct(">Qd?")
+"""The round number, the node's idle time, and whether it requests the other nodes' idle times."""
+INTERVALS = 2
+
+
+class WorkerMonitor:
+    """Monitors one node's workers until ``stack`` closes. Call it only from the agent's main thread.
+
+    Args:
+        folder: The run directory, if there is one.
+        share: Exchanges data with the other nodes. None if the rendezvous does not support that.
+        post: Passes a ``Hang`` or ``Stall`` to the main thread, which then calls ``on_hang`` or ``on_stall``.
+    """
+
+    def __init__(
+        self,
+        options: AgentOptions,
+        state: RoundState,
+        steps: StepWatch,
+        folder: Path | None,
+        share: Share | None,
+        events: EventLines,
+        post: Callable[[object], None],
+        stack: ExitStack,
+    ) -> None:
+        self._state, self._events = state, events
+        self.hook = WorkerHook(
+            stack,
+            diagnose=options.diagnoses,
+            log_imports=options.preload is not None,
+            hosts_store=options.on_agent_death == "kill",
+            interval_s=steps.interval_s,
+        )
+        steps.is_hooked = self.hook.is_running_in
+        self.investigator = Investigator(self.hook, steps, share, state.hostname, post, events.write)
+        stack.callback(self.investigator.close)
+        self._other_nodes = stack.enter_context(closing(OtherNodes(steps, share))) if share else None
+        self.liveness = Liveness(os.environ, folder, options.stuck_timeout_s, steps, post, stack)
+
+    def begin_round(self) -> None:
+        """Begin collecting evidence for the workers of the current round."""
+        self.hook.begin_round()
+        self.investigator.begin_round(self._state.round, self._state.group.workers)
+
+    def check(self, *, is_round_active: bool) -> None:
+        """Run the periodic checks."""
+        self.liveness.look(self._state.pids)
+        self.hook.repair()
+        if is_round_active:
+            self.investigator.look(self._state.pids)
+            if self._other_nodes and len(self._state.round.nodes) > 1:
+                self._other_nodes.look(self._state.round.number)
+
+    def on_hang(self, hang: Hang, workers: Workers) -> core.WorkerHangs | None:
+        """Log one worker's timeout and send its timer's signal. Return an event if the round must fail."""
+        rank = owner_of(hang.pid, {pid: rank for rank, pid in self._state.pids.items()})
+        if hang.timer is not None:
+            fields = {"scope_id": hang.timer.scope, "expiration_time": hang.timer.expires_at}
+            fields |= {"signal": hang.timer.signal, "worker_pid": hang.pid, "local_rank": rank}
+            self._events.write("timer expired", **fields)
+        if rank is None:  # it has exited in the meantime, or is not one of this agent's workers
+            return None
+        path = self._state.keep_stacks(rank, hang.stacks)
+        if hang.why:
+            _log.warning("local rank %d %s%s", rank, hang.why, f" (stacks: {path})" if path else "")
+        if hang.is_only_told:
+            return None
+        self._state.hangs(rank, hang.why, has_own_signal=hang.timer is not None)
+        if hang.timer is not None:
+            self.investigator.stop_begins(self._state.pids, hang.why, has_failed=True)
+            workers.signal(hang.timer.signal, rank)
+        return core.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_stuck=hang.is_stuck)
+
+    def on_stall(self, stall: Stall) -> core.WorkerHangs | None:
+        """Log an expired progress timeout, and mark the culprits as hung. Return None if it is outdated."""
+        running, workers = self._state.pids, self._state.group.workers
+        if stall.round is not self._state.round or not running:
+            return None
+        hung = [rank for rank in running if workers[rank].global_rank in stall.diagnosis.culprits] or running
+        for rank in hung:
+            self._state.hangs(rank, stall.why, has_own_signal=False)
+        path = self._state.keep_stacks(min(hung), "")
+        text = "; ".join(part for part in (f"the workers {stall.why}", stall.diagnosis.summary) if part)
+        stacks = f" (stacks: {path})" if path else ""
+        _log.warning("%s", f"{text}{stacks}\n{stall.diagnosis.details}".rstrip())
+        return core.WorkerHangs(min(hung), text)
+
+    def record_exits(self) -> None:
+        """Add the workers' exits to the evidence, except those that the agent forced after a timeout."""
+        failures, hung = self._state.failures(), self._state.hung_ranks
+        own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}
+        self.investigator.stop_ends(own, self._state.finished - hung)
+
+
+class OtherNodes:
+    """Shares progress and pauses among the nodes of a round, through notes on the lighthouse.
+
+    A node posts a note only while some node is late, so the usual cost is linear in the node count.
+    """
+
+    def __init__(self, steps: StepWatch, share: Share) -> None:
+        self._steps, self._share = steps, share
+        self._thread = JobThread("procguard-nodes")
+        self._exchanging: Future[None] | None = None
+        self._due_at = 0.0
+        self._is_asked = self._was_answered = False
+
+    def look(self, round_number: int) -> None:
+        """Call regularly while a round with several nodes is active."""
+        now = time.monotonic()
+        if now >= self._due_at and (self._exchanging is None or self._exchanging.done()):
+            self._due_at = now + INTERVALS * self._steps.interval_s
+            self._exchanging = self._thread.submit(lambda: self.exchange(round_number))
+
+    def exchange(self, round_number: int) -> None:
+        idle_s, asks = self._steps.own_idle_s()
+        note = NOTE.pack(round_number, idle_s, asks) if asks or self._is_asked else b""
+        values = self._share("progress", note)
+        if values is None:
+            if self._was_answered:  # during an outage, another node may be paused
+                self._steps.hear_other_nodes(0.0)
+            return
+        notes = [NOTE.unpack_from(value) for value in values if len(value) >= NOTE.size]
+        notes = [each for each in notes if each[0] == round_number]
+        self._is_asked, self._was_answered = any(each[2] for each in notes), True
+        if notes:
+            self._steps.hear_other_nodes(min(each[1] for each in notes))
+
+    def close(self) -> None:
+        self._thread.close(0.0, cancel=True)

@@ -1,0 +1,134 @@
+"""``WorkerRunner``: starts, adopts and stops the workers of each round, and shows their output."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing, nullcontext
+from math import inf
+
+from procguard.agent import core
+from procguard.agent.environment import SIGNALS
+from procguard.agent.files.console import Console
+from procguard.agent.files.event_lines import EventLines
+from procguard.agent.files.run_record import RunRecord
+from procguard.agent.preparation import Preparation
+from procguard.agent.results import RoundState
+from procguard.agent.spec import AgentOptions
+from procguard.agent.warm.standby import Standby
+from procguard.agent.workers import Workers
+from procguard.client.rendezvous.rounds import Round
+from procguard.errors import NodeUnfit, UsageError
+from procguard.process.exits import Stop, StopReason
+from procguard.snapshots.keeper import SnapshotKeeper
+
+_log = logging.getLogger(__name__)
+
+
+class WorkerRunner:
+    """Performs the agent's effects on the worker processes until ``stack`` closes.
+
+    Args:
+        post: Passes an event to the agent's main thread.
+    """
+
+    def __init__(
+        self,
+        options: AgentOptions,
+        state: RoundState,
+        preparation: Preparation,
+        events: EventLines,
+        post: Callable[[object], None],
+        stack: ExitStack,
+    ) -> None:
+        self._options, self._state, self.preparation = options, state, preparation
+        self._events, self._post = events, post
+        self.snapshots = stack.enter_context(
+            closing(SnapshotKeeper())
+        )  # closes after the workers have exited
+        self.workers = stack.enter_context(closing(Workers(preparation.folder, post, options.on_agent_death)))
+        self._standby = None
+        if options.preload is not None:
+            self._standby = stack.enter_context(
+                closing(Standby(preparation.hook, events.write, options.preload))
+            )
+        self.console = stack.enter_context(closing(Console(state.group.spec, options.prefix, state.hostname)))
+        self._stop = core.StopWorkers("")
+        self._kill_at = -inf
+        """When the stopping workers get SIGKILL, in monotonic seconds."""
+
+    def adopt(self, record: RunRecord) -> frozenset[int]:
+        """Adopt the workers of a crashed agent if they still fit this job, or else terminate them.
+
+        Return the local ranks that have not succeeded yet, or an empty set if nothing was adopted.
+        """
+        spec, round_ = self._state.group.spec, record.round
+        size = round_.nodes[round_.group_rank].local_world_size
+        running = frozenset(range(size)) - record.finished
+        adopted = self.workers.adopt(running)
+        if not adopted or size != spec.local_world_size or spec.rdzv_handler is not None:
+            if adopted:
+                _log.warning("Terminated %d workers left by a previous agent", len(adopted))
+            self.workers.forget_all()
+            return frozenset()
+        self._state.begin(round_, self.preparation.files(round_))
+        self.console.show(self._state.group.workers, self._state.files, from_end=True)
+        _log.warning("Adopted %d workers from a previous agent", len(adopted))
+        return running
+
+    def begin_round(self, round_: Round) -> None:
+        """Finish the previous round's output, and assign the workers their ranks and files."""
+        self.console.end_round()
+        self._events.begin_round(group_rank=round_.group_rank, agent_restarts=round_.restart_count)
+        with self._events.duration("ASSIGN_WORKER_RANKS"):
+            self._state.begin(round_, self.preparation.files(round_))
+        ranks = ", ".join(str(worker.global_rank) for worker in self._state.group.workers)
+        where = f"; logs in {self.preparation.folder}" if self.preparation.folder else ""
+        _log.info("Round %d: starting ranks %s%s", round_.number, ranks, where)
+
+    def start(self, from_rendezvous: Mapping[str, str], from_monitor: Mapping[str, str]) -> None:
+        """Start the round's workers with these environment variables. Post ``NotStarted`` if that fails."""
+        if any(name in os.environ for name in from_rendezvous):  # the user set a lighthouse or job ID
+            from_rendezvous = {}
+        variables = {SIGNALS: self._options.signal_names, **from_rendezvous, **from_monitor}
+        variables |= self.snapshots.environment
+        workers, files = self._state.group.workers, self._state.files
+        try:
+            starts = self.preparation.starts(self._state.round, workers, files, variables)
+            with self._standby.starting(starts) if self._standby else nullcontext() as forker:
+                self.workers.start(starts, forker)
+            self.console.show(workers, files)
+        except UsageError as error:
+            self._post(core.NotStarted(str(error)))
+        except (NodeUnfit, OSError) as error:  # the directory was writable before, so the node is at fault
+            self._post(core.NotStarted(str(error), core.Ending.NO_ROOM))
+
+    def stop(self, stop: core.StopWorkers, began_at: float) -> None:
+        """Signal the workers, and post ``WorkersStopped`` once they exit. ``began_at`` is Unix time."""
+
+        def on_stopped(unkillable: list[int]) -> None:
+            self._kill_at = -inf
+            duration_ms = round((time.time() - began_at) * 1000, 3)
+            self._events.status("STOPPED", duration_ms=duration_ms, because=stop.because)
+            self._post(core.WorkersStopped(tuple(unkillable)))
+
+        reason = StopReason.SHUTDOWN if stop.for_good else StopReason.RECOVERY
+        timeout_s = self._options.shutdown_timeout_s if stop.for_good else self._options.restart_timeout_s
+        self._stop, now = stop, time.monotonic()
+        if now >= self._kill_at:  # a second stop does not extend the deadline
+            self._kill_at = now + timeout_s
+        self.snapshots.workers_stop(for_good=stop.for_good)
+        self.workers.begin_stop(Stop(reason, stop.because), timeout_s, on_stopped, signal=stop.signal)
+
+    def waits_for(self) -> str:
+        """Describe the workers that are slow to exit, or return an empty string if no stop is in progress."""
+        if (left_s := self._kill_at - time.monotonic()) <= 0:
+            return ""
+        ranks = ", ".join(map(str, self._state.pids))
+        remaining = f"local rank {ranks}" if ranks else "child processes of the workers"
+        return (
+            f"{remaining} to exit ({self._stop.because}); sending SIGKILL in {left_s:.0f} s, "
+            f"or immediately if you press Ctrl-C {'again' if self._stop.signal else 'twice'}"
+        )
