@@ -30,7 +30,7 @@ from procguard.agent.files.event_lines import EventLines
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.files.run_record import RunRecord, open_run_directory
 from procguard.agent.preparation import Preparation
-from procguard.agent.readiness.readiness import Readiness
+from procguard.agent.readiness import Readiness
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.results import RoundState
 from procguard.agent.round_calls import RoundCalls

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from procguard.agent import core
 from procguard.agent.core import Ending, Outcome
 from procguard.agent.files.event_lines import EventLines
-from procguard.agent.readiness.readiness import Readiness
+from procguard.agent.readiness import Readiness
 from procguard.client.rendezvous.rounds import Rendezvous
 from procguard.errors import NodeUnfit, RendezvousClosed
 from procguard.system.threads import JobThread

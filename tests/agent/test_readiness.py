@@ -8,9 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.readiness.commands import Commands
-from procguard.agent.readiness.gpu_memory import TIMEOUT_S, GpuMemory
-from procguard.agent.readiness.readiness import Readiness
+from procguard.agent.readiness import TIMEOUT_S, Commands, GpuMemory, Readiness
 from tests.agent.conftest import Run
 
 

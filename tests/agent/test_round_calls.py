@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from procguard.agent import core
 from procguard.agent.files.event_lines import EventLines
-from procguard.agent.readiness.readiness import Readiness
+from procguard.agent.readiness import Readiness
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.standalone import StandaloneRendezvous
 from procguard.client.rendezvous.rounds import Round

@@ -1,0 +1,181 @@
+"""``Readiness``: before each round, waits for free GPU memory and runs the user's node check."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from tempfile import TemporaryFile
+
+from procguard.system.fork_lock import fork_lock
+
+_log = logging.getLogger(__name__)
+
+OUTPUT_BYTES_MAX = 2_000
+"""Only the end of the output is kept."""
+PROGRAM = "nvidia-smi"
+QUERY = ("--query-gpu=index,memory.used", "--format=csv,noheader,nounits")
+QUERY_TIMEOUT_S = 10.0
+TIMEOUT_S = 30.0
+INTERVAL_S = 0.1
+TOLERANCE_MIB = 512
+
+
+class Readiness:
+    """Call ``await_ready`` from one thread only. ``stop`` may be called from any thread.
+
+    Args:
+        check: a program and its arguments, or empty for no check.
+        check_timeout_s: how long the program may run.
+        environment: the agent's environment.
+    """
+
+    def __init__(self, check: Sequence[str], check_timeout_s: float, environment: Mapping[str, str]) -> None:
+        self._check, self._check_timeout_s = check, check_timeout_s
+        self._commands = Commands()
+        self._gpu_memory = GpuMemory(environment, self._commands)
+
+    def await_ready(self) -> str:
+        """Wait for free GPU memory and run the node check. Return why the node is unfit, or an empty string.
+
+        A check that cannot run or times out says nothing about the node, so it is skipped with a warning.
+        """
+        self._gpu_memory.await_free()
+        if not self._check or self._commands.is_stopped:
+            return ""
+        name = self._check[0]
+        try:
+            code, output = self._commands.run(self._check, self._check_timeout_s)
+        except OSError as error:
+            _log.warning("Skipped the node check: %s: %s", name, error.strerror or error)
+            return ""
+        if code == 0 or self._commands.is_stopped:
+            return ""
+        how = f"exit code {code}" if code > 0 else f"killed by signal {-code}"
+        return f"the node check {name} failed ({how}): {output or 'no output'}"
+
+    def stop(self) -> None:
+        """Interrupt ``await_ready``."""
+        self._commands.stop()
+
+
+class GpuMemory:
+    """Waits until the GPU memory of exited workers is released. Without ``nvidia-smi``, it never waits.
+
+    The driver frees memory some time after a process exits, which takes seconds for tens of gigabytes. A
+    worker that allocates in the meantime runs out of memory, which costs a restart. Per-process usage is not
+    visible inside a container, so each GPU's total usage is compared with its usage before the first start.
+
+    Args:
+        environment: the agent's environment.
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        environment: Mapping[str, str],
+        commands: Commands,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        visible = environment.get("CUDA_VISIBLE_DEVICES", "").replace(" ", "")
+        program = shutil.which(PROGRAM, path=environment.get("PATH"))
+        self._command = [program, *QUERY, *([f"--id={visible}"] if visible else [])] if program else []
+        self._commands, self._clock = commands, clock
+        self._before: dict[str, int] | None = None
+
+    def await_free(self) -> None:
+        """Wait, with a timeout, until as much memory is free as at the first call."""
+        if not self._command:
+            return
+        began_at, used = self._clock(), self._used()
+        if self._before is None:
+            self._before = used
+            return
+        while late := {gpu for gpu, mib in used.items() if mib > self._before.get(gpu, mib) + TOLERANCE_MIB}:
+            if self._commands.is_stopped:
+                return
+            if self._clock() - began_at >= TIMEOUT_S:
+                held = ", ".join(f"GPU {gpu} {used[gpu] - self._before[gpu]} MiB" for gpu in sorted(late))
+                _log.warning(
+                    "GPU memory from the previous attempt is still in use after %.0f s: %s", TIMEOUT_S, held
+                )
+                self._before = used  # assume that another process holds it
+                return
+            self._commands.sleep(INTERVAL_S)
+            used = self._used()
+
+    def _used(self) -> dict[str, int]:
+        """Return the used memory in MiB of each GPU that reports it."""
+        try:
+            code, output = self._commands.run(self._command, QUERY_TIMEOUT_S)
+        except OSError:  # includes TimeoutError
+            code, output = -1, ""
+        if code != 0:
+            self._command = []
+            return {}
+        lines = (line.partition(", ") for line in output.splitlines())
+        return {gpu: int(mib) for gpu, _, mib in lines if mib.strip().isdecimal()}
+
+
+class Commands:
+    """Runs one program at a time, with limits on its duration and output. Only ``stop`` is thread-safe."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._is_stopped = threading.Event()
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether ``stop`` has been called."""
+        return self._is_stopped.is_set()
+
+    def run(self, words: Sequence[str], timeout_s: float) -> tuple[int, str]:
+        """Run a program, and return its exit code and the end of its output.
+
+        Raises:
+            OSError: it cannot be started.
+            TimeoutError: it timed out, and its process group was killed.
+        """
+        with TemporaryFile() as output:  # not a pipe, which its children could keep open
+            with fork_lock:
+                self._process = process = subprocess.Popen(
+                    words,
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=subprocess.STDOUT,
+                    start_new_session=True,
+                )
+            if self.is_stopped:  # stop() may have missed the new process
+                _kill(process)
+            try:
+                code = process.wait(timeout_s)
+            except subprocess.TimeoutExpired:
+                _kill(process)
+                process.wait()
+                raise TimeoutError(f"timed out after {timeout_s:g} s") from None
+            length = output.seek(0, os.SEEK_END)
+            output.seek(max(0, length - OUTPUT_BYTES_MAX))
+            return code, output.read().decode(errors="replace").strip()
+
+    def sleep(self, time_s: float) -> None:
+        """Sleep, returning early if ``stop`` is called."""
+        self._is_stopped.wait(time_s)
+
+    def stop(self) -> None:
+        """Kill the running program and any that is started later."""
+        self._is_stopped.set()
+        if self._process is not None:
+            _kill(self._process)
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    """Kill the process group, unless the process has exited and its PID may have been reused."""
+    if process.poll() is None:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
