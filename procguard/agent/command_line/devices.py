@@ -18,6 +18,7 @@ from procguard.errors import UsageError
 
 NVML = "libnvidia-ml.so.1"
 AMD = Path("/sys/class/kfd/kfd/topology/nodes")
+GPUS_MAX = 1024
 TORCH_TIMEOUT_S = 120.0
 _TORCHS_COUNT = "import torch; print({}.device_count() if {}.is_available() else 0)"
 
@@ -29,6 +30,8 @@ def count(kind: str, environment: Mapping[str, str]) -> int:
         UsageError: there is no such device.
     """
     if kind in ("gpu", "auto") and (found := len(visible_gpus(environment))):
+        return found
+    if kind == "gpu" and (found := len(unverified_gpus(environment))):
         return found
     if kind == "xpu" and (found := _ask_torch("torch.xpu")):
         return found
@@ -49,6 +52,11 @@ def visible_gpus(environment: Mapping[str, str]) -> list[str]:
             installed = len(_select(installed, allowed))
         listed = environment.get("HIP_VISIBLE_DEVICES", listed)
     return _select(installed, listed) if installed else []
+
+
+def unverified_gpus(environment: Mapping[str, str]) -> list[str]:
+    """The entries of ``CUDA_VISIBLE_DEVICES`` if NVML cannot check them, as in a compute-only container."""
+    return [] if _nvml_count() else _select(GPUS_MAX, environment.get("CUDA_VISIBLE_DEVICES", ""))
 
 
 def _nvml_count() -> int:

@@ -84,20 +84,18 @@ def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
             "--replicas divides all Slurm tasks among the groups. Remove --nnodes and --standalone."
         )
     wanted = options["nproc_per_node"]
-    own = shares(
-        options["replicas"],
-        nodes,
-        node_rank,
-        devices.visible_gpus(environment),
-        wanted if isinstance(wanted, int) else None,
-    )
+    workers, gpus = wanted if isinstance(wanted, int) else None, devices.visible_gpus(environment)
+    if not gpus:  # the machine may have no GPU at all, so a list that is too short is ignored
+        listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
+        gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []
+    own = shares(options["replicas"], nodes, node_rank, gpus, workers)
     return Job(
         job_id=job_id or (f"run-{uuid4().hex[:12]}" if external else "default"),
         replicas=options["replicas"],
         nodes=nodes,
         node_rank=node_rank,
         shares=own,
-        workers=wanted if isinstance(wanted, int) else max(1, devices.count(wanted, environment) // len(own)),
+        workers=workers or max(1, devices.count(wanted, environment) // len(own)),
         max_restarts=options["max_restarts"] if "max_restarts" in line.given else MAX_RESTARTS,
         external=external,
         host=options["master_addr"] if nodes > 1 else "127.0.0.1",

@@ -69,6 +69,26 @@ def test_each_group_gets_its_gpus_and_the_other_options(monkeypatch):
     assert [group.options[name] for name in names] == [None, 2, 3, 3, True]
 
 
+@pytest.mark.parametrize(
+    ("workers", "listed", "expected"),
+    [
+        ("2", "4,5,6,7", ["4,5", "6,7"]),
+        ("gpu", "GPU-a,GPU-b,GPU-c,GPU-d", ["GPU-a,GPU-b", "GPU-c,GPU-d"]),
+        ("2", "0", [None, None]),
+        ("2", "-1", [None, None]),
+    ],
+)
+def test_without_nvml_the_listed_gpus_are_divided_if_there_are_enough(
+    monkeypatch, tmp_path, workers, listed, expected
+):
+    monkeypatch.setattr(devices, "NVML", str(tmp_path / "missing"))
+    monkeypatch.setattr(devices, "AMD", tmp_path / "missing")
+    environment = {"CUDA_VISIBLE_DEVICES": listed}
+    job = describe_job(parse(["--replicas=2", f"--nproc-per-node={workers}", "train.py"], {}), environment)
+    groups = [group_environment(job, share, LIGHTHOUSE, environment) for share in job.shares]
+    assert ([group.get("CUDA_VISIBLE_DEVICES") for group in groups], job.workers) == (expected, 2)
+
+
 def test_slurm_tasks_are_divided_among_the_groups():
     line = parse(["--replicas=2", "--from-slurm", "--rdzv-endpoint=head", "train.py"], SLURM)
     job = describe_job(line, SLURM)
