@@ -5,18 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping
 
+from procguard.agent.endpoints import LOOPBACK
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.system.servers import HeldPort
 
-LOOPBACK = "127.0.0.1"
-
 
 class StandaloneRendezvous:
-    """Forms each round immediately.
-
-    Args:
-        master_port: None picks a new free port for each round.
-    """
+    """Forms each round immediately, with a new free port for rank 0."""
 
     def __init__(
         self,
@@ -25,16 +20,13 @@ class StandaloneRendezvous:
         max_restarts: int,
         *,
         name: str = "",
-        master_addr: str = LOOPBACK,
-        master_port: int | None = None,
         first_round: int = 1,
         restart_count: int = 0,
     ) -> None:
         self.run_id = run_id
         self.worker_environment: Mapping[str, str] = {}
-        self._node = Node(name, master_addr, local_world_size)
+        self._node = Node(name, LOOPBACK, local_world_size)
         self._max_restarts = max_restarts
-        self._master_port = master_port
         self._next_round = first_round
         self._restart_count = restart_count
         self._port: HeldPort | None = None
@@ -44,11 +36,9 @@ class StandaloneRendezvous:
         """Return the next round."""
         with self._lock:
             self._let_port_go()
-            if self._master_port is None:
-                self._port = HeldPort()
-            port = self._port.port if self._port else self._master_port or 0
+            self._port = HeldPort()
             number, self._next_round = self._next_round, self._next_round + 1
-            return Round(number, self._restart_count, 0, (self._node,), self._node.address, port)
+            return Round(number, self._restart_count, 0, (self._node,), LOOPBACK, self._port.port)
 
     def waits_for(self) -> str:
         """Return an empty string, because there are no other nodes."""

@@ -18,6 +18,7 @@ from typing import Any
 
 from procguard.agent import hook
 from procguard.agent.hook import channel
+from procguard.env import Variable
 from procguard.system.fork_lock import fork_lock
 from procguard.wire.guard_messages import START_VARIABLE
 
@@ -100,7 +101,8 @@ class StoreHost:
         return self._call({key: request[key] for key in ("path", "port", "use_libuv")}, OPEN_TIMEOUT_S)
 
     def _start(self, python: str, environment: dict[str, str]) -> None:
-        environment[START_VARIABLE] = os.environ.get(START_VARIABLE, "")  # it is not part of the worker
+        # With the agent's process tag, the store is not terminated with the worker.
+        environment[START_VARIABLE] = str(Variable(START_VARIABLE, str).read(os.environ) or "")
         self._control, theirs = socket.socketpair()
         with theirs, fork_lock:
             self._process = subprocess.Popen(

@@ -6,7 +6,7 @@ import signal
 import time
 from pathlib import Path
 from random import Random
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from procguard.admin.query import Target, ask
 from procguard.demo.agreement import LastLook
@@ -15,6 +15,7 @@ from procguard.demo.processes import STEP_TIME_MS, Processes, free_port
 from procguard.demo.report import Result
 from procguard.demo.story import Act, BringBack, Finish, LighthouseOutage, Strike, Until, story
 from procguard.demo.timeline import Chronicle
+from procguard.demo.view import View
 from procguard.env import parse_address
 from procguard.errors import LighthouseError
 
@@ -33,18 +34,6 @@ class Setting(NamedTuple):
     ranks: int = 1
     outage_s: float = 0.0
     """The duration of the lighthouse outage, or 0 for none."""
-
-
-class View(Protocol):
-    """Displays a run in progress."""
-
-    def watch(self, address: str) -> None:
-        """Called when the lighthouse is listening at ``address``."""
-        ...
-
-    def show(self, chronicle: Chronicle, waiting_for: str) -> None:
-        """Display the progress so far. Called on every tick, so it must be fast."""
-        ...
 
 
 class _Trouble(Exception):

@@ -54,23 +54,23 @@ STYLES = {
 }
 
 
-class SilentView:
-    """Shows nothing. A view is a context manager around its run."""
+class View:
+    """A context manager that displays a run in progress. This base class shows nothing."""
 
     def watch(self, address: str) -> None:
         """Called when the lighthouse is listening at ``address``."""
 
     def show(self, chronicle: Chronicle, waiting_for: str) -> None:
-        """Display the progress so far. Called on every tick."""
+        """Display the progress so far. Called on every tick, so it must be fast."""
 
-    def __enter__(self) -> SilentView:
+    def __enter__(self) -> View:
         return self
 
     def __exit__(self, *exception: object) -> None:
         pass
 
 
-class LineView(SilentView):
+class LineView(View):
     """Prints each milestone as it happens."""
 
     def __init__(self, console: Console) -> None:
@@ -134,10 +134,10 @@ class LiveView(LineView):
             say(self._console, line)
 
 
-def chosen_view(*, silent: bool) -> SilentView:
+def chosen_view(*, silent: bool) -> View:
     """Return the view that suits the output destination."""
     if silent:
-        return SilentView()
+        return View()
     console = Console()
     return LiveView(console) if console.is_terminal else LineView(console)
 
@@ -165,11 +165,8 @@ def _print_incidents(console: Console, look: LastLook, *, since_restart: bool) -
     what = "the time since the lighthouse restarted" if since_restart else "it"
     say(console, f"`procguard failures` for {what}: {incidents.summary(look.job)}")
     rows = [incidents.row(incident, at) for incident in told]
-    if rows and incidents.table_width(incidents.HEADINGS, rows) <= console.width:
-        console.print(incidents.rich_table(incidents.HEADINGS, rows, incidents.NUMBERS))
-    else:
-        for row in rows:
-            say(console, "\n".join(incidents.as_lines(incidents.HEADINGS, row, console.width)))
+    for line in incidents.table_lines(incidents.HEADINGS, rows, incidents.NUMBERS, console.width):
+        say(console, line)
     console.print()
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from procguard.agent.command_line import values
 from procguard.agent.command_line.values import Read
+from procguard.agent.files.logs import Std
 from procguard.agent.warm.packages import package_patterns
 
 WORKERS, SCRIPT, NODES = "workers", "script", "multi-node"
@@ -64,7 +65,7 @@ OPTIONS = (
     Option(
         "virtual-local-rank", WORKERS, "Make only its own GPU visible to each worker, and set LOCAL_RANK=0."
     ),
-    Option("start-method", UNSHOWN, read=values.start_method, default="spawn"),
+    Option("start-method", UNSHOWN, read=values.one_of("spawn", "fork", "forkserver"), default="spawn"),
     Option(
         "numa-binding",
         WORKERS,
@@ -265,7 +266,7 @@ OPTIONS = (
         OUTPUT,
         "Redirect streams to files: 1 (stdout), 2 (stderr), 3 (both), or per local rank, "
         "such as 0:3,1:1.  [default: 0]",
-        values.streams,
+        Std.from_str,
         "0",
         "STD",
         "-r",
@@ -274,7 +275,7 @@ OPTIONS = (
         "tee",
         OUTPUT,
         "Write streams to both files and the console. Same format as --redirects.  [default: 0]",
-        values.streams,
+        Std.from_str,
         "0",
         "STD",
         "-t",
@@ -307,7 +308,7 @@ OPTIONS = (
         "event-log-handler",
         OUTPUT,
         "Use console to print events to stderr. They are always written to events.jsonl.",
-        values.event_log,
+        values.one_of("null", "console"),
         "null",
         "null|console",
     ),

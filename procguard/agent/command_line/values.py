@@ -9,7 +9,6 @@ import shlex
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from procguard.agent.files.logs import Std
 from procguard.errors import UsageError
 from procguard.system.signals import signal_number
 
@@ -101,21 +100,6 @@ def nodes(value: str) -> tuple[int, int]:
     if len(found) != 2 or not 1 <= found[0] <= found[1]:
         raise UsageError(f"{value!r} is not a valid node count. Use N or MIN:MAX, such as 2 or 1:4.")
     return found[0], found[1]
-
-
-def start_method(value: str) -> str:
-    """Validate the start method. It is accepted only for torchrun compatibility, and has no effect."""
-    return str(one_of("spawn", "fork", "forkserver")(value))
-
-
-def event_log(value: str) -> str:
-    """Parse where events are written in addition to the log directory."""
-    return str(one_of("null", "console")(value))
-
-
-def streams(value: str) -> Std | dict[int, Std]:
-    """Parse a stream selection for all workers or per local rank."""
-    return Std.from_str(value)
 
 
 def ranks(value: str) -> frozenset[int]:

@@ -17,7 +17,6 @@ from typing import Any
 from procguard.agent.spec import Worker
 
 NAME = "events.jsonl"
-CONSOLE, NOWHERE = "console", "null"
 STATUS = "torchelastic.worker.status."
 STDERR_FD = 2
 
@@ -33,7 +32,7 @@ class EventLines:
     def __init__(self, folder: Path | None, handler: str, common: Mapping[str, Any]) -> None:
         self._common = {**common, "hostname": socket.gethostname()}
         self._began_at = time.monotonic()
-        self._fds = [STDERR_FD] if handler == CONSOLE else []
+        self._fds = [STDERR_FD] if handler == "console" else []
         self._own_fd: int | None = None
         if folder is not None:
             with suppress(OSError):
