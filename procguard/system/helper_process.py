@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -20,9 +22,10 @@ _log = logging.getLogger(__name__)
 STOP_TIMEOUT_S = 3.0
 RESTART_INTERVAL_S = 2.0
 """The minimum time between two restarts."""
-_EXEC_WITH_PDEATHSIG = """\
+_PR_SET_PDEATHSIG, _PR_GET_PDEATHSIG = 1, 2
+_EXEC_WITH_PDEATHSIG = f"""\
 import ctypes, os, sys
-ctypes.CDLL(None).prctl(1, 9, 0, 0, 0)  # PR_SET_PDEATHSIG, SIGKILL
+ctypes.CDLL(None).prctl({_PR_SET_PDEATHSIG}, {signal.SIGKILL:d}, 0, 0, 0)
 if os.getppid() == int(sys.argv[1]):
     os.execv(sys.argv[2], sys.argv[2:])
 """
@@ -92,6 +95,18 @@ class HelperProcess:
             self.process = subprocess.Popen(
                 self._command, stdin=subprocess.DEVNULL, start_new_session=True, **self._options
             )
+
+
+def linger_after_parent_exit(seconds: float) -> None:
+    """In a helper, delay the kill that follows its parent's exit. In other processes, do nothing."""
+    prctl, current, parent = ctypes.CDLL(None).prctl, ctypes.c_int(), os.getppid()
+    prctl(_PR_GET_PDEATHSIG, ctypes.byref(current), 0, 0, 0)
+    if current.value == signal.SIGKILL and parent:
+        # SIGCONT also reaches a suspended helper. The timer's SIGALRM then terminates it.
+        signal.signal(
+            signal.SIGCONT, lambda *_: os.getppid() == parent or signal.setitimer(signal.ITIMER_REAL, seconds)
+        )
+        prctl(_PR_SET_PDEATHSIG, int(signal.SIGCONT), 0, 0, 0)
 
 
 def describe_exit(code: int) -> str:

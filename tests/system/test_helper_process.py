@@ -18,6 +18,9 @@ from tests.guard.processes import until
 
 HELPER = """\
 import os, signal, sys, time
+if "linger" in sys.argv:
+    from procguard.system.helper_process import linger_after_parent_exit
+    linger_after_parent_exit(0.1)
 if "ignore" in sys.argv:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 with open("starts", "a") as file:
@@ -47,14 +50,15 @@ def has_exited(process):
         return True
 
 
-def test_a_suspended_helper_is_killed_when_its_parent_is_killed(tmp_path, wait_for_starts):
+@pytest.mark.parametrize("mode", ["default", "linger"])
+def test_a_suspended_helper_exits_when_its_parent_is_killed(tmp_path, wait_for_starts, mode):
     program = (
         "from procguard.system.helper_process import HelperProcess\n"
-        f"helper = HelperProcess('helper', cwd={str(tmp_path)!r}); input()"
+        f"helper = HelperProcess('helper', {mode!r}, cwd={str(tmp_path)!r}); input()"
     )
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE) as parent:
         helper = psutil.Process(wait_for_starts(1)[0])
-        assert helper.cmdline()[1:] == ["-m", "helper"]
+        assert helper.cmdline()[1:] == ["-m", "helper", mode]
         helper.suspend()
         parent.kill()
     until(lambda: has_exited(helper), "the helper exits")
