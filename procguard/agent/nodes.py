@@ -9,13 +9,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
-from procguard.adapters.torchelastic.parameters import KEYS, OF_C10D, Parameters, read
+from procguard.adapters.torchelastic.parameters import KEYS, LIGHTHOUSE, OF_C10D, Parameters, parse_parameters
 from procguard.agent import endpoints
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, accepts_nodes
 from procguard.agent.endpoints import NO_ID, PORT_MAX, Mode, Nodes, Plan
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
-from procguard.env import Address, parse_flag
+from procguard.env import Address, Variable, parse_flag
 from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 
@@ -126,7 +126,8 @@ def _parameters(job: Nodes, endpoint: str, plan: Plan, environment: Mapping[str,
     if plan.mode is not Mode.EXTERNAL:
         for key in conf.keys() - KEYS.keys() - OF_C10D:
             _log.warning("--rdzv-conf: ignoring unknown setting %s=%s", key, conf.pop(key))
-    return read(endpoint, *job.nodes, conf, environment)
+    default_address = str(Variable(LIGHTHOUSE, str).read(environment) or "")
+    return parse_parameters(endpoint, *job.nodes, conf, default_address)
 
 
 def _ports(job: Nodes, plan: Plan) -> tuple[int, ...]:
