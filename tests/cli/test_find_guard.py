@@ -85,7 +85,7 @@ def test_an_environment_variable_in_the_state_path_selects_among_guards_of_one_c
                 assert f"--socket {b.path}   (pid" in str(error.value)
 
 
-def test_a_guard_is_found_though_its_state_file_has_changed_in_the_file(folder: Path) -> None:
+def test_a_guard_is_found_even_if_its_config_now_names_another_state_file(folder: Path) -> None:
     config = in_folder(folder, "one") / "g.yaml"
     with fake_guard(folder, config=config, folders=guard_folders()) as (server, _):
         assert find_guard(config=str(config)).socket == server.path
@@ -114,7 +114,7 @@ def test_a_config_without_a_running_guard_gives_an_error_with_a_hint(folder: Pat
 
 
 @pytest.mark.parametrize("content", ["", "state: 3", "state: {state_file: 7}", "state: {state_file: ''}"])
-def test_a_file_without_a_state_file_has_the_default_one(folder: Path, content: str) -> None:
+def test_a_config_without_a_valid_state_file_uses_the_default_path(folder: Path, content: str) -> None:
     config = folder / "g.yaml"
     config.write_text(content)
     with pytest.raises(GuardUnreachable, match=rf"{folder}/procguard_state.json.sock"):

@@ -119,7 +119,7 @@ def test_workers_keep_their_order_if_all_fit() -> None:
     assert [line.split()[0] for line in lines if line.startswith("w")] == ["w0", "w2", "w1"]
 
 
-def test_a_guard_that_gave_up_shows_the_reason() -> None:
+def test_a_guard_that_stopped_recovering_shows_the_reason() -> None:
     lines = shown(GAVE_UP, state="gave_up", reason="3 recoveries in a row failed", exit_code=3)
     assert lines[0] == "Guard 42: gave up: 3 recoveries in a row failed (exit code 3), up for 2 h 3 min"
 

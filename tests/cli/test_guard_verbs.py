@@ -157,9 +157,7 @@ def test_events_shows_the_most_recent_events(guard: FakeCommands) -> None:
     assert [json.loads(line)["seq"] for line in lines] == list(range(10, 30))
 
 
-def test_events_are_followed_over_a_restart_of_the_guard(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_events_are_followed_across_a_guard_restart(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first, second = FakeCommands(), FakeCommands()
     first.happened = [happened(1), happened(2)]
     second.happened = [happened(1)]
@@ -197,7 +195,7 @@ def wrote(guard: FakeCommands, folder: Path, out: str, err: str) -> tuple[Path, 
     return paths
 
 
-def test_both_streams_are_shown(guard: FakeCommands, folder: Path) -> None:
+def test_logs_shows_stdout_and_stderr_under_headings(guard: FakeCommands, folder: Path) -> None:
     wrote(guard, folder, "one\ntwo\nthree\n", "Traceback\nBoom")
     shown = procguard("logs", "w0", "-n", "2").stdout
     assert shown == "==> w0 stdout <==\ntwo\nthree\n\n==> w0 stderr <==\nTraceback\nBoom\n"
@@ -209,7 +207,7 @@ def test_both_streams_are_shown(guard: FakeCommands, folder: Path) -> None:
     ]
 
 
-def test_one_file_for_both_is_shown_once(guard: FakeCommands, folder: Path) -> None:
+def test_a_log_file_shared_by_stdout_and_stderr_is_shown_once(guard: FakeCommands, folder: Path) -> None:
     out, _ = wrote(guard, folder, "one\n\x1b[32mgreen\x1b[0m\n", "")
     guard.paths = {"stdout": str(out), "stderr": str(out)}
     assert procguard("logs", "w0").stdout_bytes == b"one\n\x1b[32mgreen\x1b[0m\n"

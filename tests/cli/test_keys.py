@@ -56,12 +56,12 @@ def test_a_member_name_is_not_mistaken_for_a_missing_directory() -> None:
     assert list(Path().iterdir()) == []
 
 
-def test_members_must_be_named() -> None:
+def test_new_requires_member_names() -> None:
     assert "--members" in keys("new", "DIR").stderr
     assert keys("new", "DIR", "--members").exit_code == 2
 
 
-def test_add_revoke_and_list() -> None:
+def test_added_and_revoked_keys_are_reflected_in_the_list() -> None:
     assert keys("new", "DIR", "--members", "a").exit_code == 0
     assert keys("add", "DIR", "b").stdout == "DIR/members/b.key\n"
     assert keys("add", "DIR", "me", "--operator").stdout == "DIR/operators/me.key\n"
@@ -80,7 +80,7 @@ def test_the_output_contains_no_secret_key(here: Path) -> None:
     assert not [secret for secret in made.secrets() if secret[:16] in shown]
 
 
-def test_nothing_is_overwritten(here: Path) -> None:
+def test_existing_keys_are_not_overwritten(here: Path) -> None:
     Keys(here / "DIR")
     for attempt in (["new", "DIR", "--members", "x"], ["add", "DIR", "a"]):
         refused = keys(*attempt)

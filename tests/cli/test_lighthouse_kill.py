@@ -68,7 +68,9 @@ def test_an_unknown_or_failed_replica_is_a_usage_error(name: str, job_id: str, s
         choose(snapshot("a", "other:b", dead="a"), name, job_id)
 
 
-def test_without_an_answer_the_outcome_is_not_known(tmp_path: Path, default_port: int) -> None:
+def test_an_unanswered_eviction_reports_that_its_outcome_is_unknown(
+    tmp_path: Path, default_port: int
+) -> None:
     kill = Kill("train", "a", Incarnation(1, 1))
     with pytest.raises(LighthouseUnreachable, match="outcome is unknown"):
         command(

@@ -147,7 +147,7 @@ def test_an_empty_lighthouse_shows_how_to_connect_trainers() -> None:
     ]
 
 
-def test_an_unknown_job_is_named() -> None:
+def test_an_unknown_job_is_named_in_the_output() -> None:
     text = as_text(SNAPSHOT._replace(jobs=(), counters=()), ADDRESS, "other")
     assert text.splitlines()[2:] == ["No job 'other' here; run `procguard status` without --job to list jobs"]
 
@@ -315,7 +315,7 @@ def test_an_invalid_option_value_exits_with_2(
 # --- watching
 
 
-def test_watching_outlives_the_lighthouse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_reconnects_after_a_lighthouse_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     port = free_ports()
     flags = ("--json", "--watch", "--timeout=0.3", f"--lighthouse=127.0.0.1:{port}")
@@ -346,7 +346,7 @@ def test_each_subcommand_loads_and_shows_its_help(name: str) -> None:
     assert f" {name} [OPTIONS]" in shown.output
 
 
-def test_an_unknown_subcommand_is_one_message() -> None:
+def test_an_unknown_subcommand_is_a_usage_error() -> None:
     shown = procguard("statsu")
     assert shown.exit_code == 2
     assert "No such command 'statsu'" in shown.stderr

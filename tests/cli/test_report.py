@@ -49,7 +49,7 @@ def test_the_report_counts_failures_by_cause_replica_and_machine() -> None:
     assert "1 of 2 replicas alive now, last quorum: a, at step 1234." in text
 
 
-def test_a_job_without_failures_needs_no_tables() -> None:
+def test_a_job_without_failures_has_no_tables() -> None:
     text = page(incidents=())
     assert "|" not in text
     assert "## Definitions" not in text

@@ -139,7 +139,7 @@ def test_killing_an_unknown_worker_suggests_the_lighthouse_option(folder: Path) 
         assert commands.told == []
 
 
-def test_a_named_lighthouse_protects_a_worker_of_the_same_name(folder: Path) -> None:
+def test_kill_does_not_signal_a_local_worker_if_a_lighthouse_is_set(folder: Path) -> None:
     with fake_guard(folder, folders=guard_folders()) as (_, commands):
         shown = procguard("kill", "w0", PROCGUARD_LIGHTHOUSE="localhost:1")
         assert shown.exit_code == 2

@@ -122,7 +122,7 @@ def stage() -> Stage:
 # --- startup ---
 
 
-def test_the_worker_starts_at_once_whether_or_not_a_guard_is_there(stage: Stage) -> None:
+def test_worker_starts_without_waiting_for_a_guard(stage: Stage) -> None:
     assert stage.step(Begun(lives=False)) == [OWN_START]
 
 
@@ -146,7 +146,7 @@ def test_connected_guard_decides_about_restarts(stage: Stage) -> None:
     assert stage.pass_time(10 * TIMEOUT_S) == []
 
 
-def test_a_guard_that_dies_before_its_command_leaves_no_worker_dead(stage: Stage) -> None:
+def test_agent_restarts_a_failed_worker_after_the_guard_times_out(stage: Stage) -> None:
     stage.register()
     stage.beat(start(1, environment={"A": "b"}, tasks=({"task_id": "t"},)))
     stage.happens(EventKind.STARTED, pid=1)
@@ -186,7 +186,7 @@ def test_agent_restarts_the_worker_if_no_guard_recovers_it(stage: Stage, guard: 
     assert again == Start(2.0, {}, ())
 
 
-def test_restarts_are_limited_also_over_a_restart_of_the_launcher() -> None:
+def test_restart_limit_survives_an_agent_restart() -> None:
     stage = Stage(max_restarts=2)
     assert stage.happens(EventKind.FAILED)
     stage.begin(stage.saved)
@@ -216,7 +216,7 @@ def test_finished_worker_runs_again_after_a_graceful_agent_restart(stage: Stage)
 # --- commands ---
 
 
-def test_a_command_is_done_once_however_often_it_comes(stage: Stage) -> None:
+def test_duplicate_command_is_executed_once(stage: Stage) -> None:
     stage.register()
     early = stage.core.heartbeat(RUNNING, 1.0)
     assert early is not None
@@ -228,7 +228,7 @@ def test_a_command_is_done_once_however_often_it_comes(stage: Stage) -> None:
     assert heartbeat is not None and heartbeat.received == 2
 
 
-def test_a_launcher_killed_before_it_has_done_a_command_does_it_later(stage: Stage) -> None:
+def test_pending_command_is_executed_after_an_agent_crash(stage: Stage) -> None:
     stage.register()
     stage.beat(stop(1, StopReason.RECOVERY), start(2))
     stage.step(CommandDone(1, 1, True))
@@ -238,7 +238,7 @@ def test_a_launcher_killed_before_it_has_done_a_command_does_it_later(stage: Sta
     assert stage.beat(stop(1, StopReason.RECOVERY), start(2)) == []
 
 
-def test_a_launcher_killed_before_it_has_answered_a_command_answers_it_later(stage: Stage) -> None:
+def test_unconfirmed_result_is_sent_after_an_agent_crash(stage: Stage) -> None:
     stage.register()
     stage.beat(start(1))
     stage.step(CommandDone(1, 1, False, "no such program"))

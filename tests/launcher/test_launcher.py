@@ -44,7 +44,7 @@ def numbers_without_hole(log: bytes) -> bool:
     return bool(expected)
 
 
-def test_commands_and_output(guard: FakeManager, launch: Launch) -> None:
+def test_agent_executes_commands_and_uploads_output(guard: FakeManager, launch: Launch) -> None:
     launcher = launch(guard, COUNTS, "--env", "COLOUR=blue")
     first = guard.event(EventKind.STARTED)
     until(lambda: b"tasks [] blue None" in guard.logs["stdout"], "interpreter")
@@ -92,7 +92,7 @@ def test_agent_keeps_the_worker_running_while_the_guard_is_unreachable(
     until(lambda: numbers_without_hole(bytes(guard.logs["stdout"])), "its output")
 
 
-def test_a_launcher_that_is_killed_finds_its_worker_again(guard: FakeManager, launch: Launch) -> None:
+def test_restarted_agent_adopts_its_worker(guard: FakeManager, launch: Launch) -> None:
     launcher = launch(guard, COUNTS)
     started = guard.event(EventKind.STARTED)
     until(lambda: guard.logs["stdout"], "output")
@@ -108,7 +108,7 @@ def test_a_launcher_that_is_killed_finds_its_worker_again(guard: FakeManager, la
     until(lambda: numbers_without_hole(bytes(guard.logs["stdout"])), "its output")
 
 
-def test_a_second_launcher_of_the_same_worker_is_refused(guard: FakeManager, launch: Launch) -> None:
+def test_second_agent_for_the_same_worker_is_rejected(guard: FakeManager, launch: Launch) -> None:
     first = launch(guard, COUNTS)
     guard.event(EventKind.STARTED)
     second = launch(guard, COUNTS)
@@ -117,7 +117,7 @@ def test_a_second_launcher_of_the_same_worker_is_refused(guard: FakeManager, lau
     assert f"(pid {first.pid})" in said
 
 
-def test_a_launcher_that_was_replaced_ends_with_its_worker(launch: Launch) -> None:
+def test_agent_stops_its_worker_and_exits_if_its_worker_id_is_taken_over(launch: Launch) -> None:
     guard = FakeManager(timeout_s=0.3)
     try:
         launcher = launch(guard, COUNTS)

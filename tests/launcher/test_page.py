@@ -128,7 +128,7 @@ def test_scripts_check_for_every_guard_dependency() -> None:
     assert {m for m in modules if not m.startswith("_") and not re.search(rf"\b{m}\b", looked_for)} == set()
 
 
-def test_on_one_machine(clone: Clone) -> None:
+def test_documented_commands_work_on_one_machine(clone: Clone) -> None:
     start_manager, start_worker, *asks = lines_of(PAGE.read_text())["On one machine"]
     clone.start_manager(start_manager)
     launcher = clone.begin(start_worker)
@@ -164,7 +164,7 @@ def test_on_one_machine(clone: Clone) -> None:
     assert last is not None and not lives(last)
 
 
-def test_on_two_machines(clone: Clone) -> None:
+def test_documented_commands_for_two_machines_require_the_token(clone: Clone) -> None:
     config = (clone.folder / "configs" / "manager.yaml").read_text()
     guarded = config.replace("host: 127.0.0.1", "host: 0.0.0.0\n  trust_loopback: false")
     (clone.folder / "my_manager.yaml").write_text(guarded.replace("../run", "run"))

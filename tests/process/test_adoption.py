@@ -97,7 +97,7 @@ def change_record(state: Path, **fields: Any) -> None:
     path.write_text(json.dumps({**json.loads(path.read_text()), **fields}))
 
 
-def test_a_guard_killed_between_intent_and_record_finds_its_child(manager: ProcessManager) -> None:
+def test_worker_whose_pid_was_not_recorded_yet_is_adopted(manager: ProcessManager) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
     change_record(manager.state_dir, pid=None, start_ticks=None)
     manager.register_worker_config("w0", {"command": FOR_EVER})
@@ -121,7 +121,7 @@ def test_start_intent_without_a_process_counts_as_an_unknown_exit(
 
 
 @pytest.mark.parametrize("harm", ["removed", "broken", "newer"])
-def test_a_lost_record_loses_no_process(manager: ProcessManager, harm: str) -> None:
+def test_worker_with_a_missing_or_invalid_record_is_adopted(manager: ProcessManager, harm: str) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
     path = manager.state_dir / "processes" / "w0.json"
     if harm == "removed":
@@ -213,7 +213,7 @@ def reapers() -> list[int]:
     return [pid for pid in children if b"reaper_program.py" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
 
-def test_a_reaper_that_dies_is_replaced_and_ends_with_the_guard(manager: ProcessManager) -> None:
+def test_killed_reaper_is_restarted_and_exits_when_the_manager_closes(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER, "on_supervisor_death": "kill"})
     manager.start_worker("w0")
     (first,) = until(reapers, "the reaper")
@@ -253,7 +253,9 @@ for worker_id in ids:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_guard_killed_at_any_moment_leaves_no_second_copy(manager: ProcessManager, seed: int) -> None:
+def test_killing_the_guard_at_any_moment_never_duplicates_a_worker(
+    manager: ProcessManager, seed: int
+) -> None:
     print(f"seed {seed}")
     ids = ["w0", "w1", "w2"]
     process = subprocess.Popen(

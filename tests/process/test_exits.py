@@ -40,7 +40,7 @@ def test_wait_status_determines_the_exit_kind_and_text(
     assert state_after(exit_) is (WorkerState.FINISHED if kind is ExitKind.CLEAN else WorkerState.FAILED)
 
 
-def test_code_and_signal_are_kept_apart() -> None:
+def test_exit_code_and_signal_are_separate_fields() -> None:
     assert classify(3 << 8) == Exit(ExitKind.ERROR, 3, None, False, "exit code 3")
     segfault = classify(11 | CORE_DUMPED)
     assert (segfault.code, segfault.signal, segfault.core_dumped) == (None, "SIGSEGV", True)
@@ -78,5 +78,5 @@ def test_may_have_message_depends_on_the_wait_status(status: int | None, likely:
     assert may_have_message(status) is likely
 
 
-def test_a_start_that_failed_is_a_failure() -> None:
+def test_failed_start_puts_the_worker_in_the_failed_state() -> None:
     assert state_after(not_started("no such file")) is WorkerState.FAILED

@@ -62,7 +62,7 @@ class Play:
         return self.lifecycle.state
 
 
-def test_a_start_and_a_clean_end() -> None:
+def test_worker_that_starts_and_exits_cleanly_is_finished() -> None:
     stage = Play()
     assert stage.state is WorkerState.STOPPED
     assert stage.step(StartRequested(1)) == [Spawn()]
@@ -149,7 +149,7 @@ def test_orphans_share_the_stop_timeout_of_the_worker() -> None:
     assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
 
 
-def test_a_forced_stop_kills_at_once() -> None:
+def test_forced_stop_kills_immediately() -> None:
     stage = Play().running()
     assert stage.step(StopRequested(2, OPERATOR, force=True)) == [KillProcessGroup()]
 
@@ -322,7 +322,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_any_order_answers_every_command_and_keeps_one_process(seed: int) -> None:
+def test_random_events_complete_every_command_without_duplicating_the_process(seed: int) -> None:
     print(f"seed {seed}")
     world = World(seed)
     for _ in range(60):

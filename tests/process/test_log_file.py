@@ -79,7 +79,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "x.log"
 
 
-def test_a_byte_is_found_by_its_offset_over_rotations(path: Path) -> None:
+def test_offsets_stay_valid_across_rotations(path: Path) -> None:
     log = LogFile(path)
     log.backups = 2
     written = b""
@@ -139,7 +139,7 @@ def test_invalid_position_file_is_ignored(path: Path, content: bytes) -> None:
 @pytest.mark.parametrize("keep", [True, False])
 @pytest.mark.parametrize("collapse", [True, False])
 @pytest.mark.parametrize("repeated", [True, False], ids=["all lines alike", "each line another"])
-def test_a_rotation_may_be_killed_between_any_two_calls(
+def test_log_stays_consistent_if_a_rotation_is_killed_between_any_two_system_calls(
     tmp_path: Path, keep: bool, collapse: bool, repeated: bool
 ) -> None:
     for calls in range(CALLS_A_ROTATION):
@@ -168,7 +168,7 @@ turns = st.lists(
 
 @settings(max_examples=40, deadline=None)
 @given(turns)
-def test_any_number_of_rotations_may_be_killed(turns: list[tuple[int, int, bool]]) -> None:
+def test_repeatedly_killed_rotations_lose_no_output(turns: list[tuple[int, int, bool]]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "x.log")
         written = b""
@@ -187,7 +187,9 @@ def test_any_number_of_rotations_may_be_killed(turns: list[tuple[int, int, bool]
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.tuples(st.integers(-3000, 3000), st.integers(0, 9000), st.integers(0, 60)), max_size=12))
-def test_a_copy_has_no_hole_and_no_repeat_whenever_it_is_killed(turns: list[tuple[int, int, int]]) -> None:
+def test_log_copy_has_no_gaps_or_duplicates_after_a_kill_at_any_point(
+    turns: list[tuple[int, int, int]],
+) -> None:
     source = lines(0, 20_000)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "logs", "x.log")
@@ -206,7 +208,7 @@ def test_a_copy_has_no_hole_and_no_repeat_whenever_it_is_killed(turns: list[tupl
             assert copy.read(None, 10).content == source[max(kept_from, copy.end - 10) : copy.end]
 
 
-def test_a_copy_without_backups_keeps_the_newest_only(path: Path) -> None:
+def test_log_copy_without_backups_keeps_only_the_newest_output(path: Path) -> None:
     copy = LogCopy(path, 4096, 0)
     assert copy.append(0, lines(0, 1000)) == 10_000
     assert copy.append(9_990, lines(999, 2)) == 10_010
@@ -221,7 +223,7 @@ def test_unwritable_log_copy_is_reported_once(path: Path, caplog: pytest.LogCapt
     assert "(File exists)" in said or "(Not a directory)" in said
 
 
-def test_a_workers_whole_output_is_read_by_offset(manager: ProcessManager) -> None:
+def test_output_of_several_runs_is_read_by_offset(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": ["echo", "hello"]})
     assert manager.read_log("w0", "stdout") == LogPart(0, b"", 0)
     for _ in range(2):

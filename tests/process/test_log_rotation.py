@@ -90,7 +90,7 @@ def test_the_tail_reaches_into_the_backup_but_not_into_an_earlier_run(
     assert log_files.tail(path, 50_000) == content[-50_000:]
 
 
-def test_a_flood_is_rotated_and_not_a_line_is_lost(
+def test_rotation_of_a_fast_writing_worker_keeps_its_output(
     manager: ProcessManager, heard: Heard, tmp_path: Path
 ) -> None:
     lines = 300_000
@@ -123,7 +123,7 @@ def test_rotation_during_fast_writes_loses_nothing(log_files: LogFiles, tmp_path
     assert content.split() == [b"%d" % line for line in range(1, 200_001)]
 
 
-def test_a_full_disk_costs_the_backup_and_nothing_else(
+def test_full_disk_drops_backups_and_still_enforces_the_size_limit(
     log_files: LogFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def no_space(*_: object) -> None:
@@ -146,7 +146,7 @@ def test_a_full_disk_costs_the_backup_and_nothing_else(
     assert "could not be rotated (No space left on device)" in said
 
 
-def test_no_space_for_a_new_file_throws_the_output_away(
+def test_output_is_discarded_if_a_full_disk_prevents_creating_the_log(
     log_files: LogFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def no_space(path: Path) -> int:

@@ -57,7 +57,7 @@ def test_exit_includes_the_termination_message_of_its_own_run(manager: ProcessMa
     )
 
 
-def test_a_kill_is_noticed_and_the_next_start_is_another_process(
+def test_killed_worker_is_detected_and_restarts_as_a_new_process(
     manager: ProcessManager, heard: Heard
 ) -> None:
     manager.register_worker_config("w0", {"command": "sleep 1000"})
@@ -111,7 +111,7 @@ def test_worker_that_ignores_sigterm_is_killed(manager: ProcessManager, heard: H
     assert (exit_.kind, exit_.signal) == (ExitKind.OPERATOR, "SIGKILL")
 
 
-def test_force_does_not_wait(manager: ProcessManager) -> None:
+def test_forced_stop_does_not_wait_for_stop_timeout(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": IGNORES_TERM, "stop_timeout": 1000})
     manager.start_worker("w0")
     printed(manager, "deaf")
@@ -139,7 +139,7 @@ def test_kill_worker_is_reported_as_a_signal_exit(manager: ProcessManager, heard
         manager.kill_worker("w0", "SIGNONE")
 
 
-def test_many_start_and_stop_together(manager: ProcessManager) -> None:
+def test_stop_all_workers_stops_forty_workers(manager: ProcessManager) -> None:
     ids = [f"w{number}" for number in range(40)]
     for worker_id in ids:
         manager.register_worker_config(worker_id, {"command": FOR_EVER})
@@ -167,7 +167,7 @@ def test_restart_healthy_workers_skips_crashed_and_manually_stopped_workers(
     assert manager.restart_worker("never")
 
 
-def test_a_delayed_start_can_be_cancelled(manager: ProcessManager, heard: Heard) -> None:
+def test_delayed_start_can_be_canceled(manager: ProcessManager, heard: Heard) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER})
     assert manager.start_worker("w0", delay_s=1000)
     status = manager.get_worker_status("w0")
@@ -285,7 +285,7 @@ def test_new_configuration_applies_at_the_next_start(manager: ProcessManager) ->
 # --- orphans ---
 
 
-def test_a_childs_child_that_holds_stdout_delays_nothing(
+def test_descendant_that_holds_stdout_open_does_not_delay_the_exit_event(
     manager: ProcessManager, heard: Heard, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
@@ -356,7 +356,7 @@ def test_worker_that_daemonizes_causes_a_warning(
     assert "w0 left 1 process behind; it was terminated (a worker must run in the foreground)" in caplog.text
 
 
-def test_the_program_behind_a_shell_gets_the_stop_signal_and_its_time(
+def test_child_of_a_shell_wrapper_gets_the_stop_signal_and_time_to_exit(
     manager: ProcessManager, tmp_path: Path
 ) -> None:
     program = "trap 'sleep 0.2; echo saved; exit 0' TERM; echo ready; while :; do sleep 0.02; done"
@@ -400,7 +400,7 @@ def test_other_children_of_the_host_program_are_not_reaped_or_killed(
     assert survived
 
 
-def test_an_orphan_that_ends_does_not_stay_a_zombie(manager: ProcessManager, tmp_path: Path) -> None:
+def test_exited_orphan_is_reaped(manager: ProcessManager, tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     script = f"setsid sh -c 'sleep 0.01 & echo $! > {pids}'; sleep 1000"
     manager.register_worker_config("w0", {"command": ["sh", "-c", script]})
@@ -417,7 +417,7 @@ def test_an_orphan_that_ends_does_not_stay_a_zombie(manager: ProcessManager, tmp
 # --- worker environment ---
 
 
-def test_environment_and_directory(
+def test_worker_gets_its_merged_environment_working_directory_and_log_files(
     manager: ProcessManager, heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", "the guard's own")
@@ -463,7 +463,7 @@ def test_worker_inherits_only_the_standard_streams(manager: ProcessManager, hear
         os.close(write)
 
 
-def test_the_pid_file_is_there_while_it_runs(manager: ProcessManager, tmp_path: Path) -> None:
+def test_pid_file_exists_only_while_the_worker_runs(manager: ProcessManager, tmp_path: Path) -> None:
     pid_file = tmp_path / "w0.pid"
     manager.register_worker_config("w0", {"command": FOR_EVER, "pid_file": str(pid_file)})
     manager.start_worker("w0")
@@ -473,7 +473,7 @@ def test_the_pid_file_is_there_while_it_runs(manager: ProcessManager, tmp_path: 
     assert list(tmp_path.glob("*.tmp")) == []
 
 
-def test_the_tail_is_of_the_last_run(manager: ProcessManager, heard: Heard) -> None:
+def test_tail_returns_only_the_latest_run(manager: ProcessManager, heard: Heard) -> None:
     manager.register_worker_config("w0", {"command": ["sh", "-c", "echo $RUN >&2"]})
     for run in ("one", "two"):
         manager.start_worker("w0", environment={"RUN": run})

@@ -48,7 +48,7 @@ def test_tokens_of_raises_when_out_of_descriptors() -> None:
 
 
 @pytest.mark.parametrize("adopted", [False, True])
-def test_a_token_is_known_among_those_of_other_guards(finder: OrphanFinder, adopted: bool) -> None:
+def test_process_is_found_by_one_of_several_nested_tokens(finder: OrphanFinder, adopted: bool) -> None:
     search = [OrphanSearch(KEY, pid=-1, start_ticks=0, adopted=adopted)]
     with (
         process(FOR_EVER, f"above:{TOKEN}:below") as ours,

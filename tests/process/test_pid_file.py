@@ -28,7 +28,7 @@ def test_pid_file_of_another_process_is_kept(tmp_path: Path) -> None:
     assert (tmp_path / "pid").read_text() == "7\n"
 
 
-def test_a_start_that_fails_leaves_nothing_new(tmp_path: Path) -> None:
+def test_withdraw_removes_the_temporary_file_and_keeps_the_old_pid_file(tmp_path: Path) -> None:
     (tmp_path / "pid").write_text("of somebody\n")
     file = PidFile("w0", tmp_path / "pid")
     file.prepare()

@@ -70,7 +70,7 @@ def test_reaper_works_without_pythons_pidfd_functions() -> None:
         assert worker.wait(TIMEOUT_S) < 0
 
 
-def test_the_newest_start_of_a_worker_counts_and_quit_spares_all() -> None:
+def test_reaper_spares_replaced_tokens_and_kills_nothing_after_quit() -> None:
     with process(FOR_EVER, TOKEN) as old, process(FOR_EVER) as guard:
         with keep(guard.pid, ticks_of(guard.pid)) as first:
             assert first.stdin is not None

@@ -13,7 +13,7 @@ from procguard.process.records import KEY_LENGTH, Record, RecordBook, config_has
 RECORD = Record("w.0:a", "0123456789abcdef" * 2, "boot", "hash", 12.5, 7, 99)
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_records_can_be_written_read_and_removed(tmp_path: Path) -> None:
     book = RecordBook(tmp_path)
     book.write(RECORD)
     other = Record("w", "f" * 32, "boot", "hash", 1.0)
@@ -77,6 +77,6 @@ def test_write_error_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture)
     assert "process record" in caplog.text
 
 
-def test_equal_configurations_have_one_hash() -> None:
+def test_equal_configurations_have_the_same_hash() -> None:
     assert config_hash({"a": 1, "b": (1, 2)}) == config_hash({"b": (1, 2), "a": 1})
     assert config_hash({"a": 1}) != config_hash({"a": 2})

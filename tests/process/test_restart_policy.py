@@ -73,7 +73,7 @@ def test_limit_text_describes_the_restart_limit() -> None:
     window_s=st.floats(1.0, 100.0),
     chance=st.floats(0.0, 0.999),
 )
-def test_never_more_than_allowed_within_any_window(
+def test_restarts_within_any_window_never_exceed_max_restarts(
     uptimes: list[float], max_restarts: int, window_s: float, chance: float
 ) -> None:
     policy = RestartPolicy(max_restarts, window_s, 0.5, 4.0)

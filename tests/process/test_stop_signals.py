@@ -5,7 +5,7 @@ from __future__ import annotations
 from procguard.process.stop_signals import Terminal
 
 
-def test_a_terminal_that_was_there_a_moment_ago_was_hung_up() -> None:
+def test_sighup_is_a_hangup_only_if_the_terminal_has_just_disappeared() -> None:
     there = True
     terminal = Terminal(lambda: there)
     assert not terminal.hung_up, "somebody else has sent it"
@@ -17,5 +17,5 @@ def test_a_terminal_that_was_there_a_moment_ago_was_hung_up() -> None:
     assert not terminal.hung_up, "it has been gone for long, and nobody said so then"
 
 
-def test_without_a_terminal_nothing_hangs_up() -> None:
+def test_sighup_is_not_a_hangup_without_a_terminal() -> None:
     assert not Terminal(lambda: False).hung_up

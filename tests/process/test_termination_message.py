@@ -29,7 +29,7 @@ SAMPLES = Path(__file__).parent / "stderr"
         ("one", "rank 0 exited with code 1: ValueError: loss is nan"),
     ],
 )
-def test_torchrun_names_the_rank_that_failed_first(sample: str, why: str) -> None:
+def test_first_failed_rank_is_extracted_from_torchrun_output(sample: str, why: str) -> None:
     assert termination_message((SAMPLES / f"torchrun-{sample}.txt").read_bytes()) == why
 
 
@@ -66,7 +66,7 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_python_names_its_exception(program: str) -> None:
+def test_uncaught_python_exception_is_extracted(program: str) -> None:
     ended = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, timeout=60)
     assert ended.returncode != 0
     assert termination_message(ended.stderr) == PROGRAMS[program]

@@ -41,7 +41,7 @@ def test_deadlines_expire_in_chronological_order() -> None:
     assert due(deadlines, 3.0) == ["a", "b", "c"]
 
 
-def test_a_renewed_deadline_runs_its_full_length_from_then() -> None:
+def test_renewal_resets_a_timeout_to_its_full_duration() -> None:
     deadlines: Timeouts[str] = Timeouts()
     deadlines.start("a", 0.0, 1.0)
     deadlines.renew("a", 0.7)
@@ -60,7 +60,7 @@ def test_restarting_a_timeout_can_move_it_earlier_or_later() -> None:
     assert due(deadlines, 11.5) == ["a"]
 
 
-def test_a_removed_deadline_never_passes_and_can_be_started_again() -> None:
+def test_a_removed_deadline_never_expires_and_can_be_restarted() -> None:
     deadlines: Timeouts[str] = Timeouts()
     deadlines.start("a", 0.0, 1.0)
     deadlines.remove("a")
@@ -118,7 +118,7 @@ def test_the_heap_shrinks_after_a_bulk_removal() -> None:
     assert len(deadlines._heap) <= module.STALE_MAX
 
 
-def test_the_heap_does_not_grow_with_what_is_renewed_shortened_or_removed(
+def test_the_heap_stays_bounded_when_deadlines_are_shortened_or_removed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "STALE_MAX", 10)
@@ -134,7 +134,7 @@ def test_the_heap_does_not_grow_with_what_is_renewed_shortened_or_removed(
     assert len(deadlines._lengths) == len(deadlines._ends) == len(running)
 
 
-def test_a_deadline_can_be_a_point_in_time() -> None:
+def test_absolute_deadlines_can_be_set_and_moved() -> None:
     deadlines: Deadlines[str] = Deadlines()
     deadlines.set("a", 5.0)
     deadlines.set("b", 3.0)

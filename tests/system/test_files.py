@@ -29,7 +29,7 @@ def test_replace_file_is_atomic_for_readers(tmp_path: Path, synced: bool) -> Non
     assert os.listdir(tmp_path) == ["state"]
 
 
-def test_a_full_disk_leaves_the_old_content_and_nothing_else(tmp_path: Path) -> None:
+def test_a_full_disk_keeps_the_old_content_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     path = tmp_path / "state"
     replace_file(path, b"old")
     (tmp_path / "state.tmp").symlink_to("/dev/full")

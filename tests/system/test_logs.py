@@ -61,7 +61,7 @@ def test_text_has_time_level_and_message(pipe: Pipe) -> None:
     )
 
 
-def test_json_has_the_fields_that_the_event_has(pipe: Pipe) -> None:
+def test_json_lines_include_nonempty_extra_fields_and_the_traceback(pipe: Pipe) -> None:
     with written_log("json", "debug", pipe.writing):
         LOGGER.debug("one\ntwo", extra={"fields": {"job_id": "train", "replica_id": ""}})
         try:

@@ -217,7 +217,7 @@ def test_running_out_of_descriptors_is_not_mistaken_for_an_exited_process() -> N
                 read(os.getpid())
 
 
-def test_a_signal_counts_as_expected_only_while_it_is_caught() -> None:
+def test_catches_is_true_only_for_handled_signals_of_a_running_process() -> None:
     program = "import signal; signal.signal(signal.SIGUSR2, lambda *_: None); signal.pause()"
     with process(python(program)) as worker:
         until(lambda: proc.catches(worker.pid, signal.SIGUSR2), "its handler")

@@ -16,7 +16,7 @@ def world(*states):
     return watchdog
 
 
-def test_progress_feeds_a_watchdog_but_does_not_arm_it():
+def test_progress_resets_the_idle_time_but_does_not_arm_the_watchdog():
     watchdog = Watchdog(0.0)
     watchdog.step(Signal.PROGRESS, 5.0)
     assert (watchdog.idle_s(7.0), watchdog.deadline(10.0)) == (2.0, None)
@@ -37,26 +37,26 @@ def test_progress_feeds_a_watchdog_but_does_not_arm_it():
         ((), 100.0),
     ],
 )
-def test_time_counts_unless_one_rank_pauses_or_all_wait(states, idle_s):
+def test_idle_time_accumulates_unless_one_rank_pauses_or_all_wait(states, idle_s):
     assert world(*states).idle_s(100.0) == idle_s
 
 
 @pytest.mark.parametrize(
     ("other", "idle_s"), [(Signal.WAIT, 1.0), (Signal.PAUSE, 0.0), (Signal.RESUME, 51.0)]
 )
-def test_the_end_of_a_wait_resets_the_time_only_if_the_world_was_waiting(other, idle_s):
+def test_resuming_resets_the_idle_time_only_if_the_timer_was_suspended(other, idle_s):
     watchdog = world(Signal.WAIT, other)
     watchdog.step(Signal.RESUME, 50.0, 0)
     assert watchdog.idle_s(51.0) == idle_s
 
 
-def test_a_repeated_wait_is_one_wait():
+def test_a_repeated_wait_signal_does_not_restart_the_wait_time():
     watchdog = world(Signal.WAIT)
     watchdog.step(Signal.WAIT, 9.0, 0)
     assert watchdog.waited_s(10.0) == 10.0
 
 
-def test_time_in_which_the_observer_did_not_run_is_left_out():
+def test_time_in_which_the_observer_was_suspended_is_excluded():
     computing, waiting = world(Signal.RESUME), world(Signal.WAIT)
     for watchdog in computing, waiting:
         watchdog.skip(100.0, 103.0)
@@ -71,12 +71,12 @@ def paced(*runs):
     return pace
 
 
-def test_the_limit_is_ten_usual_steps_and_at_least_the_floor():
+def test_the_learned_timeout_is_ten_step_times_and_at_least_the_floor():
     assert paced((3, 2.0)).limit_s(15.0) == 20.0
     assert paced((100, 0.1)).limit_s(15.0) == 15.0
 
 
-def test_only_a_gap_that_keeps_recurring_raises_the_limit():
+def test_only_a_recurring_gap_raises_the_learned_timeout():
     period = (50, 1.0), (1, 40.0)
     assert paced(*period, (10, 1.0)).limit_s(15.0) == 15.0
     assert paced(*period * 2, (200, 1.0)).limit_s(15.0) == 80.0

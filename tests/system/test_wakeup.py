@@ -14,7 +14,7 @@ def is_readable(wakeup: Wakeup, timeout_s: float = 0.0) -> bool:
     return bool(select.select([wakeup], [], [], timeout_s)[0])
 
 
-def test_another_thread_ends_the_wait() -> None:
+def test_wake_from_another_thread_interrupts_select() -> None:
     wakeup = Wakeup()
     threading.Timer(0.02, wakeup.wake).start()
     assert is_readable(wakeup, DEADLINE_S)

@@ -52,7 +52,7 @@ def test_an_unterminated_line_does_not_grow_memory_without_bound(tee: Tee, tmp_p
     assert shown(tee, tmp_path / "a", text).replace(b"[w0]:", b"").replace(b"\n", b"") == text
 
 
-def test_a_filter_looks_at_the_line_and_not_at_its_prefix(tee: Tee, tmp_path: Path) -> None:
+def test_filters_match_the_line_and_not_its_prefix(tee: Tee, tmp_path: Path) -> None:
     found = shown(tee, tmp_path / "a", b"loss 1\nw0\nstep\n", filters=(b"loss", b"step"))
     assert found == b"[w0]:loss 1\n[w0]:step\n"
 

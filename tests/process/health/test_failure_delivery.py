@@ -81,7 +81,7 @@ def test_unreadable_stderr_does_not_block_the_callback(caplog: pytest.LogCapture
     delivery.close()
 
 
-def test_a_report_that_cannot_be_made_does_not_stop_the_next(
+def test_error_in_one_report_does_not_prevent_the_next_report(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     reports = FailureReports(None)

@@ -53,7 +53,7 @@ def test_removed_worker_has_no_deadline() -> None:
     assert failed(table, 200.0) == []
 
 
-def test_a_new_worker_does_not_inherit_a_deadline_with_the_name() -> None:
+def test_readded_worker_does_not_inherit_the_old_deadline() -> None:
     table = HealthTable()
     table.add("a", RULES)
     table.step("a", Heartbeat(), 0.0)
@@ -81,7 +81,7 @@ def test_repeated_timeout_changes_do_not_fill_the_heap() -> None:
     assert failed(table, 2001.0) == ["a"]
 
 
-def test_a_stall_moves_all_deadlines() -> None:
+def test_monitor_stall_resets_all_deadlines() -> None:
     table = HealthTable()
     for worker_id in "ab":
         table.add(worker_id, RULES)

@@ -107,7 +107,7 @@ def status(worker_id: str, pid: int | None, state: WorkerState = WorkerState.RUN
 # --- exits ---
 
 
-def test_the_death_of_a_process_registered_by_its_pid() -> None:
+def test_killed_process_registered_by_pid_is_reported_as_failed() -> None:
     with watching() as seen, process(WAIT) as worker:
         seen.monitor.register_worker("w", {"pid": worker.pid})
         assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
@@ -117,7 +117,7 @@ def test_the_death_of_a_process_registered_by_its_pid() -> None:
         assert seen.monitor.get_reasons("w") == ["killed by SIGKILL"]
 
 
-def test_a_clean_end_is_no_failure() -> None:
+def test_clean_exit_is_not_a_failure() -> None:
     with watching() as seen, process(WAIT) as worker:
         seen.monitor.register_worker("w", {"pid": worker.pid})
         assert worker.stdin is not None
@@ -126,7 +126,7 @@ def test_a_clean_end_is_no_failure() -> None:
         assert seen.failed == []
 
 
-def test_a_process_that_was_gone_before_it_was_registered() -> None:
+def test_process_that_exited_before_registration_is_reported_as_dead() -> None:
     with process(WAIT) as worker:
         worker.kill()
     with watching() as seen:
@@ -148,7 +148,7 @@ def test_pidfd_error_is_not_treated_as_an_exit(
         assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
 
 
-def test_workers_registered_before_the_start_are_watched_after_it() -> None:
+def test_workers_registered_before_start_are_monitored() -> None:
     monitor = ProcessMonitor([{"worker_id": "w"}], zombie_detection=False)
     seen = Watching(monitor)
     with process(WAIT) as worker:
@@ -164,7 +164,7 @@ def test_workers_registered_before_the_start_are_watched_after_it() -> None:
         monitor.stop()
 
 
-def test_new_settings_do_not_lose_a_running_process() -> None:
+def test_process_is_still_monitored_after_its_settings_change() -> None:
     with watching() as seen, process(WAIT) as worker:
         seen.monitor.register_worker("w", {"pid": worker.pid})
         seen.monitor.register_worker("w", {"start_period": 5, "worker_type": "notify"})
@@ -276,7 +276,7 @@ def test_details_callback_receives_the_pid_reason_and_exit() -> None:
         assert failure.exit == Exit(ExitKind.ERROR, 3, text="exit code 3")
 
 
-def test_a_recovery_that_takes_long_does_not_stop_the_watching() -> None:
+def test_slow_failure_callback_does_not_block_monitoring() -> None:
     processes = FakeProcesses()
     recovering, calls = threading.Event(), []
 
@@ -376,7 +376,7 @@ def test_worker_fails_when_its_heartbeats_stop() -> None:
         seen.until_status("w", HealthStatus.HEALTHY)
 
 
-def test_an_idle_worker_is_found_and_a_busy_one_beside_it_is_not(tmp_path: Path) -> None:
+def test_idle_worker_fails_and_busy_worker_stays_healthy(tmp_path: Path) -> None:
     busy = "import os, time\nwhile True: time.sleep(0.01); os.write(1, b'.')"
     settings: dict[str, Any] = {
         "heartbeat_timeout": 0.5,
@@ -422,7 +422,7 @@ def test_monitor_stall_does_not_fail_workers(caplog: pytest.LogCaptureFixture) -
         seen.until_failed("w")
 
 
-def test_the_time_between_stop_and_start_is_no_stall(caplog: pytest.LogCaptureFixture) -> None:
+def test_time_while_the_monitor_is_stopped_is_not_a_stall(caplog: pytest.LogCaptureFixture) -> None:
     jump = [0.0]
     with watching(heartbeat_timeout=1.5, clock=lambda: time.monotonic() + jump[0]) as seen:
         seen.monitor.register_worker("w")
@@ -469,7 +469,7 @@ def test_heartbeats_count_from_a_workers_child_but_not_from_unrelated_processes(
             assert seen.monitor.get_reasons("w") == ["no heartbeat for 0.3 s"]
 
 
-def test_the_environment_is_that_of_a_systemd_service(tmp_path: Path) -> None:
+def test_environment_has_the_systemd_notify_variables(tmp_path: Path) -> None:
     monitor = ProcessMonitor(heartbeat_timeout=2.5, state_dir=tmp_path)
     wanted = {"NOTIFY_SOCKET": str(tmp_path / "notify.sock"), "WATCHDOG_USEC": "2500000"}
     wanted["PROCGUARD_PROGRESS"] = wanted["NOTIFY_SOCKET"]
@@ -538,7 +538,7 @@ def test_reused_pidfd_number_does_not_fail_a_worker() -> None:
 # --- the health URL ---
 
 
-def test_a_server_that_stops_answering() -> None:
+def test_worker_whose_health_url_stops_responding_is_unhealthy() -> None:
     with watching() as seen, socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
         config = {
@@ -614,7 +614,7 @@ def test_a_hang_is_reported_with_its_stacks(tmp_path: Path, monkeypatch: pytest.
 # --- bad input ---
 
 
-def test_settings_may_come_in_a_list_or_by_name() -> None:
+def test_worker_configs_may_be_a_list_or_a_mapping() -> None:
     config = WorkerConfig(worker_id="w", command="x", worker_type="notify")
     given = {"command": "x", "worker_type": "notify"}
     for configs in ([config], {"w": config}, [{"worker_id": "w", **given}], {"w": given}):
@@ -653,7 +653,7 @@ def test_invalid_pid_is_rejected(pid: object) -> None:
         ProcessMonitor().register_worker("w", {"pid": pid})
 
 
-def test_a_state_dir_that_cannot_be_used(tmp_path: Path) -> None:
+def test_unusable_state_dir_raises_and_leaks_no_thread(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     before = set(threading.enumerate())
     monitor = ProcessMonitor(state_dir=tmp_path / "file")

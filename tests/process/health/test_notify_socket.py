@@ -127,9 +127,7 @@ def test_empty_socket_yields_no_datagrams(notify: NotifySocket) -> None:
     assert notify.receive() == []
 
 
-def test_descriptors_are_closed_which_is_what_a_barrier_waits_for(
-    notify: NotifySocket, sender: socket.socket
-) -> None:
+def test_descriptors_sent_with_a_barrier_are_closed(notify: NotifySocket, sender: socket.socket) -> None:
     reading, writing = os.pipe()
     before = len(os.listdir("/proc/self/fd"))
     socket.send_fds(sender, [b"BARRIER=1"], [writing] * 200)
@@ -141,7 +139,7 @@ def test_descriptors_are_closed_which_is_what_a_barrier_waits_for(
     os.close(reading)
 
 
-def test_what_is_too_long_is_dropped(notify: NotifySocket, sender: socket.socket) -> None:
+def test_oversized_datagram_is_dropped(notify: NotifySocket, sender: socket.socket) -> None:
     sender.send(b"READY=1\n" + b"x" * DATAGRAM_BYTES_MAX)
     sender.send(b"WATCHDOG=1")
     assert [each.events for each in notify.receive()] == [(Heartbeat(),)]
@@ -170,7 +168,7 @@ def test_socket_is_private_and_removed_on_close(tmp_path: Path) -> None:
     assert not opened.path.exists()
 
 
-def test_what_a_killed_guard_left_behind_is_replaced(tmp_path: Path) -> None:
+def test_stale_socket_file_is_replaced(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as left:
         left.bind(str(tmp_path / "notify.sock"))
     with (
@@ -187,7 +185,7 @@ def test_unusable_socket_path_is_named_in_the_error(tmp_path: Path) -> None:
         NotifySocket(tmp_path / "file" / "notify.sock")
 
 
-def test_a_path_too_long_is_replaced_by_a_short_one_always_the_same(
+def test_long_socket_path_falls_back_to_a_stable_short_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))

@@ -28,7 +28,7 @@ def test_failed_delayed_start_is_marked_as_never_started() -> None:
     assert isinstance(ending, ProcessExit) and ending.event.failed and ending.event.never_started
 
 
-def test_a_subclass_of_an_event_is_that_event() -> None:
+def test_event_subclass_is_converted_like_its_base_class() -> None:
     class Killed(WorkerEnded):
         """A user-defined subclass of an event."""
 

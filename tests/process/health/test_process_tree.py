@@ -18,7 +18,7 @@ def cpu_s(tree: ProcessTree, *, whole: bool = False) -> float:
     return usage.cpu_s
 
 
-def test_cpu_and_memory_of_one_process() -> None:
+def test_cpu_time_and_memory_of_a_single_process_are_measured() -> None:
     with process(SPIN) as busy, process(WAIT) as idle:
         spinning, waiting = ProcessTree(busy.pid), ProcessTree(idle.pid)
         until(lambda: cpu_s(spinning) > 0.1)
@@ -79,7 +79,7 @@ def test_writes_to_a_file_count_as_output(tmp_path: Path) -> None:
         tree.close()
 
 
-def test_output_that_goes_to_no_file_is_seen_in_the_bytes_written() -> None:
+def test_writes_to_a_pipe_or_device_count_as_output() -> None:
     program = "import os, sys\nfor line in sys.stdin: os.write(1, line.encode())"
     with process(program) as echo:
         tree = ProcessTree(echo.pid)
@@ -128,7 +128,7 @@ sys.stdin.read()
 """
 
 
-def test_a_daemon_that_left_its_tree_and_session_is_known_by_its_start_token(tmp_path: Path) -> None:
+def test_daemonized_descendant_is_matched_by_its_start_token(tmp_path: Path) -> None:
     log = tmp_path / "log"
     token = {"PROCGUARD_START": "a1b2"}
     with (

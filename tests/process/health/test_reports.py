@@ -27,7 +27,7 @@ def test_a_report_is_a_json_file(tmp_path: Path) -> None:
     assert [each.name for each in path.parent.iterdir()] == [path.name]
 
 
-def test_the_newest_is_found_also_by_the_next_guard(tmp_path: Path) -> None:
+def test_newest_report_is_found_after_a_guard_restart(tmp_path: Path) -> None:
     reports = FailureReports(tmp_path)
     for at, worker_id in enumerate(["a", "b", "a-b", "a"]):
         reports.add(worker_id, float(at), {"number": at})
@@ -50,7 +50,7 @@ def test_oldest_reports_are_deleted(tmp_path: Path) -> None:
     assert (tmp_path / "notes.txt").exists()
 
 
-def test_without_a_directory_the_last_one_is_kept_in_memory() -> None:
+def test_without_a_directory_the_latest_report_is_kept_in_memory() -> None:
     reports = FailureReports(None)
     assert reports.add("w", 1.0, {}) is None
     assert reports.add("w", 2.0, {}) is None
@@ -72,7 +72,7 @@ def test_report_stays_in_memory_if_its_file_cannot_be_written(
     assert "failure report for w" in caplog.text
 
 
-def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_leaves_no_partial_report_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(path: str, target: Path) -> None:
         raise OSError(28, "No space left on device")
 
@@ -130,7 +130,7 @@ def test_report_id_cannot_escape_the_directory(tmp_path: Path) -> None:
         assert reports.find(wrong) is None
 
 
-def test_without_a_directory_the_last_of_each_worker_are_listed() -> None:
+def test_without_a_directory_each_workers_latest_report_is_listed() -> None:
     reports = FailureReports(None)
     reports.add("w", 1.0, {})
     reports.add("v", 2.0, {"text": "why"})

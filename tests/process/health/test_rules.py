@@ -115,7 +115,7 @@ class Story:
 # --- starts and exits ---
 
 
-def test_nothing_is_known_of_a_worker_that_never_started() -> None:
+def test_worker_that_never_started_has_unknown_status() -> None:
     story = Story(started=False)
     assert story.status is HealthStatus.UNKNOWN
     assert story.health.due() is None
@@ -175,7 +175,7 @@ def test_events_after_an_exit_are_ignored() -> None:
 # --- heartbeats ---
 
 
-def test_a_restart_that_could_not_be_started_is_a_failure_of_its_own() -> None:
+def test_failed_restart_is_reported_as_a_new_failure() -> None:
     story = Story().tell(Ended(True, "exit code 3"))
     before = len(story.failures)
     story.tell(Ended(True, "could not be started: no such file", never_started=True))
@@ -255,7 +255,7 @@ def test_notification_before_ready_means_starting_until_the_start_period_expires
     assert story.causes == []
 
 
-def test_a_worker_may_ask_to_be_failed() -> None:
+def test_watchdog_trigger_fails_the_worker() -> None:
     assert Story().tell(WatchdogTriggered()).causes == [Cause.WATCHDOG_TRIGGERED]
 
 
@@ -310,7 +310,7 @@ def test_memory_at_the_threshold_is_not_idle() -> None:
     assert story.advance(1000.0).causes == []
 
 
-def test_output_is_a_sign_of_life() -> None:
+def test_worker_that_writes_output_is_not_idle() -> None:
     assert Story().advance(1000.0, writes=True).causes == []
 
 
@@ -382,7 +382,7 @@ def asked(story: Story) -> Story:
     return story.tell(Tick()) if (story.health.due() or 0.0) <= story.now else story
 
 
-def test_a_server_is_starting_until_its_first_good_answer_or_the_end_of_the_period() -> None:
+def test_worker_is_starting_until_a_url_check_succeeds_or_the_start_period_ends() -> None:
     story = asked(Story(SERVER))
     assert (story.questions, story.status) == ([1], HealthStatus.STARTING)
     assert story.answer(True).status is HealthStatus.HEALTHY
@@ -390,7 +390,7 @@ def test_a_server_is_starting_until_its_first_good_answer_or_the_end_of_the_peri
     assert asked(Story(SERVER)).advance(30.0).status is HealthStatus.HEALTHY
 
 
-def test_a_stall_of_the_monitor_is_not_the_servers_timeout() -> None:
+def test_monitor_stall_does_not_time_out_a_url_check() -> None:
     story = asked(Story(SERVER)).answer(True).advance(5.0).tell(UrlCheckStarted(2))
     story.now += 600.0
     story.tell(MonitorStalled(), Tick())
@@ -420,7 +420,7 @@ def test_consecutive_url_check_failures_make_the_worker_unhealthy() -> None:
     assert (story.status, story.recoveries) == (HealthStatus.HEALTHY, 1)
 
 
-def test_failures_of_the_start_period_do_not_count() -> None:
+def test_url_check_failures_during_the_start_period_do_not_count() -> None:
     story = asked(Story(SERVER)).answer(False)
     for _ in range(5):
         story.advance(5.0).answer(False)
@@ -460,7 +460,7 @@ def test_queued_url_check_does_not_time_out() -> None:
     assert (story.causes, story.questions) == ([], [1, 2])
 
 
-def test_a_server_that_answers_is_not_idle() -> None:
+def test_worker_with_successful_url_checks_is_not_idle() -> None:
     rules = Rules(url=URL, memory_threshold_bytes=100 * MIB, heartbeat_timeout_s=10.0)
     story = asked(Story(rules)).answer(True)
     for _ in range(50):
@@ -490,7 +490,7 @@ def test_monitor_stall_does_not_fail_the_worker() -> None:
     assert story.advance(0.1).causes == [Cause.NO_HEARTBEAT]
 
 
-def test_a_stall_gives_a_starting_worker_its_whole_period_again() -> None:
+def test_monitor_stall_restarts_the_start_period() -> None:
     story = Story(Rules(ready_expected=True, idle_fails=False)).advance(29.0)
     story.now += 600.0
     story.tell(MonitorStalled(), Tick())
@@ -498,7 +498,7 @@ def test_a_stall_gives_a_starting_worker_its_whole_period_again() -> None:
     assert story.advance(0.1).causes == [Cause.NOT_READY]
 
 
-def test_a_stall_interrupts_idleness() -> None:
+def test_monitor_stall_resets_the_idle_timer() -> None:
     story = Story().advance(38.0)
     story.now += 600.0
     story.tell(MonitorStalled(), Tick())
@@ -506,7 +506,7 @@ def test_a_stall_interrupts_idleness() -> None:
     assert story.advance(7.0).causes == [Cause.IDLE]
 
 
-def test_reports_feed_and_pause_the_heartbeat_timeout_but_do_not_start_it():
+def test_progress_reports_renew_and_pause_the_heartbeat_timeout_but_do_not_arm_it():
     health = WorkerHealth(SILENT)
     health.step(Started(1), 0.0)
     health.step(Reported(1, Report(1, step=1)), 1.0)

@@ -37,7 +37,7 @@ def fake_py_spy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str) ->
     monkeypatch.setattr(stacks, "find_py_spy", lambda: str(tool))
 
 
-def test_a_worker_that_asked_for_the_signal_writes_its_stacks(tmp_path: Path) -> None:
+def test_stacks_are_collected_through_a_registered_faulthandler_signal(tmp_path: Path) -> None:
     log = tmp_path / "err"
     with process(HANGS.format(signal=STACK_SIGNAL), output=log) as worker:
         until(lambda: "hanging" in log.read_text())
@@ -57,7 +57,7 @@ def test_a_signal_that_is_not_caught_is_never_sent(number: int, tmp_path: Path) 
         assert f"process {worker.pid} wrote no stack trace after signal {number}" in taken.by
 
 
-def test_stderr_that_is_no_file_cannot_be_read_back() -> None:
+def test_no_stacks_are_collected_if_stderr_is_not_a_regular_file() -> None:
     with process(HANGS.format(signal=STACK_SIGNAL)) as worker:
         until(lambda: catches(worker.pid, STACK_SIGNAL))
         assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).text == ""
@@ -73,7 +73,7 @@ def test_missing_py_spy_and_signal_handler_are_explained() -> None:
         )
 
 
-def test_py_spy_comes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_py_spy_is_preferred_over_faulthandler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake_py_spy(tmp_path, monkeypatch, 'echo "stacks of $*"')
     with process(WAIT) as worker:
         taken = take_stacks(worker.pid, [(worker.pid, signal.SIGKILL)])
@@ -81,7 +81,9 @@ def test_py_spy_comes_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("command", ["train.py --key SECRET", "-c import os\nSECRET = 1\n"])
-def test_a_command_line_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+def test_command_line_is_removed_from_py_spy_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
     stacks = 'Python v3.11.2 (/usr/bin/python3)\n\nThread 7 (idle): "MainThread"\n    train (train.py:3)\n'
     (tmp_path / "said").write_text(f"Process 7: python {command}\n{stacks}")
     fake_py_spy(tmp_path, monkeypatch, f"cat {tmp_path}/said")
