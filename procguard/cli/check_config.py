@@ -60,11 +60,11 @@ def as_json(file: Path, config: GuardConfig | None, problems: list[Problem]) -> 
         "ok": valid,
         "file": str(file),
         "problems": [problem._asdict() for problem in problems],
-        "config": _shown(config) if config is not None and valid else None,
+        "config": _redacted(config) if config is not None and valid else None,
     }
 
 
-def _shown(config: GuardConfig) -> dict[str, Any]:
+def _redacted(config: GuardConfig) -> dict[str, Any]:
     """Return the settings without the values of ``env``, which may be secrets that must stay out of logs."""
     shown = config.model_dump(mode="json")
     for worker in shown["workers"]:

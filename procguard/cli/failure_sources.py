@@ -28,7 +28,7 @@ REPORTS_MAX = 100
 """The number of reports that a guard keeps."""
 
 
-class KnowsFailures(Protocol):
+class FailureSource(Protocol):
     """A source of a guard's failure reports."""
 
     def failures(self, count: int) -> list[dict[str, Any]]:
@@ -58,11 +58,11 @@ class RunningGuard:
             return client.ask(verb, **arguments)
 
 
-class EndedGuard:
+class ExitedGuard:
     """Reads the reports that an exited guard left on disk."""
 
-    def __init__(self, folder: Path) -> None:
-        self._reports = FailureReports(folder)
+    def __init__(self, directory: Path) -> None:
+        self._reports = FailureReports(directory)
 
     def failures(self, count: int) -> list[dict[str, Any]]:
         return self._reports.listed(count)
@@ -77,16 +77,16 @@ class EndedGuard:
 class Sources(NamedTuple):
     """The guard and lighthouse to query."""
 
-    guard: KnowsFailures | None
+    guard: FailureSource | None
     lighthouse: Target | None
     job_id: str
     """Empty selects all jobs."""
     timeout_s: float
-    is_guess: bool = False
+    is_fallback: bool = False
     """Whether the default lighthouse is used because no source was specified and no guard is running."""
 
 
-class Known(NamedTuple):
+class FailureData(NamedTuple):
     """The query results. A field is None if its source was not queried or did not respond."""
 
     jobs: tuple[JobView, ...] | None
@@ -94,7 +94,7 @@ class Known(NamedTuple):
     """The failures of the guard's workers, newest first."""
     at: float
     """Unix seconds."""
-    troubles: list[ProcGuardError]
+    errors: list[ProcGuardError]
     """The errors from sources that did not respond."""
 
 
@@ -115,52 +115,52 @@ def find_sources(flags: Mapping[str, Any]) -> Sources:
         return Sources(guard, target, job_id, timeout_s)
     is_named = lighthouse_is_named()
     try:
-        here = named_guard(None, None) or only_guard()
+        local_guard = named_guard(None, None) or only_guard()
     except UsageError:  # several guards
         if not is_named:
             raise
-        here = None
-    target = find(None) if is_named or here is None else None
-    guard = RunningGuard(here.socket, timeout_s) if here else None
-    return Sources(guard, target, "", timeout_s, is_guess=here is None and not is_named)
+        local_guard = None
+    target = find(None) if is_named or local_guard is None else None
+    guard = RunningGuard(local_guard.socket, timeout_s) if local_guard else None
+    return Sources(guard, target, "", timeout_s, is_fallback=local_guard is None and not is_named)
 
 
-def _named_guard(config: str | None, socket: str | None, timeout_s: float) -> KnowsFailures:
+def _named_guard(config: str | None, socket: str | None, timeout_s: float) -> FailureSource:
     try:
         return RunningGuard(find_guard(config, socket).socket, timeout_s)
     except GuardUnreachable:
         if config is None:
             raise
         state_file = state_file_in(parse_path(config))
-        folder = state_file.with_name(state_file.name + FOLDER_SUFFIX) / DIRECTORY_NAME
-        if not os.path.isdir(folder):  # also if access is denied
+        directory = state_file.with_name(state_file.name + FOLDER_SUFFIX) / DIRECTORY_NAME
+        if not os.path.isdir(directory):  # also if access is denied
             raise
-        return EndedGuard(folder)
+        return ExitedGuard(directory)
 
 
-def ask_all(sources: Sources) -> Known:
+def query_sources(sources: Sources) -> FailureData:
     """Query both sources. If only one fails, return the other's results along with the error.
 
     Raises:
         ProcGuardError: No source responded.
     """
     jobs, failures = None, None
-    troubles: list[ProcGuardError] = []
+    errors: list[ProcGuardError] = []
     if sources.lighthouse:
         try:
             jobs = _jobs(sources.lighthouse, sources)
         except LighthouseUnreachable as error:
-            troubles.append(LighthouseUnreachable(f"{NO_GUARD}: {error}") if sources.is_guess else error)
+            errors.append(LighthouseUnreachable(f"{NO_GUARD}: {error}") if sources.is_fallback else error)
         except ProcGuardError as error:
-            troubles.append(error)
+            errors.append(error)
     if sources.guard:
         try:
             failures = sources.guard.failures(REPORTS_MAX)
         except ProcGuardError as error:
-            troubles.append(error)
+            errors.append(error)
     if jobs is None and failures is None:
-        raise troubles[0]
-    return Known(jobs, failures, time.time(), troubles)
+        raise errors[0]
+    return FailureData(jobs, failures, time.time(), errors)
 
 
 def _jobs(target: Target, sources: Sources) -> tuple[JobView, ...]:

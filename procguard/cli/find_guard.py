@@ -28,17 +28,17 @@ from procguard.guard.control.registry import Entry, running
 from procguard.guard.control.socket_file import listener_pid, socket_places
 
 GUARDS_SHOWN_MAX = 20
-START = "Start one with `procguard --config FILE`"
+START_HINT = "Start one with `procguard --config FILE`"
 
 
-class Found(NamedTuple):
+class GuardLocation(NamedTuple):
     """A guard's socket path and how it was found. The guard may not be reachable."""
 
     socket: Path
     origin: str
 
 
-def find_guard(config: str | None = None, socket: str | None = None) -> Found:
+def find_guard(config: str | None = None, socket: str | None = None) -> GuardLocation:
     """Return the selected guard, or else the only running one.
 
     Raises:
@@ -49,31 +49,31 @@ def find_guard(config: str | None = None, socket: str | None = None) -> Found:
     if found:
         return found
     raise GuardUnreachable(
-        f"no guard is running for this user ({_user()}). {START}, or use --socket PATH or --config "
+        f"no guard is running for this user ({_user()}). {START_HINT}, or use --socket PATH or --config "
         "FILE to select a guard that has a different user or /tmp directory"
     )
 
 
-def named_guard(config: str | None, socket: str | None) -> Found | None:
+def named_guard(config: str | None, socket: str | None) -> GuardLocation | None:
     """Return the guard that an option or ``PROCGUARD_GUARD_SOCKET`` selects, or None."""
     if config and socket:
         raise UsageError("--config and --socket are mutually exclusive; remove one")
     if socket:
-        return Found(parse_path(socket), "--socket")
+        return GuardLocation(parse_path(socket), "--socket")
     if config:
-        return _of_config(parse_path(config))
+        return _find_by_config(parse_path(config))
     variable = GUARD_SOCKET.read(os.environ)
-    return Found(variable, GUARD_SOCKET.name) if isinstance(variable, Path) else None
+    return GuardLocation(variable, GUARD_SOCKET.name) if isinstance(variable, Path) else None
 
 
-def only_guard() -> Found | None:
+def only_guard() -> GuardLocation | None:
     """Return this user's only running guard, or None. Raises ``UsageError`` if there are several."""
     guards = running(guard_folders())
     if len(guards) > 1:
         raise UsageError(
             f"{len(guards)} guards are running for this user ({_user()}); select one:\n{_listed(guards)}"
         )
-    return Found(Path(guards[0].socket), "the local guard") if guards else None
+    return GuardLocation(Path(guards[0].socket), "the local guard") if guards else None
 
 
 def _listed(guards: Sequence[Entry], *, by_config: bool = True) -> str:
@@ -90,16 +90,16 @@ def _listed(guards: Sequence[Entry], *, by_config: bool = True) -> str:
     return "\n".join(lines)
 
 
-def _of_config(config: Path) -> Found:
-    whole = os.path.realpath(config)
+def _find_by_config(config: Path) -> GuardLocation:
+    real_path = os.path.realpath(config)
     origin = f"--config {config}"
-    guards = [guard for guard in running(guard_folders()) if guard.config == whole]
-    if guards and (guard := _meant(guards, config)):
-        return Found(Path(guard.socket), origin)
+    guards = [guard for guard in running(guard_folders()) if guard.config == real_path]
+    if guards and (guard := _select_by_state_file(guards, config)):
+        return GuardLocation(Path(guard.socket), origin)
     places = socket_places(state_file_in(config), guard_folders())
     for place in places:
         if _has_listener(place):
-            return Found(place, origin)
+            return GuardLocation(place, origin)
     looked = f" (checked {places[0]})" if places else ""
     others = f". Other guards that use this file:\n{_listed(guards, by_config=False)}" if guards else ""
     raise GuardUnreachable(
@@ -107,7 +107,7 @@ def _of_config(config: Path) -> Found:
     )
 
 
-def _meant(guards: Sequence[Entry], config: Path) -> Entry | None:
+def _select_by_state_file(guards: Sequence[Entry], config: Path) -> Entry | None:
     """Choose among the guards that use ``config``. Return None if none matches.
 
     Raises:

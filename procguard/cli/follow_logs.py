@@ -36,10 +36,10 @@ BLOCK_BYTES = 64 << 10
 TAIL_BYTES_MAX = 16 << 20
 READ_BYTES_MAX = 4 << 20
 """The limit per poll. The next poll reads the rest."""
-LOST_LOOKS_MAX = 10
+LOST_POLLS_MAX = 10
 """How many polls to wait for the backup of a truncated log, which gets its name only after the truncation."""
-CUTS_DURING_TAIL_MAX = 3
-COPIES_COUNT_MAX = 100
+TAIL_ATTEMPTS_MAX = 3
+BACKUPS_MAX = 100
 """The maximum number of new backups to follow between two polls."""
 REMEMBERED_BYTES = 256
 """How many of the last bytes read are kept to recognize the position after a rotation."""
@@ -98,13 +98,13 @@ class RotatingFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._fd: int | None = None
-        self._at = 0
+        self._position = 0
         """The read position in the current file."""
-        self._last = b""
+        self._last_bytes = b""
         """The bytes just before the read position."""
-        self._copy: object = None
+        self._known_backup: object = None
         """The identity of the newest backup that the read position accounts for."""
-        self._lost_looks = 0
+        self._lost_polls = 0
         self._open()
 
     def close(self) -> None:
@@ -118,17 +118,17 @@ class RotatingFile:
         If the file has fewer lines because it was just rotated, the rest come from the newest backup.
         """
         lines: list[bytes] = []
-        for _ in range(CUTS_DURING_TAIL_MAX):
+        for _ in range(TAIL_ATTEMPTS_MAX):
             if self._fd is None:
                 break
-            self._at = end = os.fstat(self._fd).st_size
-            self._last = os.pread(self._fd, min(end, REMEMBERED_BYTES), max(0, end - REMEMBERED_BYTES))
+            self._position = end = os.fstat(self._fd).st_size
+            self._last_bytes = os.pread(self._fd, min(end, REMEMBERED_BYTES), max(0, end - REMEMBERED_BYTES))
             lines = _last_lines(self._fd, end, count)
             with _opened(backup(self.path, 1)) as copy:
                 if copy is not None and len(lines) < count and end <= TAIL_BYTES_MAX:
                     lines[:0] = _last_lines(copy, os.fstat(copy).st_size, count - len(lines))
-            known, self._copy = self._copy, _identity(backup(self.path, 1))
-            if self._copy == known:
+            known, self._known_backup = self._known_backup, _identity(backup(self.path, 1))
+            if self._known_backup == known:
                 break
         return b"".join(lines)
 
@@ -138,64 +138,70 @@ class RotatingFile:
             return b""
         assert self._fd is not None
         if os.path.exists(self.path) and not is_at_path(self._fd, self.path):
-            new = self._forward()
+            new = self._read_new()
             if new:
                 return new
             self.close()
-            return self._forward() if self._open() else b""
-        if _identity(backup(self.path, 1)) != self._copy or not self._still_there():
-            return self._after_a_cut()
-        self._lost_looks = 0
-        return self._forward()
+            return self._read_new() if self._open() else b""
+        if _identity(backup(self.path, 1)) != self._known_backup or not self._position_is_valid():
+            return self._read_after_rotation()
+        self._lost_polls = 0
+        return self._read_new()
 
     def _open(self) -> bool:
         with _opened(self.path) as fd:
             self._fd = None if fd is None else os.dup(fd)
-        self._at, self._last, self._copy = 0, b"", _identity(backup(self.path, 1))
+        self._position, self._last_bytes, self._known_backup = 0, b"", _identity(backup(self.path, 1))
         return self._fd is not None
 
-    def _forward(self) -> bytes:
+    def _read_new(self) -> bytes:
         assert self._fd is not None
-        new = os.pread(self._fd, READ_BYTES_MAX, self._at)
-        self._at += len(new)
-        self._last = (self._last + new)[-REMEMBERED_BYTES:]
+        new = os.pread(self._fd, READ_BYTES_MAX, self._position)
+        self._position += len(new)
+        self._last_bytes = (self._last_bytes + new)[-REMEMBERED_BYTES:]
         return new
 
-    def _still_there(self) -> bool:
+    def _position_is_valid(self) -> bool:
         """Whether the last bytes read are still at the same offset."""
         assert self._fd is not None
-        return os.pread(self._fd, len(self._last), self._at - len(self._last)) == self._last
+        return (
+            os.pread(self._fd, len(self._last_bytes), self._position - len(self._last_bytes))
+            == self._last_bytes
+        )
 
-    def _after_a_cut(self) -> bytes:
+    def _read_after_rotation(self) -> bytes:
         """Resume after a rotation, treating the new backups and the file as one stream."""
         assert self._fd is not None
         latest = _identity(backup(self.path, 1))
         with contextlib.ExitStack() as stack:
-            opened = [stack.enter_context(_opened(path)) for path in self._copies_since()]
+            opened = [stack.enter_context(_opened(path)) for path in self._new_backups()]
             copies = [fd for fd in opened if fd is not None]
-            before = self._at - len(self._last)
-            if copies and _read_across([*copies, self._fd], len(self._last), before) == self._last:
-                rest = _read_across(copies, TAIL_BYTES_MAX, self._at)
-                self._at = max(0, self._at - sum(os.fstat(fd).st_size for fd in copies))
-                self._last = self._last[-self._at :] if self._at else b""
-                self._copy, self._lost_looks = latest, 0
-                return rest + self._forward()
-        if self._still_there():  # the backup changed, but the file was not cut
-            self._copy = latest
-            return self._forward()
-        self._lost_looks += 1
-        if self._lost_looks < LOST_LOOKS_MAX:
+            before = self._position - len(self._last_bytes)
+            if (
+                copies
+                and _read_across([*copies, self._fd], len(self._last_bytes), before) == self._last_bytes
+            ):
+                rest = _read_across(copies, TAIL_BYTES_MAX, self._position)
+                self._position = max(0, self._position - sum(os.fstat(fd).st_size for fd in copies))
+                self._last_bytes = self._last_bytes[-self._position :] if self._position else b""
+                self._known_backup, self._lost_polls = latest, 0
+                return rest + self._read_new()
+        if self._position_is_valid():  # the backup changed, but the file was not cut
+            self._known_backup = latest
+            return self._read_new()
+        self._lost_polls += 1
+        if self._lost_polls < LOST_POLLS_MAX:
             return b""
-        self._at, self._last, self._copy, self._lost_looks = 0, b"", latest, 0
-        return self._forward()
+        self._position, self._last_bytes, self._known_backup, self._lost_polls = 0, b"", latest, 0
+        return self._read_new()
 
-    def _copies_since(self) -> list[Path]:
+    def _new_backups(self) -> list[Path]:
         """Return the backups that are newer than the known one, oldest first."""
         found: list[Path] = []
-        for number in range(1, COPIES_COUNT_MAX + 1):
+        for number in range(1, BACKUPS_MAX + 1):
             path = backup(self.path, number)
             identity = _identity(path)
-            if identity is None or identity == self._copy:
+            if identity is None or identity == self._known_backup:
                 break
             found.insert(0, path)
         return found

@@ -21,7 +21,7 @@ from procguard.system.text import GAP, align, amount, display_width, printable, 
 Worker = Mapping[str, Any]
 Snapshot = Mapping[str, Any]
 
-NARROWEST = 40
+WIDTH_MIN = 40
 """The minimum layout width. A narrower terminal wraps the lines itself."""
 INDENT = "      "
 
@@ -49,7 +49,7 @@ _STATE_STYLES = {
     **dict.fromkeys(("starting", "stopping", "waiting"), Style.BUSY),
     **dict.fromkeys(("stopped", "finished"), Style.DIM),
 }
-_WELL = {"healthy", "starting", "stopped", "unknown", ""}
+_NORMAL_HEALTH = {"healthy", "starting", "stopped", "unknown", ""}
 """Health values that do not replace the displayed state."""
 _UP = {"running", "starting", "stopping"}
 _ORDER = {Style.BAD: 0, Style.BUSY: 1, Style.GOOD: 2, Style.DIM: 3}
@@ -59,7 +59,7 @@ _STATE_WORDS = {"exhausted": "gave up", "gave_up": "gave up"}
 class _Column(NamedTuple):
     title: str
     right: bool
-    dropped: int
+    drop_order: int
     """On a narrow terminal, the column with the highest value is dropped first. 0 means required."""
 
 
@@ -86,13 +86,13 @@ def guard_lines(
         width: The terminal width in columns, or None for no limit.
         height: The terminal height in lines, or None for no limit.
     """
-    width = None if width is None else max(width, NARROWEST)
+    width = None if width is None else max(width, WIDTH_MIN)
     workers: list[Worker] = list(snapshot.get("workers", ()))
     above = [*_heading(snapshot.get("guard", {}), workers, now, width), *_recovery(snapshot, now, width)]
     if not workers:
         return [*above, (), (Piece("No workers: none are configured, or all are remote"),)]
-    room = None if height is None else max(3, height - len(above) - 1)
-    return [*above, (), *_table(workers, now, width, room)]
+    lines_max = None if height is None else max(3, height - len(above) - 1)
+    return [*above, (), *_table(workers, now, width, lines_max)]
 
 
 def as_text(lines: Sequence[Line]) -> str:
@@ -113,14 +113,14 @@ def _heading(
 ) -> list[Line]:
     state = str(guard.get("state", "running"))
     style = {"running": Style.STRONG, "gave_up": Style.BAD}.get(state, Style.BUSY)
-    said = _STATE_WORDS.get(state, state)
+    status = _STATE_WORDS.get(state, state)
     if guard.get("reason"):
-        said += f": {guard['reason']}"
+        status += f": {guard['reason']}"
     if guard.get("exit_code") not in (None, 0):
-        said += f" (exit code {guard['exit_code']})"
+        status += f" (exit code {guard['exit_code']})"
     up = f", up for {span(max(0.0, now - guard['started_at']))}" if guard.get("started_at") else ""
     lines = _wrapped(
-        f"Guard {guard.get('pid', '?')}: {said}{up}", width, style if state != "running" else Style.STRONG
+        f"Guard {guard.get('pid', '?')}: {status}{up}", width, style if state != "running" else Style.STRONG
     )
     for warning in guard.get("warnings", ()):
         lines += _wrapped(f"  Warning: {warning}", width, Style.BAD)
@@ -135,20 +135,20 @@ def _heading(
 
 def _recovery(snapshot: Snapshot, now: float, width: int | None) -> list[Line]:
     """Describe the recovery in progress, if any."""
-    chain = snapshot.get("recovery")
-    if not chain:
+    recovery = snapshot.get("recovery")
+    if not recovery:
         return []
-    who = ", ".join(map(str, chain.get("failed", ()))) or "the workers"
+    who = ", ".join(map(str, recovery.get("failed", ()))) or "the workers"
     text = f"  Recovering {who}"
-    if chain.get("attempt"):
-        most = f" of {chain['max_attempts']}" if chain.get("max_attempts") else ""
-        text += f", attempt {chain['attempt']}{most}"
-    if chain.get("started_at"):
-        text += f", for {span(max(0.0, now - chain['started_at']))}"
-    if steps := [_step(step) for step in chain.get("steps", ())]:
+    if recovery.get("attempt"):
+        limit = f" of {recovery['max_attempts']}" if recovery.get("max_attempts") else ""
+        text += f", attempt {recovery['attempt']}{limit}"
+    if recovery.get("started_at"):
+        text += f", for {span(max(0.0, now - recovery['started_at']))}"
+    if steps := [_step(step) for step in recovery.get("steps", ())]:
         text += f": {' > '.join(steps)}"
-    if chain.get("text"):
-        text += f" ({chain['text']})"
+    if recovery.get("text"):
+        text += f" ({recovery['text']})"
     return _wrapped(text, width, Style.BUSY)
 
 
@@ -160,14 +160,14 @@ def _step(step: Mapping[str, Any]) -> str:
 # --- the table
 
 
-def _table(workers: Sequence[Worker], now: float, width: int | None, room: int | None) -> list[Line]:
+def _table(workers: Sequence[Worker], now: float, width: int | None, lines_max: int | None) -> list[Line]:
     titles, *rows = _fit_columns([_cells(worker, now) for worker in workers], width)
     table_width = display_width(GAP.join(titles))
     if not width or table_width + len(GAP + "DETAILS") <= width:
         titles.append("DETAILS")
     blocks = []
     for worker, (name, state, *rest) in zip(workers, rows, strict=True):
-        style, details = style_of(worker), why(worker, now)
+        style, details = style_of(worker), describe_worker(worker, now)
         details_style = Style.PLAIN if style is Style.GOOD else style
         lines: list[Line] = [
             (Piece(name + GAP, Style.STRONG), Piece(state, style), Piece(GAP + GAP.join(rest)))
@@ -180,17 +180,17 @@ def _table(workers: Sequence[Worker], now: float, width: int | None, room: int |
         blocks.append((style, _state_of(worker), lines))
     return [
         (Piece(GAP.join(titles), Style.DIM),),
-        *_those_that_fit(blocks, None if room is None else room - 1),
+        *_fit_height(blocks, None if lines_max is None else lines_max - 1),
     ]
 
 
-def _those_that_fit(blocks: Sequence[tuple[Style, str, list[Line]]], room: int | None) -> Iterator[Line]:
+def _fit_height(blocks: Sequence[tuple[Style, str, list[Line]]], lines_max: int | None) -> Iterator[Line]:
     """Yield all workers if they fit. Otherwise yield unhealthy ones first and summarize the rest."""
-    if room is None or sum(len(lines) for _, _, lines in blocks) <= room:
+    if lines_max is None or sum(len(lines) for _, _, lines in blocks) <= lines_max:
         yield from (line for _, _, lines in blocks for line in lines)
         return
     waiting = sorted(blocks, key=lambda block: _ORDER.get(block[0], 0))  # stable within each style
-    left = room - 1
+    left = lines_max - 1
     while waiting and len(waiting[0][2]) <= left:
         lines = waiting.pop(0)[2]
         left -= len(lines)
@@ -201,14 +201,14 @@ def _those_that_fit(blocks: Sequence[tuple[Style, str, list[Line]]], room: int |
 
 
 def _cells(worker: Worker, now: float) -> list[str]:
-    restarts, most = worker.get("restarts"), worker.get("max_restarts")
-    of = "" if restarts is None else str(restarts) if most is None else f"{restarts} of {most}"
+    restarts, limit = worker.get("restarts"), worker.get("max_restarts")
+    of = "" if restarts is None else str(restarts) if limit is None else f"{restarts} of {limit}"
     cpu, rss = worker.get("cpu_percent"), worker.get("rss_bytes")
     up = worker.get("state") in _UP
     return [
         str(worker.get("worker_id", "?")),
         _state_of(worker),
-        _for_how_long(worker, now),
+        _time_in_state(worker, now),
         str(worker.get("host") or ""),
         str(worker.get("pid") or "") if up else "",
         of,
@@ -227,11 +227,11 @@ def _fit_columns(rows: Sequence[Sequence[str]], width: int | None) -> list[list[
     widths = {
         i: display_width(title)
         for i, title in enumerate(align(rows)[0])
-        if not _COLUMNS[i].dropped or any(row[i] not in ("", "0") for row in rows[1:])
+        if not _COLUMNS[i].drop_order or any(row[i] not in ("", "0") for row in rows[1:])
     }
     while width and (excess := sum(widths.values()) + len(GAP) * (len(widths) - 1) - width) > 0:
-        least_important = max(widths, key=lambda i: _COLUMNS[i].dropped)
-        if not _COLUMNS[least_important].dropped:
+        least_important = max(widths, key=lambda i: _COLUMNS[i].drop_order)
+        if not _COLUMNS[least_important].drop_order:
             widths[0] = max(8, widths[0] - excess)
             break
         del widths[least_important]
@@ -245,21 +245,21 @@ def _fit_columns(rows: Sequence[Sequence[str]], width: int | None) -> list[list[
 def style_of(worker: Worker) -> Style:
     """Return the style for a worker's state. Unknown states are shown as problems."""
     style = _STATE_STYLES.get(str(worker.get("state")), Style.BAD)
-    return Style.BAD if style is Style.GOOD and _unwell(worker) else style
+    return Style.BAD if style is Style.GOOD and _health_problem(worker) else style
 
 
-def _unwell(worker: Worker) -> str:
+def _health_problem(worker: Worker) -> str:
     health = str(worker.get("health") or "").lower()
-    return "" if health in _WELL else health
+    return "" if health in _NORMAL_HEALTH else health
 
 
 def _state_of(worker: Worker) -> str:
     state = str(worker.get("state", "?"))
-    unwell = _unwell(worker) if state == "running" else ""
-    return unwell or _STATE_WORDS.get(state, state)
+    problem = _health_problem(worker) if state == "running" else ""
+    return problem or _STATE_WORDS.get(state, state)
 
 
-def _for_how_long(worker: Worker, now: float) -> str:
+def _time_in_state(worker: Worker, now: float) -> str:
     """Return how long the worker has been up or down."""
     since = (
         worker.get("started_at") if worker.get("state") in _UP else (worker.get("last_exit") or {}).get("at")
@@ -267,32 +267,32 @@ def _for_how_long(worker: Worker, now: float) -> str:
     return span(max(0.0, now - since)) if since else ""
 
 
-def why(worker: Worker, now: float) -> str:
+def describe_worker(worker: Worker, now: float) -> str:
     """Describe the worker's problems, its last exit, and what happens next."""
     state = worker.get("state")
-    said = [str(reason) for reason in worker.get("reasons") or ()]
+    parts = [str(reason) for reason in worker.get("reasons") or ()]
     last = worker.get("last_exit") or {}
     if state in _UP:
         if worker.get("adopted"):
-            said.append("adopted from an earlier guard")
+            parts.append("adopted from an earlier guard")
         if last.get("text") and last.get("at") and worker.get("restarts"):
-            said.append(f"previous exit: {last['text']}, {span(max(0.0, now - last['at']))} ago")
+            parts.append(f"previous exit: {last['text']}, {span(max(0.0, now - last['at']))} ago")
     elif last.get("text"):
-        said.insert(0, str(last["text"]))
+        parts.insert(0, str(last["text"]))
     if state == "waiting" and worker.get("next_start_at"):
         left_s = worker["next_start_at"] - now
-        said.append(f"starts in {left_s:.1f} s" if left_s > 0 else "starts now")
-    elif state == "exhausted" and not any("gave up" in text for text in said):
+        parts.append(f"starts in {left_s:.1f} s" if left_s > 0 else "starts now")
+    elif state == "exhausted" and not any("gave up" in text for text in parts):
         within = f" in {worker['restart_window_s']:g} s" if worker.get("restart_window_s") else ""
-        most = worker.get("max_restarts")
-        said.append(f"gave up after {most} restarts{within}" if most else "gave up")
+        limit = worker.get("max_restarts")
+        parts.append(f"gave up after {limit} restarts{within}" if limit else "gave up")
     elif state == "unreachable":
-        said.append("will be synchronized when its launcher reconnects")
+        parts.append("will be synchronized when its launcher reconnects")
     elif state == "failed" and worker.get("recovering"):
-        said.append("recovery in progress")
+        parts.append("recovery in progress")
     elif state == "failed":
-        said.append("no restart scheduled; run `procguard start`")
-    return printable("; ".join(dict.fromkeys(said)))
+        parts.append("no restart scheduled; run `procguard start`")
+    return printable("; ".join(dict.fromkeys(parts)))
 
 
 # --- for other commands
@@ -300,9 +300,9 @@ def why(worker: Worker, now: float) -> str:
 
 def without_usage(snapshot: Snapshot) -> object:
     """Return the snapshot without resource usage and timestamp, for detecting meaningful changes."""
-    passing = {"rss_bytes", "cpu_percent"}
+    usage_keys = {"rss_bytes", "cpu_percent"}
     workers = [
-        {k: v for k, v in worker.items() if k not in passing} for worker in snapshot.get("workers", ())
+        {k: v for k, v in worker.items() if k not in usage_keys} for worker in snapshot.get("workers", ())
     ]
     return {"guard": snapshot.get("guard"), "workers": workers, "recovery": snapshot.get("recovery")}
 

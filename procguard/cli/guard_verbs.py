@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import click
 
-from procguard.cli.find_guard import Found, find_guard, guard_flags
+from procguard.cli.find_guard import GuardLocation, find_guard, guard_flags
 from procguard.cli.guard_table import as_ansi, as_text, event_line, guard_lines, task_rows
 from procguard.env import parse_seconds
 from procguard.errors import GuardError, UsageError
@@ -27,9 +27,9 @@ from procguard.system.text import printable, table
 
 CHANGE_TIMEOUT_S = 300.0
 """The default timeout for commands that may wait for workers to stop."""
-LOOK_S = 0.2
+POLL_S = 0.2
 """The polling interval when following events."""
-EVENTS_PER_LOOK_MAX = 1_000
+EVENTS_PER_POLL_MAX = 1_000
 
 C = TypeVar("C", bound=Callable[..., Any])
 
@@ -50,7 +50,7 @@ _names = click.argument("names", metavar="WORKER...", nargs=-1)
 _all_flag = click.option("--all", "all_workers", is_flag=True, help="Apply to all workers.")
 
 
-def _client(found: Found, timeout: str) -> ControlClient:
+def _client(found: GuardLocation, timeout: str) -> ControlClient:
     try:
         timeout_s = parse_seconds(timeout).total_seconds()
     except UsageError as error:
@@ -65,7 +65,7 @@ def _print_json(value: object, one_line: bool = False) -> None:
 # --- commands that change state
 
 
-def _chosen(verb: str, names: Sequence[str], all_workers: bool) -> list[str] | None:
+def _selected_workers(verb: str, names: Sequence[str], all_workers: bool) -> list[str] | None:
     """Return the named workers, or None for ``--all``. An empty selection is an error."""
     if all_workers and names:
         raise UsageError(f"--all cannot be combined with a worker name ({names[0]}); remove one")
@@ -93,26 +93,26 @@ def _report(
     if json_wanted:
         _print_json(outcome)
     else:
-        for name, well in outcome.items():
+        for name, ok in outcome.items():
             remark = f"; {remarks[name]}" if name in remarks else ""
-            click.echo(f"{name}: {done}{remark}" if well else f"{name}: {not_done}", err=not well)
+            click.echo(f"{name}: {done}{remark}" if ok else f"{name}: {not_done}", err=not ok)
         if not outcome:
             click.echo("This guard has no workers")
     if not all(outcome.values()):
         raise SystemExit(1)
 
 
-def _change(verb: str, done: str, not_done: str, given: dict[str, Any], **how: object) -> None:
-    """Send a command and print the results. ``given`` holds the options from ``_changes_workers``."""
-    ids = _chosen(verb, given["names"], given["all_workers"])
-    with _client(find_guard(given["config"], given["socket"]), given["timeout"]) as client:
+def _change(verb: str, done: str, not_done: str, options: dict[str, Any], **how: object) -> None:
+    """Send a command and print the results. ``options`` holds the options from ``_changes_workers``."""
+    ids = _selected_workers(verb, options["names"], options["all_workers"])
+    with _client(find_guard(options["config"], options["socket"]), options["timeout"]) as client:
         asked_at = time.time()
         outcome = client.ask(verb, ids=ids, **how)
-        remarks = {} if given["json_wanted"] else _remarks_on_stops(client, asked_at)
-    _report(outcome, done, not_done, given["json_wanted"], remarks)
+        remarks = {} if options["json_wanted"] else _stop_details(client, asked_at)
+    _report(outcome, done, not_done, options["json_wanted"], remarks)
 
 
-def _remarks_on_stops(client: ControlClient, since: float) -> dict[str, str]:
+def _stop_details(client: ControlClient, since: float) -> dict[str, str]:
     """Return details of the stops after ``since`` by worker ID, such as that SIGKILL was needed."""
     try:
         workers = client.ask("status")["workers"]
@@ -136,34 +136,34 @@ def _changes_workers(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.command()
 @_changes_workers
-def start(**given: Any) -> None:
+def start(**options: Any) -> None:
     """Start workers, including those that reached their restart limit.
 
     Running workers are not affected.
     """
-    _change("start", "running", "not running; see `procguard status`", given)
+    _change("start", "running", "not running; see `procguard status`", options)
 
 
 @click.command()
 @_changes_workers
 @click.option("--force", is_flag=True, help="Send SIGKILL immediately, ignoring stop_timeout.")
-def stop(*, force: bool, **given: Any) -> None:
+def stop(*, force: bool, **options: Any) -> None:
     """Stop workers and their child processes.
 
     The workers remain stopped until you start them.
     """
     not_done = "some processes are still running; see `procguard status`"
-    _change("stop", "stopped", not_done, given, force=force)
+    _change("stop", "stopped", not_done, options, force=force)
 
 
 @click.command()
 @_changes_workers
-def restart(**given: Any) -> None:
+def restart(**options: Any) -> None:
     """Restart workers.
 
     A manual restart does not count toward max_restarts.
     """
-    _change("restart", "restarted", "not running; see `procguard status`", given)
+    _change("restart", "restarted", "not running; see `procguard status`", options)
 
 
 @click.command()
@@ -185,12 +185,12 @@ def reload(*, config: str | None, socket: str | None, json_wanted: bool, timeout
     if json_wanted:
         _print_json(outcome)
     else:
-        _tell_reload(outcome)
+        _print_reload(outcome)
     if outcome["troubles"]:
         raise SystemExit(1)
 
 
-def _tell_reload(outcome: Mapping[str, Any]) -> None:
+def _print_reload(outcome: Mapping[str, Any]) -> None:
     """Print one line per worker, and one per setting that requires a guard restart."""
     troubles = outcome["troubles"]
     for name, what in outcome["workers"].items():
@@ -201,7 +201,9 @@ def _tell_reload(outcome: Mapping[str, Any]) -> None:
         click.echo(f"{key}: requires a guard restart", err=True)
 
 
-def kill_workers(found: Found, names: Sequence[str], signal: str, timeout: str, *, json_wanted: bool) -> None:
+def kill_workers(
+    found: GuardLocation, names: Sequence[str], signal: str, timeout: str, *, json_wanted: bool
+) -> None:
     """Run ``procguard kill`` against a guard."""
     number = signal_number(signal, "--signal")
     try:
@@ -217,7 +219,7 @@ def kill_workers(found: Found, names: Sequence[str], signal: str, timeout: str, 
 # --- read-only commands
 
 
-def show_status(found: Found, timeout: str, *, watch: bool, json_wanted: bool) -> None:
+def show_status(found: GuardLocation, timeout: str, *, watch: bool, json_wanted: bool) -> None:
     """Run ``procguard status`` against a guard."""
     with _client(found, timeout) as client:
         if watch:
@@ -269,20 +271,20 @@ def events(
 ) -> None:
     """Show recent starts, exits, recoveries, and commands."""
 
-    def show(happened: Sequence[Mapping[str, Any]]) -> None:
-        for event in happened:
+    def show(batch: Sequence[Mapping[str, Any]]) -> None:
+        for event in batch:
             if json_wanted:
                 _print_json(event, one_line=True)
             else:
                 click.echo(event_line(event))
 
     with _client(find_guard(config, socket), timeout) as client:
-        happened = client.ask("events", after_seq=None, count=count)
-        show(happened)
+        batch = client.ask("events", after_seq=None, count=count)
+        show(batch)
         if follow:
             with suppress(KeyboardInterrupt):
                 for more in new_events(
-                    client, _last_seq(client) if not happened else happened[-1]["seq"], time.sleep
+                    client, _last_seq(client) if not batch else batch[-1]["seq"], time.sleep
                 ):
                     show(more)
 
@@ -297,25 +299,25 @@ def new_events(
     client: ControlClient, after_seq: int, pause: Callable[[float], None]
 ) -> Iterator[Sequence[Mapping[str, Any]]]:
     """Yield new events indefinitely, across guard restarts. Each outage is reported once on stderr."""
-    guard_pid, away = client.guard_pid, False
+    guard_pid, unreachable = client.guard_pid, False
     while True:
         try:
-            happened = client.ask("events", after_seq=after_seq, count=EVENTS_PER_LOOK_MAX)
+            batch = client.ask("events", after_seq=after_seq, count=EVENTS_PER_POLL_MAX)
         except GuardError as error:
-            if not away:
+            if not unreachable:
                 click.echo(f"{error}; retrying", err=True)
-            away = True
+            unreachable = True
         else:
-            if away:
+            if unreachable:
                 click.echo(f"Reconnected to the guard (pid {client.guard_pid})", err=True)
-            away = False
+            unreachable = False
             if client.guard_pid != guard_pid:  # a new guard restarts the numbering
                 guard_pid, after_seq = client.guard_pid, 0
                 continue
-            if happened:
-                after_seq = int(happened[-1]["seq"])
-                yield happened
-        pause(LOOK_S)
+            if batch:
+                after_seq = int(batch[-1]["seq"])
+                yield batch
+        pause(POLL_S)
 
 
 # --- logs

@@ -35,7 +35,7 @@ class Screen(Protocol):
         """Show a new snapshot. ``now`` is in Unix seconds."""
         ...
 
-    def away(self, error: str, now: float) -> None:
+    def show_unreachable(self, error: str, now: float) -> None:
         """Show that the guard is not responding."""
         ...
 
@@ -44,9 +44,9 @@ def watch_guard(client: ControlClient, *, json_wanted: bool) -> None:
     """Show the guard's status until Ctrl-C."""
     with suppress(KeyboardInterrupt):
         if json_wanted or not sys.stdout.isatty():
-            watch(client, Printed(json_wanted), time.sleep)
+            watch(client, PrintedScreen(json_wanted), time.sleep)
         else:
-            with _terminated_like_interrupted(), live_screen() as screen:
+            with _exit_on_sigterm(), live_screen() as screen:
                 watch(client, screen, time.sleep)
 
 
@@ -68,23 +68,23 @@ def watch(
         except GuardError as error:
             if not answered:
                 raise
-            screen.away(str(error), clock())
+            screen.show_unreachable(str(error), clock())
         else:
             answered = True
             screen.show(snapshot, clock())
         pause(INTERVAL_S)
 
 
-class Printed:
+class PrintedScreen:
     """Prints each change as a table or a JSON line, and reports outages on stderr."""
 
     def __init__(self, json_wanted: bool) -> None:
         self._json_wanted = json_wanted
         self._shown: object = None
-        self._away = False
+        self._is_unreachable = False
 
     def show(self, snapshot: Any, now: float) -> None:
-        self._away = False
+        self._is_unreachable = False
         changed = without_usage(snapshot)
         if changed == self._shown:
             return
@@ -95,10 +95,10 @@ class Printed:
             click.echo(f"{blank}{_time_of_day(now)}\n{as_text(guard_lines(snapshot, now))}")
         self._shown = changed
 
-    def away(self, error: str, now: float) -> None:
-        if not self._away:
+    def show_unreachable(self, error: str, now: float) -> None:
+        if not self._is_unreachable:
             click.echo(f"{_time_of_day(now)} {error}; retrying", err=True)
-        self._away = True
+        self._is_unreachable = True
 
 
 @contextmanager
@@ -110,7 +110,7 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
 
     console = console or Console(highlight=False)
 
-    class Picture:
+    class LiveScreen:
         """Draws the most recent snapshot."""
 
         def __init__(self, live: Live) -> None:
@@ -122,7 +122,7 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
             self._snapshot, self._silent_since = snapshot, None
             self._draw(now, f"{_time_of_day(now)}   Ctrl-C to quit")
 
-        def away(self, error: str, now: float) -> None:
+        def show_unreachable(self, error: str, now: float) -> None:
             self._silent_since = self._silent_since or now
             since = _time_of_day(self._silent_since)
             self._draw(
@@ -139,11 +139,11 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
             self._live.update(text, refresh=True)
 
     with Live(console=console, screen=True, auto_refresh=False) as live:
-        yield Picture(live)
+        yield LiveScreen(live)
 
 
 @contextmanager
-def _terminated_like_interrupted() -> Iterator[None]:
+def _exit_on_sigterm() -> Iterator[None]:
     """Turn SIGTERM into ``SystemExit``, so that the terminal is restored."""
 
     def leave(number: int, frame: object) -> None:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 HEADINGS = ("When", "Replica", "Cause", "Notified", "Next step after", "Lost", "Rejoined")
-NAMED_BY_THEMSELVES = 3
+UNLABELED_CELLS = 3
 """The number of leading cells that are understandable without a heading."""
 GAP = 2
 NUMBERS = (3, 4)
@@ -45,7 +45,7 @@ def row(incident: IncidentView, now: float) -> tuple[str, ...]:
         str(incident.told_count),
         "-" if incident.next_step_s is None else span(incident.next_step_s),
         lost(incident.steps_lost, incident.seconds_lost),
-        back(incident),
+        rejoined(incident),
     )
 
 
@@ -67,12 +67,12 @@ def table_width(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
 
 def as_lines(headings: Sequence[str], cells: Sequence[str], width: int) -> list[str]:
     """Format a row for a narrow terminal: the leading cells, and below them the rest with headings."""
-    first = textwrap.wrap("  ".join(cells[:NAMED_BY_THEMSELVES]), width, subsequent_indent="    ")
-    rest = zip(headings[NAMED_BY_THEMSELVES:], cells[NAMED_BY_THEMSELVES:], strict=True)
-    told = [
+    first = textwrap.wrap("  ".join(cells[:UNLABELED_CELLS]), width, subsequent_indent="    ")
+    rest = zip(headings[UNLABELED_CELLS:], cells[UNLABELED_CELLS:], strict=True)
+    fields = [
         f"{heading.lower()} {cell}".replace(" ", "\0") for heading, cell in rest
     ]  # NUL keeps each heading and its cell on one line
-    wrapped = textwrap.wrap("; ".join(told), width, initial_indent="    ", subsequent_indent="    ")
+    wrapped = textwrap.wrap("; ".join(fields), width, initial_indent="    ", subsequent_indent="    ")
     return [*first, *(line.replace("\0", " ") for line in wrapped)]
 
 
@@ -89,7 +89,7 @@ def rich_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: Co
     return table
 
 
-def back(incident: IncidentView) -> str:
+def rejoined(incident: IncidentView) -> str:
     """Return the time until the replica had rejoined and healed, and the steps committed meanwhile."""
     if incident.healed_s is None:
         return "-"
@@ -97,11 +97,11 @@ def back(incident: IncidentView) -> str:
     return f"{span(incident.healed_s)}{steps}"
 
 
-def lost(steps: int, seconds: float, joint: str = ", ") -> str:
+def lost(steps: int, seconds: float, separator: str = ", ") -> str:
     """Format a loss, for example as ``2 steps, 1.3 s``."""
     if not steps and seconds < 0.001:
         return "nothing"
-    return f"{counted(steps, 'step')}{joint}{span(seconds)}" if steps else span(seconds)
+    return f"{counted(steps, 'step')}{separator}{span(seconds)}" if steps else span(seconds)
 
 
 def summary(job: JobView) -> str:

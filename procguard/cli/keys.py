@@ -24,11 +24,11 @@ from procguard.transport.zmq.keys import MEMBER, OPERATOR, VARIABLE, Listed, fin
 _MEMBERS = "--members"
 
 
-class _Lists(click.Command):
+class _MultiValueCommand(click.Command):
     """Lets one flag take all the names that follow it: ``--members a b c``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        spelled: list[str] = []
+        expanded: list[str] = []
         listing, named = False, 0
         for word in args:
             if word.startswith("-"):
@@ -36,10 +36,10 @@ class _Lists(click.Command):
                 listing, named = flag == _MEMBERS, int(bool(given))
             elif listing:
                 if named:
-                    spelled.append(_MEMBERS)
+                    expanded.append(_MEMBERS)
                 named += 1
-            spelled.append(word)
-        return super().parse_args(ctx, spelled)
+            expanded.append(word)
+        return super().parse_args(ctx, expanded)
 
 
 _directory = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
@@ -50,7 +50,7 @@ def keys() -> None:
     """Manage authentication keys for the lighthouse and replicas."""
 
 
-@keys.command(cls=_Lists)
+@keys.command(cls=_MultiValueCommand)
 @_directory
 @click.option(
     "--members",

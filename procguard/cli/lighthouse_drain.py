@@ -34,7 +34,7 @@ HINT_S = 30.0
 """A replica that is still running after this long probably does not check ``should_stop()``."""
 
 
-class Life(NamedTuple):
+class DrainTarget(NamedTuple):
     """The incarnation of a replica that is being drained."""
 
     job_id: str
@@ -49,7 +49,7 @@ class Life(NamedTuple):
                     return member
         return None
 
-    def may_go_on(self, snapshot: Snapshot) -> bool:
+    def may_be_running(self, snapshot: Snapshot) -> bool:
         """Whether this incarnation may still be running."""
         member = self.seen_in(snapshot)
         if member is None:
@@ -102,10 +102,10 @@ def drain(
         raise UsageError(f"{name} is a node of an elastic job: send SIGTERM to its procguard-run instead")
     scope = StopScope.JOB if whole_job else StopScope.GROUP
 
-    def ask_to_end(life: Life) -> None:
-        command(target, Drain(*life, scope, reason), timeout_s)
+    def request_drain(replica: DrainTarget) -> None:
+        command(target, Drain(*replica, scope, reason), timeout_s)
 
-    ask_to_end(Life(job_id, name, member.incarnation))
+    request_drain(DrainTarget(job_id, name, member.incarnation))
     who = (
         f"All replicas of job {job_id} will stop"
         if whole_job
@@ -115,45 +115,47 @@ def drain(
     if not no_wait:
         living = [other for other in wanted.members if other.state <= MemberState.SUSPECT]
         ending = living if whole_job else [member]
-        lives = [Life(job_id, other.replica_id, other.incarnation) for other in ending]
-        wait_for_end(dict.fromkeys(lives, snapshot.epoch), lambda: ask(target, job_id, timeout_s), ask_to_end)
+        draining = [DrainTarget(job_id, other.replica_id, other.incarnation) for other in ending]
+        wait_for_drain(
+            dict.fromkeys(draining, snapshot.epoch), lambda: ask(target, job_id, timeout_s), request_drain
+        )
 
 
-def wait_for_end(
-    lives: dict[Life, int],
-    look: Callable[[], Snapshot],
-    ask_to_end: Callable[[Life], None],
+def wait_for_drain(
+    draining: dict[DrainTarget, int],
+    snapshot_now: Callable[[], Snapshot],
+    request_drain: Callable[[DrainTarget], None],
     pause: Callable[[float], None] = time.sleep,
 ) -> None:
     """Wait until all replicas have left or failed.
 
     Args:
-        lives: For each incarnation, the epoch of the lighthouse that received the drain request.
+        draining: For each incarnation, the epoch of the lighthouse that received the drain request.
 
     Raises:
         LighthouseError: A replica failed while draining.
     """
     hint_at = time.monotonic() + HINT_S
     failed = []
-    while lives:
+    while draining:
         pause(LOOK_INTERVAL_S)
         try:
-            snapshot = look()
-            _ask_anew(lives, snapshot, ask_to_end)
+            snapshot = snapshot_now()
+            _resend_after_restart(draining, snapshot, request_drain)
         except LighthouseUnreachable as error:
             click.echo(f"{error}; still waiting", err=True)
             continue
-        for life in [life for life in lives if not life.may_go_on(snapshot)]:
-            del lives[life]
-            member = life.seen_in(snapshot)
+        for replica in [replica for replica in draining if not replica.may_be_running(snapshot)]:
+            del draining[replica]
+            member = replica.seen_in(snapshot)
             if member is not None and member.state is MemberState.FAILED:
-                failed.append(f"{life.replica_id} ({member.cause})")
+                failed.append(f"{replica.replica_id} ({member.cause})")
             else:
                 step = f" at step {member.step}" if member is not None else ""
-                click.echo(f"Replica {life.replica_id} has left{step}")
-        if lives and time.monotonic() > hint_at:
+                click.echo(f"Replica {replica.replica_id} has left{step}")
+        if draining and time.monotonic() > hint_at:
             hint_at = float("inf")
-            names = ", ".join(life.replica_id for life in lives)
+            names = ", ".join(replica.replica_id for replica in draining)
             click.echo(
                 f"Still running: {names}. The training loop must check manager.should_stop()", err=True
             )
@@ -161,13 +163,15 @@ def wait_for_end(
         raise LighthouseError(f"failed while draining: {', '.join(failed)}")
 
 
-def _ask_anew(lives: dict[Life, int], snapshot: Snapshot, ask_to_end: Callable[[Life], None]) -> None:
+def _resend_after_restart(
+    draining: dict[DrainTarget, int], snapshot: Snapshot, request_drain: Callable[[DrainTarget], None]
+) -> None:
     """Resend the request after a lighthouse restart, once the replica has reconnected.
 
     A request for a replica that is known only through its peers would be lost when it reconnects.
     """
-    for life, epoch in lives.items():
-        member = life.seen_in(snapshot)
-        if epoch != snapshot.epoch and member and member.ranks and life.may_go_on(snapshot):
-            ask_to_end(life)
-            lives[life] = snapshot.epoch
+    for replica, epoch in draining.items():
+        member = replica.seen_in(snapshot)
+        if epoch != snapshot.epoch and member and member.ranks and replica.may_be_running(snapshot):
+            request_drain(replica)
+            draining[replica] = snapshot.epoch

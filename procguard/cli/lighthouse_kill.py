@@ -14,7 +14,7 @@ from procguard.admin.query import find, parsed, timeout_of
 from procguard.env import parse_name
 
 
-def end_replica(
+def evict_replica(
     replica_id: str, job: str, lighthouse: str | None, keys: str | None, timeout: str, *, json_wanted: bool
 ) -> None:
     """Run ``procguard kill`` against a lighthouse. The arguments are unparsed command-line values."""

@@ -44,7 +44,7 @@ WATCH_INTERVAL_S = 1.0
 _COLUMNS = ("REPLICA", "STATE", "FOR", "HEARTBEAT", "STEP", "PHASE", "INCARNATION", "PROCESS")
 _NUMBERS = (2, 3, 4)
 """Columns of the members' table that are aligned to the right."""
-_TROUBLED_FIRST = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
+_STATES_BY_URGENCY = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
 _WAITING = "  Waiting: "
 _HEALTH = "  Health: "
 _LOST = "  Lost: "
@@ -66,7 +66,7 @@ def as_text(
         f"every {span(settings.heartbeat_interval_s)}, timeout {span(settings.heartbeat_timeout_s)}"
     ]
     for job in snapshot.jobs:
-        lines += ["", *(_in_short(job, size, len(snapshot.jobs)) if size else _job_lines(job))]
+        lines += ["", *(_fit_job(job, size, len(snapshot.jobs)) if size else _job_lines(job))]
     if job_id and not snapshot.jobs:
         lines += ["", f"No job {job_id!r} here; run `procguard status` without --job to list jobs"]
     elif not snapshot.jobs:
@@ -76,23 +76,23 @@ def as_text(
         lines += ["", "Since startup", *counters]
     lines = [printable(line) for line in lines]
     if size:
-        shown = _first_of(lines, size.lines - 1)  # the cursor occupies the last line
+        shown = _truncate_lines(lines, size.lines - 1)  # the cursor occupies the last line
         lines = [truncate(line, size.columns) for line in shown]
     return "\n".join(lines)
 
 
-def _in_short(job: JobView, size: os.terminal_size, jobs_count: int) -> list[str]:
+def _fit_job(job: JobView, size: os.terminal_size, jobs_count: int) -> list[str]:
     """Fit a job into its share of the terminal. If it must be truncated, list unhealthy members first."""
-    room = max((size.lines - 2) // jobs_count - 1, JOB_LINES_MIN)
+    lines_max = max((size.lines - 2) // jobs_count - 1, JOB_LINES_MIN)
     lines = list(_wrapped(_job_lines(job), size.columns))
-    if len(lines) > room:
+    if len(lines) > lines_max:
         members = sorted(job.members, key=_urgency)
         lines = list(_wrapped(_job_lines(job._replace(members=tuple(members))), size.columns))
-    return _first_of(lines, room)
+    return _truncate_lines(lines, lines_max)
 
 
 def _urgency(member: MemberView) -> tuple[int, bool]:
-    return _TROUBLED_FIRST.index(member.state), not (member.quarantine or member.straggler)
+    return _STATES_BY_URGENCY.index(member.state), not (member.quarantine or member.straggler)
 
 
 def _wrapped(lines: Iterable[str], columns: int) -> Iterator[str]:
@@ -104,9 +104,9 @@ def _wrapped(lines: Iterable[str], columns: int) -> Iterator[str]:
             yield line
 
 
-def _first_of(lines: list[str], room: int) -> list[str]:
-    left = len(lines) - room + 1
-    return [*lines[: room - 1], f"  ... and {left} more lines"] if left > 1 else lines
+def _truncate_lines(lines: list[str], lines_max: int) -> list[str]:
+    left = len(lines) - lines_max + 1
+    return [*lines[: lines_max - 1], f"  ... and {left} more lines"] if left > 1 else lines
 
 
 def _job_lines(job: JobView) -> Iterator[str]:
@@ -183,9 +183,11 @@ def _member_rows(member: MemberView) -> Iterator[tuple[str, ...]]:
     if single and member.ranks:
         yield (*state, *_rank_cells(member.ranks[0], str(member.incarnation)))
         return
-    there = f"{len(member.ranks)} of {member.group_world_size} ranks" if member.ranks else "not reconnected"
+    connected = (
+        f"{len(member.ranks)} of {member.group_world_size} ranks" if member.ranks else "not reconnected"
+    )
     oldest_s = max([rank.beat_age_s for rank in member.ranks], default=member.in_state_s)
-    yield (*state, span(oldest_s), str(member.step), "", str(member.incarnation), there)
+    yield (*state, span(oldest_s), str(member.step), "", str(member.incarnation), connected)
     for rank in member.ranks:
         suspect = "suspect" if rank.suspect else ""
         yield (f"  rank {rank.group_rank}", suspect, "", *_rank_cells(rank, ""))

@@ -19,7 +19,7 @@ from procguard.wire.snapshot_messages import IncidentView, JobView, MemberState
 
 STACK_LINES, STDERR_LINES = 60, 15
 """The number of trailing lines to show, which keeps the report short."""
-MOST_MAX = 10
+MOST_FREQUENT_MAX = 10
 """The number of replicas, and of machines, in the list of most frequent failures."""
 
 CLASSES = {
@@ -38,7 +38,7 @@ CLASSES = {
 }
 """Labels for worker failures, by exit kind or, if the process was still running, by cause."""
 
-MEANINGS = """\
+DEFINITIONS = """\
 ## Definitions
 
 - **Notified**: the number of monitor processes that were notified. All durations start at that time.
@@ -75,7 +75,7 @@ def report_page(
     if failures is not None:
         parts += _workers(failures, reports)
     if any(job.incidents or (job.health and job.health.incidents) for job in jobs or ()):
-        parts.append(MEANINGS)
+        parts.append(DEFINITIONS)
     return "\n\n".join(parts)
 
 
@@ -86,12 +86,12 @@ def _job(job: JobView, now: float) -> Iterator[str]:
     failed = [incident for incident in reversed(job.incidents) if not incident.departure]
     yield f"## Job {_escaped(job.job_id)}"
     yield incidents.summary(job)
-    yield _present(job)
+    yield _current_state(job)
     yield from _health(job, now)
-    told = incidents.worth_telling(job.incidents)
-    if told:
+    notable = incidents.worth_telling(job.incidents)
+    if notable:
         yield "### Incidents"
-        yield _table(incidents.HEADINGS, [incidents.row(incident, now) for incident in told])
+        yield _table(incidents.HEADINGS, [incidents.row(incident, now) for incident in notable])
     if job.cost and job.cost.failures > len(failed):
         yield (
             f"Only recent incidents are listed; {job.cost.failures - len(failed)} earlier failures are "
@@ -101,7 +101,7 @@ def _job(job: JobView, now: float) -> Iterator[str]:
         yield "### Causes"
         yield _table(("Cause", "Failures", "Replicas"), _causes(failed))
         yield "### Most frequent failures"
-        yield _table(("Replica or machine", "Failures"), _most(failed))
+        yield _table(("Replica or machine", "Failures"), _most_frequent(failed))
 
 
 def _health(job: JobView, now: float) -> Iterator[str]:
@@ -119,7 +119,7 @@ def _health(job: JobView, now: float) -> Iterator[str]:
         yield _table(health.HEADINGS, health.incident_rows(job.health, now))
 
 
-def _present(job: JobView) -> str:
+def _current_state(job: JobView) -> str:
     alive = [member for member in job.members if member.state is MemberState.ALIVE]
     if not alive:
         return "No replica is alive now."
@@ -138,13 +138,13 @@ def _causes(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
     return [(cause, str(who.total()), _listed(who)) for cause, who in ordered]
 
 
-def _most(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
+def _most_frequent(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
     """Count failures by replica and by host. The host counts reveal a faulty machine."""
     replicas = Counter(incident.replica_id for incident in failed)
     hosts = Counter(host for incident in failed for host in incident.hosts)
     return [
-        *((name, str(count)) for name, count in replicas.most_common(MOST_MAX)),
-        *((f"machine {name}", str(count)) for name, count in hosts.most_common(MOST_MAX)),
+        *((name, str(count)) for name, count in replicas.most_common(MOST_FREQUENT_MAX)),
+        *((f"machine {name}", str(count)) for name, count in hosts.most_common(MOST_FREQUENT_MAX)),
     ]
 
 
@@ -164,7 +164,7 @@ def _workers(failures: Sequence[Mapping[str, Any]], reports: Sequence[Mapping[st
     yield f"{counted(len(failures), 'failure')}{since}, the last at {clock(failures[0]['at'])}."
     yield _table(("Class", "Failures", "Workers"), [(c, str(w.total()), _listed(w)) for c, w in ordered])
     for report in reports:
-        yield from _last_words(report)
+        yield from _worker_report(report)
 
 
 def _class_of(failure: Mapping[str, Any]) -> str:
@@ -172,7 +172,7 @@ def _class_of(failure: Mapping[str, Any]) -> str:
     return CLASSES.get(str(kind), str(kind or "Unknown"))
 
 
-def _last_words(report: Mapping[str, Any]) -> Iterator[str]:
+def _worker_report(report: Mapping[str, Any]) -> Iterator[str]:
     worker_id, text = str(report["worker_id"]), str(report.get("text") or "?")
     yield f"### {_escaped(worker_id)}: {_escaped(text)}"
     yield "\n".join([_item(line) for line in [clock(report["at"]), *worker_failures.facts(report)]])

@@ -14,17 +14,27 @@ from collections.abc import Mapping
 
 import click
 
-from procguard.cli.find_guard import START, Found, find_guard, guard_flags, named_guard, not_empty, only_guard
+from procguard.cli.find_guard import (
+    START_HINT,
+    GuardLocation,
+    find_guard,
+    guard_flags,
+    named_guard,
+    not_empty,
+    only_guard,
+)
 from procguard.env import LIGHTHOUSE_PORT, Variable
 from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
 
 LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
-RULE = (
+TARGET_HELP = (
     f"This command uses the lighthouse if --lighthouse or {LIGHTHOUSE} is set. Otherwise it uses the "
     f"local guard or, if none is running, the lighthouse at localhost:{LIGHTHOUSE_PORT}. Use --guard, "
     "--config, or --socket to select a guard."
 )
-NO_GUARD = f"no guard is running for this user, and no lighthouse is specified. {START}. Default lighthouse"
+NO_GUARD = (
+    f"no guard is running for this user, and no lighthouse is specified. {START_HINT}. Default lighthouse"
+)
 
 
 def choose_guard(
@@ -32,7 +42,7 @@ def choose_guard(
     for_lighthouse: Mapping[str, object],
     config: str | None,
     socket: str | None,
-) -> Found | None:
+) -> GuardLocation | None:
     """Return the guard to use, or None to use a lighthouse. The mappings hold each side's options."""
     guard = [flag for flag, value in for_guard.items() if value]
     lighthouse = [flag for flag, value in for_lighthouse.items() if value]
@@ -50,7 +60,7 @@ def lighthouse_is_named() -> bool:
     return Variable(LIGHTHOUSE, str).read(os.environ) is not None
 
 
-def _guard_is_here_too() -> bool:
+def _local_guard_is_running() -> bool:
     """Whether a local guard is running, which the user may have meant instead of the lighthouse."""
     try:
         return (named_guard(None, None) or only_guard()) is not None
@@ -76,7 +86,7 @@ timeout_option = click.option(
 )
 
 
-@click.command(epilog=RULE)
+@click.command(epilog=TARGET_HELP)
 @guard_option
 @guard_flags
 @lighthouse_option
@@ -119,11 +129,11 @@ def status(
         if lighthouse or lighthouse_is_named():
             raise
         raise LighthouseUnreachable(f"{NO_GUARD}: {error}") from None
-    if not json_wanted and not lighthouse and _guard_is_here_too():
+    if not json_wanted and not lighthouse and _local_guard_is_running():
         click.echo("\nA local guard is also running: procguard status --guard", err=True)
 
 
-@click.command(epilog=RULE)
+@click.command(epilog=TARGET_HELP)
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @guard_option
 @guard_flags
@@ -176,12 +186,12 @@ def kill(
 
         kill_workers(found, names, signal_name or "KILL", timeout, json_wanted=json_wanted)
         return
-    from procguard.cli.lighthouse_kill import end_replica
+    from procguard.cli.lighthouse_kill import evict_replica
 
     if len(names) > 1:
         raise UsageError(f"a lighthouse evicts one replica at a time, but {len(names)} were given")
     try:
-        end_replica(names[0], job, lighthouse, keys, timeout, json_wanted=json_wanted)
+        evict_replica(names[0], job, lighthouse, keys, timeout, json_wanted=json_wanted)
     except ProcGuardError as error:
         if lighthouse or lighthouse_is_named():
             raise

@@ -29,7 +29,7 @@ def row(failure: Failure) -> tuple[str, ...]:
     )
 
 
-def chosen(name: str, failures: Sequence[Failure]) -> Failure | None:
+def select_failure(name: str, failures: Sequence[Failure]) -> Failure | None:
     """Return the failure whose ID is ``name``, or else the latest failure of the worker with that name."""
     return next((f for f in failures if name == f["id"]), None) or next(
         (f for f in failures if name == f["worker_id"]), None

@@ -18,7 +18,7 @@ from procguard.errors import Conflict, ProcGuardError, UsageError
 from procguard.exit_codes import USAGE
 from procguard.launcher.guard_link import TOKEN_VARIABLE, parse_url
 from procguard.launcher.launcher import Launcher
-from procguard.launcher.obituary import Obituaries
+from procguard.launcher.obituary import ExitReporter
 from procguard.system import ctrl_c
 from procguard.system.logs import log_file, written_log
 
@@ -29,7 +29,7 @@ DEFAULT_URL = "http://127.0.0.1:5000"
 """Avoids ``localhost``, which may resolve to ``::1``, where another program could be listening."""
 
 
-class _Refusal(click.ClickException):
+class _UsageException(click.ClickException):
     exit_code = USAGE
 
 
@@ -100,20 +100,20 @@ def main(**options: Any) -> None:
         with ctrl_c.Working():
             config = worker_config(options)
             url = parse_url(options["manager_url"])
-            folder = Path(LOGS, f"{config.worker_id}{FOLDER_SUFFIX}").absolute()
+            directory = Path(LOGS, f"{config.worker_id}{FOLDER_SUFFIX}").absolute()
             with ExitStack() as stack:
                 launcher = Launcher(
-                    config, url, options["token"], folder,
+                    config, url, options["token"], directory,
                     autostart=options["autostart"], zombie_detection=options["zombie_detection"],
-                    obituaries=Obituaries({**os.environ, **config.env}),
+                    exit_reporter=ExitReporter({**os.environ, **config.env}),
                 )  # fmt: skip
                 stack.enter_context(written_log("text", "INFO"))
                 path = f"{LOGS}/{config.worker_id}.launcher.log"
                 stack.enter_context(written_log("text", "INFO", stack.enter_context(log_file(path)), path))
                 code = launcher.run()
     except ProcGuardError as error:
-        refusal = _Refusal if isinstance(error, (UsageError, Conflict)) else click.ClickException
-        raise refusal(str(error)) from None
+        exception = _UsageException if isinstance(error, (UsageError, Conflict)) else click.ClickException
+        raise exception(str(error)) from None
     raise SystemExit(code)
 
 

@@ -40,7 +40,7 @@ EVENTS_WAITING_MAX = 1_000
 GUARD_DECIDES_S = 300.0
 """If a reachable guard leaves a failed worker down for this long, that is taken as its decision."""
 INTERRUPTED = "the launcher was restarted; the signal may not have been sent"
-_FINAL = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
+_FINAL_STOP_REASONS = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
 """A worker that is stopped for these reasons stays down."""
 
 
@@ -76,14 +76,14 @@ class LauncherRecord(BaseModel):
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
-    """The launcher has started. ``lives`` means that it adopted a running worker."""
+class LauncherStarted:
+    """The launcher has started. ``adopted`` means that it adopted a running worker."""
 
-    lives: bool
+    adopted: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Happened:
+class WorkerChanged:
     """A worker event. The core assigns its sequence number."""
 
     event: RemoteEvent
@@ -105,7 +105,7 @@ class GuardAnswered:
 
 
 @dataclass(frozen=True, slots=True)
-class GuardForgot:
+class RegistrationLost:
     """The guard rejected a heartbeat of this epoch because the launcher must register again."""
 
     epoch: int
@@ -122,7 +122,7 @@ class CommandDone:
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class ShuttingDown:
     """The launcher is shutting down and will stop its worker."""
 
 
@@ -132,7 +132,14 @@ class Tick:
 
 
 Event: TypeAlias = (
-    Begun | Happened | GuardRegistered | GuardAnswered | GuardForgot | CommandDone | Ending | Tick
+    LauncherStarted
+    | WorkerChanged
+    | GuardRegistered
+    | GuardAnswered
+    | RegistrationLost
+    | CommandDone
+    | ShuttingDown
+    | Tick
 )
 
 # --- effects ---
@@ -146,7 +153,7 @@ class Save:
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartWorker:
     """Start the worker. ``number`` identifies the guard's command, and is None for a local decision."""
 
     delay_s: float
@@ -157,7 +164,7 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
-class Stop:
+class StopWorker:
     """Stop the worker."""
 
     reason: StopReason
@@ -168,7 +175,7 @@ class Stop:
 
 
 @dataclass(frozen=True, slots=True)
-class Signal:
+class SignalWorker:
     """Send a signal to the worker's process."""
 
     signal: int
@@ -177,14 +184,14 @@ class Signal:
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class Log:
     """Log a message."""
 
     text: str
     is_warning: bool = False
 
 
-Effect: TypeAlias = Save | Start | Stop | Signal | Say
+Effect: TypeAlias = Save | StartWorker | StopWorker | SignalWorker | Log
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,30 +229,30 @@ class LauncherCore:
         self._recovers = False
         self._timeout_s = 0.0
         """The most recent heartbeat timeout from the guard."""
-        self._heard_at = -inf
+        self._last_response_at = -inf
         self._failure: _Failure | None = None
-        self._ending = False
+        self._shutting_down = False
         self._effects: list[Effect] = []
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
         """Process one event and return its effects. ``now`` is in monotonic seconds."""
         before = self.record
         match event:
-            case Begun():
-                self._begun(event, now)
-            case Happened():
-                self._happened(event.event, now)
+            case LauncherStarted():
+                self._on_launcher_started(event, now)
+            case WorkerChanged():
+                self._on_worker_event(event.event, now)
             case GuardRegistered():
                 self._registered(event.answer, now)
             case GuardAnswered():
                 self._answered(event.heartbeat, event.answer, now)
-            case GuardForgot():
+            case RegistrationLost():
                 if self._guard is not None and self._guard.epoch == event.epoch:
                     self._guard = None
             case CommandDone():
                 self._done(event)
-            case Ending():
-                self._ending, self._failure = True, None
+            case ShuttingDown():
+                self._shutting_down, self._failure = True, None
                 self._change(finished=False)  # the next launcher should run the worker again
         self._decide(now)
         effects, self._effects = self._effects, []
@@ -269,24 +276,24 @@ class LauncherCore:
         return self.events[0].seq if self.events else self.record.next_event
 
     @property
-    def has_news(self) -> bool:
+    def has_unconfirmed(self) -> bool:
         """Whether any events or results are unconfirmed."""
         return bool(self.events or self.record.results)
 
     @property
     def stays_down(self) -> bool:
         """Whether only a command can start the worker once it is down."""
-        return self._ending or not self.record.wanted or self.record.finished
+        return self._shutting_down or not self.record.wanted or self.record.finished
 
-    def in_touch(self, now: float) -> bool:
+    def is_connected(self, now: float) -> bool:
         """Return whether the guard has responded within its heartbeat timeout."""
-        return now < self._heard_at + self._timeout_s
+        return now < self._last_response_at + self._timeout_s
 
     def next_deadline(self) -> float:
         """Return when the next ``Tick`` is due."""
         if self._failure is None:
             return inf
-        return min(self._heard_at + self._timeout_s, self._failure.at + GUARD_DECIDES_S)
+        return min(self._last_response_at + self._timeout_s, self._failure.at + GUARD_DECIDES_S)
 
     def heartbeat(self, worker: WorkerReport, wait_s: float) -> Heartbeat | None:
         """Return the next heartbeat, or None if the launcher must register first."""
@@ -304,7 +311,7 @@ class LauncherCore:
 
     # --- the worker
 
-    def _begun(self, event: Begun, now: float) -> None:
+    def _on_launcher_started(self, event: LauncherStarted, now: float) -> None:
         """Resume the previous launcher's pending work."""
         record = self.record
         signals = [command for command in record.pending if command.verb is CommandVerb.SIGNAL]
@@ -313,17 +320,17 @@ class LauncherCore:
             pending=tuple([each for each in record.pending if each not in signals]),
             results=(*record.results, *results),
         )
-        if not (event.lives or self.record.pending):
+        if not (event.adopted or self.record.pending):
             if not record.wanted:
-                self._effects.append(Say("the worker is stopped; run `procguard start` to start it"))
+                self._effects.append(Log("the worker is stopped; run `procguard start` to start it"))
             elif record.finished:
-                self._effects.append(Say("the worker has finished; run `procguard start` to restart it"))
+                self._effects.append(Log("the worker has finished; run `procguard start` to restart it"))
             else:
                 self._start(0.0)
         for command in self.record.pending:
-            self._do(command, now)
+            self._execute(command, now)
 
-    def _happened(self, event: RemoteEvent, now: float) -> None:
+    def _on_worker_event(self, event: RemoteEvent, now: float) -> None:
         event = event.model_copy(update={"seq": self.record.next_event})
         self.events = (*self.events, event)[-EVENTS_WAITING_MAX:]
         self._change(next_event=event.seq + 1)
@@ -332,8 +339,8 @@ class LauncherCore:
             self._change(finished=False)
         elif event.kind is EventKind.ENDED:
             is_clean = event.exit is not None and event.exit.kind is ExitKind.CLEAN
-            self._change(finished=is_clean and not self._ending)
-        elif event.kind is EventKind.FAILED and self.record.wanted and not self._ending:
+            self._change(finished=is_clean and not self._shutting_down)
+        elif event.kind is EventKind.FAILED and self.record.wanted and not self._shutting_down:
             self._failed(event, now)
 
     def _failed(self, event: RemoteEvent, now: float) -> None:
@@ -348,7 +355,7 @@ class LauncherCore:
         failure = self._failure
         if failure is None:
             return
-        if not (self.in_touch(now) and (self._recovers or failure.stopped_by_guard)):
+        if not (self.is_connected(now) and (self._recovers or failure.stopped_by_guard)):
             self._recover(failure)
         elif now >= failure.at + GUARD_DECIDES_S:
             self._failure = None
@@ -356,19 +363,19 @@ class LauncherCore:
     def _recover(self, failure: _Failure) -> None:
         self._failure = None
         if failure.hung:
-            self._effects.append(Stop(StopReason.WATCHDOG, failure.hung))
+            self._effects.append(StopWorker(StopReason.WATCHDOG, failure.hung))
         if failure.delay_s is None:
-            self._effects.append(Say(f"the worker {self._policy.limit_text}", is_warning=True))
+            self._effects.append(Log(f"the worker {self._policy.limit_text}", is_warning=True))
         else:
             self._start(failure.delay_s)
 
     def _start(self, delay_s: float) -> None:
-        self._effects.append(Start(delay_s, self.record.environment, self.record.tasks))
+        self._effects.append(StartWorker(delay_s, self.record.environment, self.record.tasks))
 
     # --- the guard
 
     def _registered(self, answer: Registered, now: float) -> None:
-        self._guard, self._heard_at = answer, now
+        self._guard, self._last_response_at = answer, now
         self._recovers, self._timeout_s = answer.recovers, answer.heartbeat_timeout_s
         if answer.epoch != self.record.epoch:  # a new guard numbers its commands from the start
             self._change(epoch=answer.epoch, received=0, pending=(), results=())
@@ -377,31 +384,31 @@ class LauncherCore:
         """Handle a heartbeat response. Responses may arrive out of order."""
         if self._guard is None or answer.epoch != self._guard.epoch or heartbeat.epoch != answer.epoch:
             return
-        self._heard_at = now
+        self._last_response_at = now
         self.events = tuple([event for event in self.events if event.seq > answer.event_seq])
         if heartbeat.results:
             confirmed = {result.number for result in heartbeat.results}
             self._change(results=tuple([r for r in self.record.results if r.number not in confirmed]))
         for command in sorted(answer.commands, key=lambda each: each.number):
-            if command.number > self.record.received and not self._ending:
+            if command.number > self.record.received and not self._shutting_down:
                 self._change(received=command.number, pending=(*self.record.pending, command))
-                self._do(command, now)
+                self._execute(command, now)
 
-    def _do(self, command: RemoteCommand, now: float) -> None:
+    def _execute(self, command: RemoteCommand, now: float) -> None:
         epoch, number = self.record.epoch, command.number
         if command.verb is CommandVerb.SIGNAL:
-            self._effects.append(Signal(command.signal or 0, epoch, number))
+            self._effects.append(SignalWorker(command.signal or 0, epoch, number))
         elif command.verb is CommandVerb.START:
             self._failure = None
             self._change(wanted=True, environment=command.environment, tasks=command.tasks)
-            start = Start(command.delay_s, command.environment, command.tasks, epoch, number)
+            start = StartWorker(command.delay_s, command.environment, command.tasks, epoch, number)
             self._effects.append(start)
         else:
-            is_final = command.reason in _FINAL
+            is_final = command.reason in _FINAL_STOP_REASONS
             # A guard that stops a worker to restart it may die before it sends the start.
             self._failure = None if is_final else _Failure(now, 0.0, stopped_by_guard=True)
             self._change(wanted=not is_final)
-            self._effects.append(Stop(command.reason, command.because, command.force, epoch, number))
+            self._effects.append(StopWorker(command.reason, command.because, command.force, epoch, number))
 
     def _done(self, done: CommandDone) -> None:
         if done.epoch != self.record.epoch:

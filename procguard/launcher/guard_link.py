@@ -24,7 +24,7 @@ TOKEN_VARIABLE = "PROCGUARD_TOKEN"
 
 M = TypeVar("M", bound=BaseModel)
 _PORTS = {"http": 80, "https": 443}
-_PASSING = (408, 429, 500, 502, 503, 504)
+_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
 """HTTP statuses that indicate a transient server or proxy error."""
 
 
@@ -83,7 +83,7 @@ class GuardLink:
             UsageError: a permanent error. The message suggests a fix.
         """
         headers = {**self._headers, "Content-Type": content_type}
-        is_used = self._connection is not None
+        is_reused = self._connection is not None
         while True:
             try:
                 status, answer = self._exchange(f"{self._url.path}{path}", body, headers, timeout_s)
@@ -93,12 +93,12 @@ class GuardLink:
                 raise self._tls_error(error) from None
             except (http.client.HTTPException, OSError) as error:
                 self.close()
-                if is_used and not isinstance(error, TimeoutError):
-                    is_used = False
+                if is_reused and not isinstance(error, TimeoutError):
+                    is_reused = False
                     continue
                 raise self._unreachable(error) from None
         if status != 200:
-            raise self._refusal(status, answer)
+            raise self._error_for_status(status, answer)
         try:
             return kind.model_validate_json(answer)
         except ValidationError:
@@ -151,7 +151,7 @@ class GuardLink:
             "http://"
         )
 
-    def _refusal(self, status: int, answer: bytes) -> Exception:
+    def _error_for_status(self, status: int, answer: bytes) -> Exception:
         text = _text_of(answer)
         if text and status == 410:
             return NotRegistered(text)
@@ -162,7 +162,7 @@ class GuardLink:
                 f"{self._url} rejected this launcher: {_text_of(answer, 'what') or f'status {status}'}; "
                 f"set {TOKEN_VARIABLE} to the guard's API token"
             )
-        if status in _PASSING or (text and status >= 500):
+        if status in _TRANSIENT_STATUSES or (text and status >= 500):
             return GuardUnreachable(f"{self._url}: {text or f'status {status}'}")
         if text and status != 404:
             return UsageError(f"{self._url}: {text}")

@@ -32,7 +32,7 @@ from procguard.launcher import core
 from procguard.launcher.core import LauncherCore
 from procguard.launcher.guard_link import ANSWER_TIMEOUT_S, GuardLink, ManagerUrl
 from procguard.launcher.log_sender import LogSender
-from procguard.launcher.obituary import Obituaries
+from procguard.launcher.obituary import ExitReporter
 from procguard.launcher.record_file import RecordFile
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
 from procguard.process.exits import Exit, Stop
@@ -61,14 +61,14 @@ FIRST_ANSWER_S = 1.0
 """How long to wait for the guard to report a duplicate worker ID before starting the worker."""
 RETRY_S = 0.1
 RETRY_S_MAX = 2.0
-REFUSED_RETRY_S = 5.0
+REJECTED_RETRY_S = 5.0
 """Maximum retry delay after a rejection, which is unlikely to change without an operator."""
 TIMEOUT_S_MAX = 120.0
 """The heartbeat timeout to assume before the guard has reported one."""
-LAST_WORDS_S = 2.0
+SHUTDOWN_FLUSH_S = 2.0
 """Time allowed at shutdown for sending the remaining events and output."""
-LOOK_INTERVAL_S = 5.0
-BECAUSE = "its launcher is shutting down"
+TERMINAL_CHECK_INTERVAL_S = 5.0
+SHUTDOWN_REASON = "its launcher is shutting down"
 SHORT_WAIT_S = 0.01
 """Minimum delay after an empty long-poll response. Only a server that is shutting down responds faster."""
 _CHARS_MAX = 2_000
@@ -85,10 +85,10 @@ class Launcher:
 
     Args:
         config: the worker's settings.
-        folder: the state directory, through which a restarted launcher adopts its worker.
+        directory: the state directory, through which a restarted launcher adopts its worker.
         autostart: start the worker immediately, unless it was stopped earlier.
         zombie_detection: a worker that is idle for too long has failed.
-        obituaries: reports the worker's exits to the lighthouse.
+        exit_reporter: reports the worker's exits to the lighthouse.
 
     Raises:
         UsageError: another launcher of this worker runs here, or a setting is invalid.
@@ -100,16 +100,16 @@ class Launcher:
         config: WorkerConfig,
         url: ManagerUrl,
         token: str | None,
-        folder: Path,
+        directory: Path,
         *,
         autostart: bool = True,
         zombie_detection: bool = True,
-        obituaries: Obituaries | None = None,
+        exit_reporter: ExitReporter | None = None,
     ) -> None:
-        self._config, self._worker_id, self._folder = config, config.worker_id, folder
+        self._config, self._worker_id, self._directory = config, config.worker_id, directory
         self._url, self._token = url, token
-        self._obituaries = obituaries
-        self._records = RecordFile(folder, self._worker_id)
+        self._exit_reporter = exit_reporter
+        self._records = RecordFile(directory, self._worker_id)
         record = self._records.read(wanted=autostart)
         policy = RestartPolicy(
             config.max_restarts, config.restart_window, config.restart_delay, config.restart_delay_max
@@ -117,20 +117,20 @@ class Launcher:
         self._core = LauncherCore(record, policy, random.random)
         self._lock = threading.RLock()
         """Held during a core step and its effects. Never acquired on the process manager's thread."""
-        self._manager = ProcessManager(folder)
+        self._manager = ProcessManager(directory)
         self._manager.register_worker_config(self._worker_id, config)
         self._monitor = ProcessMonitor(
-            [config], zombie_detection=zombie_detection, process_manager=self._manager, state_dir=folder
+            [config], zombie_detection=zombie_detection, process_manager=self._manager, state_dir=directory
         )
         self._sender = LogSender(self._manager, self._worker_id, self._new_link())
         self._jobs = JobThread("procguard-launcher")
         self._threads: list[threading.Thread] = []
         self._terminal = Terminal()
-        self._stop_asked = threading.Event()
-        self._ending = threading.Event()
+        self._stop_requested = threading.Event()
+        self._shutting_down = threading.Event()
         self._wake = threading.Event()
-        self._news = threading.Event()
-        self._trouble = ""
+        self._report_due = threading.Event()
+        self._last_error = ""
         self._replaced_since = inf
         self._exit_code = 0
 
@@ -140,10 +140,10 @@ class Launcher:
         Raises:
             UsageError, Conflict: the guard rejects this launcher, and the worker does not run yet.
         """
-        with stop_signals(self._signalled):
+        with stop_signals(self._on_signal):
             try:
                 self._begin()
-                while not self._stop_asked.is_set():
+                while not self._stop_requested.is_set():
                     self._wait()
                 _log.info("Shutting down and stopping %s", self._worker_id)
             finally:
@@ -152,23 +152,23 @@ class Launcher:
 
     def stop(self) -> None:
         """Make ``run`` stop the worker and return. A second call sends SIGKILL. Thread-safe."""
-        if self._stop_asked.is_set():
+        if self._stop_requested.is_set():
             threading.Thread(target=self._kill, name="procguard-force", daemon=True).start()
-        self._stop_asked.set()
+        self._stop_requested.set()
         self._wake.set()
 
     def close(self) -> None:
         """Stop the worker, notify the guard, and release all resources."""
-        self._step(core.Ending())
-        self._manager.stop_worker(self._worker_id, because=BECAUSE)
-        self._jobs.close(LAST_WORDS_S)
-        self._ending.set()
-        self._news.set()
-        until = time.monotonic() + LAST_WORDS_S
+        self._step(core.ShuttingDown())
+        self._manager.stop_worker(self._worker_id, because=SHUTDOWN_REASON)
+        self._jobs.close(SHUTDOWN_FLUSH_S)
+        self._shutting_down.set()
+        self._report_due.set()
+        until = time.monotonic() + SHUTDOWN_FLUSH_S
         for thread in self._threads[1:]:  # skip the first thread, which may be in a long poll
             thread.join(max(0.0, until - time.monotonic()))
-        if self._obituaries:
-            self._obituaries.close(max(0.0, until - time.monotonic()))
+        if self._exit_reporter:
+            self._exit_reporter.close(max(0.0, until - time.monotonic()))
         self._monitor.stop()
         self._manager.close()
         self._records.close()
@@ -178,22 +178,22 @@ class Launcher:
     def _begin(self) -> None:
         self._manager.subscribe(lambda event: self._jobs.call(partial(self._worker_event, event)))
         self._monitor.set_failure_details_callback(self._failed, with_reports=True)
-        self._monitor.set_status_callback(lambda worker_id, status, reasons: self._news.set())
+        self._monitor.set_status_callback(lambda worker_id, status, reasons: self._report_due.set())
         self._monitor.start()
-        lives = bool(self._manager.adopt())
-        if lives:
+        adopted = bool(self._manager.adopt())
+        if adopted:
             pid = self._manager.get_worker_status(self._worker_id).pid
             _log.info("Adopted %s from an earlier launcher (pid %s)", self._worker_id, pid)
         try:
             self._register(self._new_link(), FIRST_ANSWER_S)
         except GuardUnreachable as error:
-            self._say_trouble(error)
+            self._log_error_once(error)
         except ProcGuardError as error:
-            if not lives:
+            if not adopted:
                 raise
-            self._say_trouble(error)
-        self._step(core.Begun(lives))
-        for target in (self._hear_commands, self._report_news, self._ship_logs):
+            self._log_error_once(error)
+        self._step(core.LauncherStarted(adopted))
+        for target in (self._poll_commands, self._report_events, self._ship_logs):
             thread = threading.Thread(target=target, name=f"procguard{target.__name__}", daemon=True)
             self._threads.append(thread)
             thread.start()
@@ -201,18 +201,18 @@ class Launcher:
     def _wait(self) -> None:
         with self._lock:
             deadline = self._core.next_deadline()
-        self._wake.wait(min(LOOK_INTERVAL_S, max(0.0, deadline - time.monotonic())))
+        self._wake.wait(min(TERMINAL_CHECK_INTERVAL_S, max(0.0, deadline - time.monotonic())))
         self._wake.clear()
         if time.monotonic() >= deadline:
             self._step(core.Tick())
         self._terminal.look()
 
-    def _signalled(self, number: int) -> None:
+    def _on_signal(self, number: int) -> None:
         if number != signal.SIGHUP or self._terminal.hung_up:
             self.stop()
 
     def _kill(self) -> None:
-        self._manager.stop_worker(self._worker_id, force=True, because=BECAUSE)
+        self._manager.stop_worker(self._worker_id, force=True, because=SHUTDOWN_REASON)
 
     # --- the worker
 
@@ -221,33 +221,33 @@ class Launcher:
         with self._lock:
             for effect in self._core.step(event, time.monotonic()):
                 self._perform(effect)
-            if self._core.has_news:
-                self._news.set()
+            if self._core.has_unconfirmed:
+                self._report_due.set()
         self._wake.set()
 
     def _perform(self, effect: core.Effect) -> None:
         match effect:
             case core.Save():
                 self._records.write(effect.record)
-            case core.Say():
+            case core.Log():
                 _log.log(
                     logging.WARNING if effect.is_warning else logging.INFO,
                     "%s: %s", self._worker_id, effect.text,
                 )  # fmt: skip
-            case core.Start():
+            case core.StartWorker():
                 self._begin_start(effect)
-            case core.Stop():
+            case core.StopWorker():
                 stop = Stop(effect.reason, effect.because)
                 future = self._manager.begin_stop(self._worker_id, stop, effect.force)
-                self._answer_later(future, effect.epoch, effect.number)
-            case core.Signal():
+                self._report_result_when_done(future, effect.epoch, effect.number)
+            case core.SignalWorker():
                 sent = self._manager.kill_worker(self._worker_id, effect.signal)
                 error = "" if sent else f"{self._worker_id} is not running"
                 self._jobs.call(
                     lambda: self._step(core.CommandDone(effect.epoch, effect.number, sent, error))
                 )
 
-    def _begin_start(self, start: core.Start) -> None:
+    def _begin_start(self, start: core.StartWorker) -> None:
         if others := ", ".join(sorted(start.environment.keys() - REMOTE_VARIABLES)):
             _log.warning(
                 "Starting %s without the guard's environment variables %s; pass any that it needs with --env",
@@ -257,22 +257,22 @@ class Launcher:
         environment = {
             **{name: value for name, value in start.environment.items() if name in REMOTE_VARIABLES},
             **self._monitor.environment(self._worker_id),
-            **tasks_environment(self._worker_id, self._folder / "tasks.json", start.tasks),
+            **tasks_environment(self._worker_id, self._directory / "tasks.json", start.tasks),
         }
         future = self._manager.begin_start(self._worker_id, start.delay_s, environment)
         if start.number is None:
             future.add_done_callback(self._start_done)
         else:
-            self._answer_later(future, start.epoch, start.number)
+            self._report_result_when_done(future, start.epoch, start.number)
 
     def _start_done(self, future: Future[bool]) -> None:
         """Report the failure of a local restart, which has no command result to carry it."""
         if (error := future.exception()) is not None:
             event = self._event(EventKind.FAILED, text=f"could not be started: {error}"[:_CHARS_MAX])
             _log.error("%s could not be started: %s", self._worker_id, error)
-            self._jobs.call(lambda: self._step(core.Happened(event)))
+            self._jobs.call(lambda: self._step(core.WorkerChanged(event)))
 
-    def _answer_later(self, future: Future[bool], epoch: int, number: int | None) -> None:
+    def _report_result_when_done(self, future: Future[bool], epoch: int, number: int | None) -> None:
         if number is None:
             return
 
@@ -287,18 +287,18 @@ class Launcher:
     def _worker_event(self, event: WorkerEvent) -> None:
         if isinstance(event, WorkerStarted):
             _log.info("%s runs (pid %d)", self._worker_id, event.pid)
-            if self._obituaries:
-                self._obituaries.started(event.pid)
-            happened = self._event(EventKind.STARTED, pid=event.pid, adopted=event.adopted, at=event.at)
+            if self._exit_reporter:
+                self._exit_reporter.started(event.pid)
+            remote_event = self._event(EventKind.STARTED, pid=event.pid, adopted=event.adopted, at=event.at)
         elif isinstance(event, WorkerEnded):
             _log.info("%s exited: %s", self._worker_id, event.exit.text)
-            if self._obituaries:
-                self._obituaries.ended(event.exit)
-            happened = self._event(EventKind.ENDED, exit=_exit_report(event.exit), at=event.at)
+            if self._exit_reporter:
+                self._exit_reporter.ended(event.exit)
+            remote_event = self._event(EventKind.ENDED, exit=_exit_report(event.exit), at=event.at)
         else:
             _log.error("%s (pid %s) is still running after SIGKILL", self._worker_id, event.pid)
-            happened = self._event(EventKind.UNKILLABLE, pid=event.pid, at=event.at)
-        self._step(core.Happened(happened))
+            remote_event = self._event(EventKind.UNKILLABLE, pid=event.pid, at=event.at)
+        self._step(core.WorkerChanged(remote_event))
 
     def _failed(self, failures: list[FailureDetails]) -> None:
         """Queue failure events. Runs on the monitor's callback thread."""
@@ -309,9 +309,9 @@ class Launcher:
                 pid=failure.pid,
                 text=failure.text[:_CHARS_MAX],
                 hung=failure.reason.hung,
-                report=_short_enough(failure.report),
+                report=_trimmed_report(failure.report),
             )
-            self._jobs.call(partial(self._step, core.Happened(event)))
+            self._jobs.call(partial(self._step, core.WorkerChanged(event)))
 
     def _event(self, kind: EventKind, at: float | None = None, **fields: Any) -> RemoteEvent:
         return RemoteEvent(seq=1, kind=kind, at=time.time() if at is None else at, **fields)
@@ -363,9 +363,9 @@ class Launcher:
         body = registration.model_dump_json().encode()
         answer = link.post("/api/workers/register", body, Registered, timeout_s=timeout_s)
         self._step(core.GuardRegistered(answer))
-        self._trouble, self._replaced_since = "", inf
+        self._last_error, self._replaced_since = "", inf
         _log.info("Registered at %s", self._url)
-        self._news.set()
+        self._report_due.set()
 
     def _exchange(self, link: GuardLink, wait_s: float) -> bool:
         """Send one heartbeat, and return whether it brought a command. Raises like ``GuardLink.post``."""
@@ -378,42 +378,42 @@ class Launcher:
         try:
             answer = link.post(path, body, HeartbeatAnswer, timeout_s=wait_s + ANSWER_TIMEOUT_S)
         except NotRegistered:
-            self._step(core.GuardForgot(heartbeat.epoch))
+            self._step(core.RegistrationLost(heartbeat.epoch))
             return False
         self._step(core.GuardAnswered(heartbeat, answer))
         return bool(answer.commands)
 
-    def _hear_commands(self) -> None:
+    def _poll_commands(self) -> None:
         """Long-poll for commands by keeping one heartbeat outstanding at all times."""
         link, failures = self._new_link(), 0
-        while not self._ending.is_set():
+        while not self._shutting_down.is_set():
             try:
                 if (guard := self._core.guard) is None:
                     self._register(link)
                     continue
                 begun = time.monotonic()
                 has_command = self._exchange(link, guard.heartbeat_interval_s)
-                if self._trouble:
-                    self._trouble = ""
+                if self._last_error:
+                    self._last_error = ""
                     _log.info("Reconnected to %s", self._url)
                 failures = 0
                 if not has_command and time.monotonic() - begun < SHORT_WAIT_S:
-                    self._ending.wait(SHORT_WAIT_S)
+                    self._shutting_down.wait(SHORT_WAIT_S)
             except ProcGuardError as error:
-                self._say_trouble(error)
+                self._log_error_once(error)
                 if isinstance(error, Conflict):
-                    self._give_way(error)
+                    self._stop_if_replaced(error)
                 failures += 1
-                longest_s = RETRY_S_MAX if isinstance(error, GuardUnreachable) else REFUSED_RETRY_S
-                self._ending.wait(retry_delay_s(failures, longest_s))
+                longest_s = RETRY_S_MAX if isinstance(error, GuardUnreachable) else REJECTED_RETRY_S
+                self._shutting_down.wait(retry_delay_s(failures, longest_s))
 
-    def _report_news(self) -> None:
+    def _report_events(self) -> None:
         """Report events immediately. If that fails, the next long-poll heartbeat carries them."""
         link = self._new_link()
         while True:
-            self._news.wait()
-            self._news.clear()
-            is_last = self._ending.is_set()
+            self._report_due.wait()
+            self._report_due.clear()
+            is_last = self._shutting_down.is_set()
             with suppress(ProcGuardError):
                 self._exchange(link, 0.0)
             if is_last:
@@ -423,7 +423,7 @@ class Launcher:
         """Upload the worker's output. At shutdown, continue until the guard has it all or accepts no more."""
         known, pause_s, is_done = None, 0.0, False
         while not is_done:
-            is_last = self._ending.wait(pause_s)
+            is_last = self._shutting_down.wait(pause_s)
             guard, pause_s = self._core.guard, RETRY_S
             if guard is not None and guard is not known:
                 self._sender.registered(guard.log_ends)
@@ -435,24 +435,24 @@ class Launcher:
             except ProcGuardError:  # the command thread logs the cause
                 pause_s, is_done = RETRY_S_MAX, is_last
 
-    def _give_way(self, error: Conflict) -> None:
+    def _stop_if_replaced(self, error: Conflict) -> None:
         """Shut down if another launcher has taken this worker ID, since duplicate workers are harmful.
 
         A dead launcher's registration conflicts too, but only until its heartbeat timeout, so wait that out.
         """
         now = time.monotonic()
         self._replaced_since = min(self._replaced_since, now)
-        patience_s = 2 * (self._core.timeout_s or TIMEOUT_S_MAX)
-        if now - self._replaced_since > patience_s and not self._stop_asked.is_set():
+        timeout_s = 2 * (self._core.timeout_s or TIMEOUT_S_MAX)
+        if now - self._replaced_since > timeout_s and not self._stop_requested.is_set():
             _log.error("Stopping %s because it now runs elsewhere: %s", self._worker_id, error)
             self._exit_code = USAGE  # duplicate worker ID
             self.stop()
 
-    def _say_trouble(self, error: ProcGuardError) -> None:
+    def _log_error_once(self, error: ProcGuardError) -> None:
         """Log an error unless it repeats the last one. All network errors count as the same."""
-        trouble = type(error).__name__ if isinstance(error, GuardUnreachable) else str(error)
-        if trouble != self._trouble:
-            self._trouble = trouble
+        error_key = type(error).__name__ if isinstance(error, GuardUnreachable) else str(error)
+        if error_key != self._last_error:
+            self._last_error = error_key
             _log.warning("%s; %s keeps running while the launcher retries", error, self._worker_id)
 
 
@@ -466,7 +466,7 @@ def _exit_report(exit_: Exit) -> ExitReport:
     )
 
 
-def _short_enough(report: Mapping[str, Any] | None) -> dict[str, Any] | None:
+def _trimmed_report(report: Mapping[str, Any] | None) -> dict[str, Any] | None:
     """Drop the bulkiest fields of an oversized report, such as the stacks of thousands of threads."""
     if report is None:
         return None

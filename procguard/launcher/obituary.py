@@ -31,10 +31,10 @@ DEFAULT_JOB = "default"
 REPORT_S = 10.0
 """How long to retry while the lighthouse does not respond."""
 REPEAT_S = 0.2
-_ASKED_TO_END = ("SIGTERM", "SIGINT", "SIGHUP")
+_STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")
 
 
-class Obituaries:
+class ExitReporter:
     """Sends one worker's exit reports in the background.
 
     Args:
@@ -77,7 +77,7 @@ class Obituaries:
 def cause_of(exit_: Exit) -> Cause:
     """Classify an exit as a listener does: a clean exit or a stop signal counts as leaving."""
     number = signal_number(exit_.signal, "signal") if exit_.signal else None
-    if exit_.code == 0 or exit_.signal in _ASKED_TO_END:
+    if exit_.code == 0 or exit_.signal in _STOP_SIGNALS:
         return Cause(CauseKind.LEFT, signal=number)
     return Cause(CauseKind.PROCESS_EXIT, exit_.code, number, exit_.core_dumped)
 

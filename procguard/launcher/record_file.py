@@ -18,19 +18,19 @@ _log = logging.getLogger(__name__)
 
 
 class RecordFile:
-    """The record file in ``folder``, which is created if necessary.
+    """The record file in ``directory``, which is created if necessary.
 
     Raises:
         UsageError: another launcher of this worker runs here.
         StateError: the directory cannot be used.
     """
 
-    def __init__(self, folder: Path, worker_id: str) -> None:
-        self._path = folder / "launcher.json"
-        self._is_kept = True
+    def __init__(self, directory: Path, worker_id: str) -> None:
+        self._path = directory / "launcher.json"
+        self._last_write_succeeded = True
         try:
-            folder.mkdir(parents=True, exist_ok=True)
-            self._lock = lock_file(folder / "lock")
+            directory.mkdir(parents=True, exist_ok=True)
+            self._lock = lock_file(directory / "lock")
         except Locked as locked:
             raise UsageError(
                 f"worker_id = {worker_id!r}: a launcher for this worker is already running (pid "
@@ -38,7 +38,7 @@ class RecordFile:
             ) from None
         except OSError as error:
             raise StateError(
-                f"{folder}: cannot store the launcher's files ({error.strerror}); run it in a writable "
+                f"{directory}: cannot store the launcher's files ({error.strerror}); run it in a writable "
                 "directory"
             ) from None
 
@@ -65,14 +65,14 @@ class RecordFile:
         """
         try:
             replace_file(self._path, record.model_dump_json(exclude_defaults=True).encode())
-            self._is_kept = True
+            self._last_write_succeeded = True
         except OSError as error:
-            if self._is_kept:
+            if self._last_write_succeeded:
                 _log.error(
                     "%s cannot be written (%s); recent commands will be lost if the launcher is killed",
                     self._path, error.strerror,
                 )  # fmt: skip
-            self._is_kept = False
+            self._last_write_succeeded = False
 
     def close(self) -> None:
         """Release the lock."""

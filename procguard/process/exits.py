@@ -124,7 +124,7 @@ def classify(status: int | None, *, stop: Stop | None = None, oom: bool = False,
         oom: Whether the kernel's OOM kill count has risen since the last check.
         message: The reason that the worker wrote to stderr, or empty if unknown.
     """
-    exit_ = _as_the_kernel_says(status, oom=oom)
+    exit_ = _from_wait_status(status, oom=oom)
     if stop is None:
         return replace(exit_, text=f"{exit_.text}: {message}") if message else exit_
     kind = ExitKind.WATCHDOG if stop.reason is StopReason.WATCHDOG else ExitKind.OPERATOR
@@ -132,7 +132,7 @@ def classify(status: int | None, *, stop: Stop | None = None, oom: bool = False,
     return Exit(kind, exit_.code, exit_.signal, exit_.core_dumped, text)
 
 
-def _as_the_kernel_says(status: int | None, *, oom: bool) -> Exit:
+def _from_wait_status(status: int | None, *, oom: bool) -> Exit:
     if status is None:
         return Exit(ExitKind.UNKNOWN, text="exited with unknown status")
     number = status & 0x7F

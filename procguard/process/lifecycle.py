@@ -189,7 +189,7 @@ class Lifecycle:
         self.last_exit: Exit | None = None
         self.start_at = inf
         """When a delayed start is due (monotonic seconds)."""
-        self._state_at_rest = WorkerState.STOPPED
+        self._idle_state = WorkerState.STOPPED
         """The state to report when no process is running and no start is scheduled."""
         self._queue: deque[StartRequested | StopRequested] = deque()
         self._spawning: StartRequested | None = None
@@ -197,16 +197,16 @@ class Lifecycle:
         """IDs of the stop commands that are waiting for all processes to exit."""
         self._stop: Stop | None = None
         self._killed = False
-        self._main_process_lives = False
+        self._main_process_running = False
         self._deadline = inf
 
     @property
     def state(self) -> WorkerState:
         """The state that is shown to users."""
         if self.stage is Stage.IDLE:
-            return WorkerState.STARTING if self._spawning else self._state_at_rest
+            return WorkerState.STARTING if self._spawning else self._idle_state
         if self.stage is Stage.CLEANUP:
-            return self._state_at_rest if self._stop is None else WorkerState.STOPPING
+            return self._idle_state if self._stop is None else WorkerState.STOPPING
         return {
             Stage.WAITING: WorkerState.WAITING,
             Stage.RUNNING: WorkerState.RUNNING,
@@ -276,7 +276,7 @@ class Lifecycle:
     def _begin_stop(self, command: StopRequested, now: float) -> Iterator[Effect]:
         if self.stage in (Stage.IDLE, Stage.WAITING):
             if self.stage is Stage.WAITING:
-                self._state_at_rest = WorkerState.STOPPED
+                self._idle_state = WorkerState.STOPPED
             self.stage, self.start_at = Stage.IDLE, inf
             yield CommandDone(command.command, True)
         elif self.stage is Stage.UNKILLABLE:
@@ -299,30 +299,30 @@ class Lifecycle:
         yield self._kill_all()
 
     def _kill_all(self) -> Effect:
-        return KillProcessGroup() if self._main_process_lives else EndOrphans(kill=True)
+        return KillProcessGroup() if self._main_process_running else EndOrphans(kill=True)
 
     # --- process events ---
 
     def _spawned(self) -> Iterator[Effect]:
-        self.stage, self._state_at_rest = Stage.RUNNING, WorkerState.STOPPED
-        self._main_process_lives, self._stop, self._killed, self._deadline = True, None, False, inf
+        self.stage, self._idle_state = Stage.RUNNING, WorkerState.STOPPED
+        self._main_process_running, self._stop, self._killed, self._deadline = True, None, False, inf
         yield PublishStarted()
         if self._spawning and self._spawning.command:
             yield CommandDone(self._spawning.command, True)
         self._spawning = None
 
     def _spawn_failed(self, why: str) -> Iterator[Effect]:
-        assert self._spawning is not None, "nobody asked for a start"
+        assert self._spawning is not None, "SpawnFailed arrived without a pending Spawn"
         self.last_exit = not_started(why)
-        self._state_at_rest = WorkerState.FAILED
+        self._idle_state = WorkerState.FAILED
         command, self._spawning = self._spawning.command, None
         # A delayed start has no caller to raise to, so it is published like any other failure.
         yield CommandDone(command, False, why) if command else PublishExit(self.last_exit)
 
     def _main_process_exited(self, event: MainProcessExited, now: float) -> Iterator[Effect]:
-        self._main_process_lives = False
+        self._main_process_running = False
         self.last_exit = classify(event.status, stop=self._stop, oom=event.oom, message=event.message)
-        self._state_at_rest = state_after(self.last_exit)
+        self._idle_state = state_after(self.last_exit)
         yield PublishExit(self.last_exit)
         graceful = self._stop is not None and not self._killed and now < self._deadline
         self.stage = Stage.CLEANUP
@@ -332,7 +332,7 @@ class Lifecycle:
         yield EndOrphans(kill=not graceful)
 
     def _orphans_found(self, count: int) -> Iterator[Effect]:
-        if count or self._main_process_lives or self.stage not in (Stage.CLEANUP, Stage.UNKILLABLE):
+        if count or self._main_process_running or self.stage not in (Stage.CLEANUP, Stage.UNKILLABLE):
             return
         self.stage, self._deadline = Stage.IDLE, inf
         yield CleanUp()
@@ -347,12 +347,12 @@ class Lifecycle:
         if self.stage is Stage.WAITING:
             yield from self._start(StartRequested(command=0), now)
         elif not self._killed:
-            if self._main_process_lives and self._stop is not None:
+            if self._main_process_running and self._stop is not None:
                 self._stop = killed_late(self._stop, self.stop_timeout_s)
             yield from self._kill(now)
         else:
             self.stage, self._deadline = Stage.UNKILLABLE, inf
-            if self._main_process_lives:
+            if self._main_process_running:
                 self.last_exit = Exit(
                     ExitKind.UNKILLABLE,
                     text="still running after SIGKILL, in uninterruptible sleep (state D)",

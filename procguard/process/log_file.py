@@ -115,7 +115,7 @@ class LogFile:
         """Renumber the file to start at ``offset`` if it ends before that, because it was recreated."""
         with self._lock:
             if self._settled().start + size_of(self.path) < offset:
-                self._note(Position(offset, offset))
+                self._save_position(Position(offset, offset))
 
     def settle(self) -> None:
         """Finish an interrupted rotation, and detect changes that other programs made to the file."""
@@ -183,7 +183,7 @@ class LogFile:
             elif log is not None:
                 log.mark_attached(size)
             if size < self._size_known:
-                self._note(self._position.after_cut(self._size_known, kept=False))
+                self._save_position(self._position.after_cut(self._size_known, kept=False))
                 self._run_start = 0
             if detached is not None:
                 with contextlib.suppress(OSError):  # retried at the next check
@@ -201,7 +201,7 @@ class LogFile:
                 self._name_backup()
         except OSError as error:
             _log.warning("%s: could not finish log rotation (%s)", self.path, error.strerror)
-            self._note(Position(self._position.start, self._position.start))
+            self._save_position(Position(self._position.start, self._position.start))
 
     def _finish_cut(self, source: int) -> None:
         position = self._position
@@ -209,7 +209,7 @@ class LogFile:
         mark = position.mark.encode()
         if position.stage is Stage.MARKED and os.pread(source, len(mark), 0) != mark:
             size = position.cut or size_of(self._unfinished)
-            self._note(position.after_cut(size, kept=not position.cut))
+            self._save_position(position.after_cut(size, kept=not position.cut))
             return
         self._mark(source, position.cut)
         if position.cut:
@@ -222,27 +222,27 @@ class LogFile:
         assert self._position is not None
         mark = f"[{secrets.token_hex(16)}]\n"
         marking = self._position._replace(stage=Stage.MARKING, mark=mark, cut=cut)
-        self._note(marking)
+        self._save_position(marking)
         os.pwrite(source, mark.encode(), 0)
-        self._note(marking._replace(stage=Stage.MARKED))
+        self._save_position(marking._replace(stage=Stage.MARKED))
 
     def _cut_copied(self, source: int) -> None:
         assert self._position is not None
         size = size_of(self._unfinished)
         if not self._collapse(source, size):
             size = self._copy_rest_and_truncate(source, size)
-        self._note(self._position.after_cut(size, kept=True))
+        self._save_position(self._position.after_cut(size, kept=True))
 
     def _cut_uncopied(self, source: int) -> None:
         assert self._position is not None
         size = self._position.cut
         if not self._collapse(source, size):
             size = os.fstat(source).st_size
-            self._note(self._position._replace(cut=size))
+            self._save_position(self._position._replace(cut=size))
             with self._run_lock:
                 os.ftruncate(source, 0)
                 self._run_start -= size
-        self._note(self._position.after_cut(size, kept=False))
+        self._save_position(self._position.after_cut(size, kept=False))
         self._run_start = max(0, self._run_start)  # the removed output has no backup
 
     def _copy_rest_and_truncate(self, source: int, copied: int) -> int:
@@ -268,9 +268,9 @@ class LogFile:
     def _name_backup(self) -> None:
         assert self._position is not None
         keep_as_backup(self._unfinished, self.path, max(1, self.backups))
-        self._note(self._position._replace(stage=Stage.IDLE))
+        self._save_position(self._position._replace(stage=Stage.IDLE))
 
-    def _note(self, position: Position) -> None:
+    def _save_position(self, position: Position) -> None:
         self._position = position
         with contextlib.suppress(OSError):  # on a full disk, the in-memory position stays valid
             write_position(self.path, position)

@@ -43,9 +43,9 @@ class LogFiles:
         self._clock = clock
         self._files: dict[Path, LogFile] = {}
         self._lock = threading.Lock()
-        self._ending = threading.Event()
+        self._closing = threading.Event()
         self._thread: threading.Thread | None = None
-        self._silent_until: dict[str, float] = {}
+        self._next_report_at: dict[str, float] = {}
         self._forwarders: dict[Path, Forwarder] = {}
         self.full_directories: tuple[Path, ...] = ()
         """Log directories whose disk was full at the last check."""
@@ -128,7 +128,7 @@ class LogFiles:
 
     def close(self) -> None:
         """Stop the rotation thread, release the files, and flush the forwarders."""
-        self._ending.set()
+        self._closing.set()
         if self._thread is not None:
             self._thread.join(JOIN_TIMEOUT_S)
         for path in list(self._files):
@@ -163,15 +163,15 @@ class LogFiles:
             return self._files.setdefault(path, LogFile(path))
 
     def _run(self) -> None:
-        pause_s, looked_at = CHECK_INTERVAL_S, self._clock()
-        while not self._ending.wait(pause_s):
+        pause_s, checked_at = CHECK_INTERVAL_S, self._clock()
+        while not self._closing.wait(pause_s):
             now = self._clock()
             try:
-                pause_s = self.rotate(now - looked_at)
+                pause_s = self.rotate(now - checked_at)
             except Exception:  # noqa: BLE001 - log the bug and keep rotating
                 _log.exception("Internal error while rotating log files; please report this bug")
                 pause_s = CHECK_INTERVAL_S
-            looked_at = now
+            checked_at = now
 
     def _rotate_file(self, file: LogFile) -> None:
         try:
@@ -197,8 +197,8 @@ class LogFiles:
     def _report(self, about: str, text: str) -> None:
         """Log an error at most once per minute for each ``about`` key."""
         now = self._clock()
-        if now >= self._silent_until.get(about, now):
-            self._silent_until[about] = now + REPORT_INTERVAL_S
+        if now >= self._next_report_at.get(about, now):
+            self._next_report_at[about] = now + REPORT_INTERVAL_S
             _log.error("%s", text)
 
 

@@ -311,12 +311,12 @@ class ProcessManager:
         Returns:
             Their recorded settings by worker ID, which are sufficient only for stopping them.
         """
-        strangers = unregistered_workers(self._book, self._workers)
-        for worker_id, config in strangers.items():
+        unregistered = unregistered_workers(self._book, self._workers)
+        for worker_id, config in unregistered.items():
             self.register_worker_config(worker_id, config)
-        if strangers:
-            self._adopt_among(strangers)
-        return strangers
+        if unregistered:
+            self._adopt_among(unregistered)
+        return unregistered
 
     def close(self, stop: bool = True) -> None:
         """Shut down. With ``stop=False``, workers keep running and can be adopted later. Idempotent."""

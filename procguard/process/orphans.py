@@ -268,9 +268,9 @@ class _Owners:
             if token[:KEY_LENGTH] in self._keys:
                 return token[:KEY_LENGTH]
         key = self._known.get(stat.parent, "")
-        this = ProcessId(pid, stat.start_ticks)
-        if tokens is None and not key and not stat.ended and this not in self._without_environment:
-            self.in_exec.add(this)
+        process_id = ProcessId(pid, stat.start_ticks)
+        if tokens is None and not key and not stat.ended and process_id not in self._without_environment:
+            self.in_exec.add(process_id)
         return key
 
 

@@ -59,8 +59,8 @@ class RecordBook:
     """The records in ``directory``/processes. Raises ``OSError`` if that directory cannot be created."""
 
     def __init__(self, directory: Path) -> None:
-        self._folder = directory / FOLDER
-        self._folder.mkdir(parents=True, exist_ok=True)
+        self._directory = directory / FOLDER
+        self._directory.mkdir(parents=True, exist_ok=True)
         self._owner = os.path.realpath(directory)
 
     def key_of(self, worker_id: str) -> str:
@@ -73,7 +73,7 @@ class RecordBook:
 
     def write(self, record: Record) -> None:
         """Replace the worker's record. A write error is logged, not raised."""
-        path = f"{self._folder}/{record.worker_id}.json"
+        path = f"{self._directory}/{record.worker_id}.json"
         content = json.dumps({"version": VERSION, **{name: getattr(record, name) for name in _FIELDS}})
         try:
             replace_file(path, content.encode(), mode=0o644)
@@ -91,11 +91,11 @@ class RecordBook:
 
     def read_all(self) -> dict[str, Record]:
         """Return the valid records by worker ID."""
-        found = (self._read(path) for path in sorted(self._folder.glob("*.json")))
+        found = (self._read(path) for path in sorted(self._directory.glob("*.json")))
         return {record.worker_id: record for record in found if record is not None}
 
     def _path(self, worker_id: str) -> Path:
-        return self._folder / f"{worker_id}.json"
+        return self._directory / f"{worker_id}.json"
 
     def _read(self, path: Path) -> Record | None:
         try:

@@ -14,14 +14,17 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 
-_TOLD = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_DEFAULT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _RESTORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 """Python ignores these itself, and ``subprocess`` restores them in children."""
 
 
 @contextlib.contextmanager
 def stop_signals(
-    told: Callable[[int], None], numbers: Collection[int] = _TOLD, *, although_ignored: Collection[int] = ()
+    told: Callable[[int], None],
+    numbers: Collection[int] = _DEFAULT_SIGNALS,
+    *,
+    although_ignored: Collection[int] = (),
 ) -> Iterator[None]:
     """Call ``told`` on a helper thread for each signal in ``numbers``. Does nothing off the main thread.
 
@@ -32,14 +35,14 @@ def stop_signals(
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    given: queue.SimpleQueue[int] = queue.SimpleQueue()
+    received: queue.SimpleQueue[int] = queue.SimpleQueue()
 
-    def tell() -> None:
-        while number := given.get():
+    def dispatch() -> None:
+        while number := received.get():
             told(number)
 
-    teller = threading.Thread(target=tell, name="procguard-signals", daemon=True)
-    teller.start()
+    dispatcher = threading.Thread(target=dispatch, name="procguard-signals", daemon=True)
+    dispatcher.start()
     before = {}
     for number in signal.valid_signals():
         is_ignored = signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_PYTHON
@@ -48,14 +51,14 @@ def stop_signals(
             # stop_signal, so use a no-op handler instead, which exec resets to the default.
             before[number] = signal.signal(number, lambda number, frame: None)
         elif number in numbers:
-            before[number] = signal.signal(number, lambda number, frame: given.put(number))
+            before[number] = signal.signal(number, lambda number, frame: received.put(number))
     try:
         yield
     finally:
         for number, earlier in before.items():
             signal.signal(number, earlier)
-        given.put(0)
-        teller.join()
+        received.put(0)
+        dispatcher.join()
 
 
 class Terminal:
@@ -68,16 +71,16 @@ class Terminal:
 
     def __init__(self, is_there: Callable[[], bool] = lambda: _can_be_opened("/dev/tty")) -> None:
         self._is_there = is_there
-        self._looks = deque([is_there()], maxlen=2)
+        self._recent_checks = deque([is_there()], maxlen=2)
 
     def look(self) -> None:
         """Record whether the terminal is present. Call this every few seconds."""
-        self._looks.append(self._is_there())
+        self._recent_checks.append(self._is_there())
 
     @property
     def hung_up(self) -> bool:
         """Whether a SIGHUP that just arrived was caused by a hangup."""
-        return any(self._looks) and not self._is_there()
+        return any(self._recent_checks) and not self._is_there()
 
 
 def _can_be_opened(path: str) -> bool:

@@ -22,7 +22,7 @@ LINES_AFTER_MAX = 10
 """The number of lines that may follow an exception: the rest of its message, and teardown output."""
 
 _TRACEBACK = "Traceback (most recent call last):"
-_NOT_THE_END = ("Exception in thread ", "Exception ignored in", "--- Logging error ---")
+_NONFATAL_PREFIXES = ("Exception in thread ", "Exception ignored in", "--- Logging error ---")
 """Lines that introduce a traceback that does not terminate the process."""
 _EXCEPTION = re.compile(r"(?:\w+\.)*(\w+(?:: .*)?)")
 _ERROR = re.compile(r"(?:\S+: )?(?:fatal )?\w*error: .+|\S*python[\d.]*: .+", re.IGNORECASE)
@@ -50,7 +50,7 @@ def termination_message(stderr: bytes) -> str:
     lines = [_ESCAPE.sub("", line).rstrip() for line in stderr.decode(errors="replace").split("\n")]
     while lines and not lines[-1]:
         del lines[-1]
-    reason = _of_torchrun(lines) or _of_python(lines) or _of_cpp(lines)
+    reason = _torchrun_root_cause(lines) or _python_exception(lines) or _cpp_exception(lines)
     if not reason and lines and _TRACEBACK not in lines and _ERROR.fullmatch(lines[-1]):
         reason = lines[-1]
     return _shortened(reason)
@@ -62,19 +62,21 @@ def _shortened(reason: str) -> str:
     return text if len(text) <= LENGTH_MAX else text[: LENGTH_MAX - 1].rstrip() + "…"
 
 
-def _of_python(lines: Sequence[str]) -> str:
+def _python_exception(lines: Sequence[str]) -> str:
     """Return the first line of the exception that terminated the process."""
     for start in reversed([number for number, line in enumerate(lines) if line == _TRACEBACK]):
-        if start and lines[start - 1].startswith(_NOT_THE_END):
+        if start and lines[start - 1].startswith(_NONFATAL_PREFIXES):
             continue
         after = [line for line in lines[start + 1 :] if line and not line.startswith((" ", "frame #"))]
-        end = next((number for number, line in enumerate(after) if line.startswith(_NOT_THE_END)), len(after))
+        end = next(
+            (number for number, line in enumerate(after) if line.startswith(_NONFATAL_PREFIXES)), len(after)
+        )
         exception = _EXCEPTION.fullmatch(after[0]) if 0 < end <= 1 + LINES_AFTER_MAX else None
         return _PLACE.sub(":", exception[1]) if exception else ""
     return ""
 
 
-def _of_cpp(lines: Sequence[str]) -> str:
+def _cpp_exception(lines: Sequence[str]) -> str:
     """Return ``what()`` of an uncaught C++ exception."""
     for line, after in zip(lines[-2::-1], lines[:0:-1], strict=True):
         if line.startswith(_TERMINATE):
@@ -82,7 +84,7 @@ def _of_cpp(lines: Sequence[str]) -> str:
     return ""
 
 
-def _of_torchrun(lines: Sequence[str]) -> str:
+def _torchrun_root_cause(lines: Sequence[str]) -> str:
     """Describe which rank failed first, and how."""
     if _ROOT_CAUSE not in lines:
         return ""
@@ -95,19 +97,21 @@ def _of_torchrun(lines: Sequence[str]) -> str:
     number, host = int(code[0]), fields.get("host", "")
     who = f"rank {rank}" + (f" on {host}" if host not in ("", "localhost") else "")
     how = f"killed by {signal_name(-number)}" if number < 0 else f"exited with code {number}"
-    error = _of_record(block) or (_of_rank(lines[:start], rank) if number == 1 else "")
+    error = _recorded_exception(block) or (_rank_exception(lines[:start], rank) if number == 1 else "")
     return f"{who} {how}" + (f": {error}" if error else "")
 
 
-def _of_record(block: Sequence[str]) -> str:
+def _recorded_exception(block: Sequence[str]) -> str:
     """Return the exception that PyTorch's ``@record`` decorator put in the "Root Cause" block."""
     for number, line in enumerate(block):
         if line.endswith(f" : {_TRACEBACK}"):
-            return _of_python([_TRACEBACK, *(line[2:] for line in block[number + 1 :] if line[:2] == "  ")])
+            return _python_exception(
+                [_TRACEBACK, *(line[2:] for line in block[number + 1 :] if line[:2] == "  ")]
+            )
     return ""
 
 
-def _of_rank(lines: Sequence[str], rank: str) -> str:
+def _rank_exception(lines: Sequence[str], rank: str) -> str:
     """Return the rank's exception from the last attempt, if it has the rank's prefix or is the only one."""
     ends = [-1, *(number for number, line in enumerate(lines) if _ATTEMPT_FAILED in line)]
     attempt = lines[ends[-2] + 1 : ends[-1]] if len(ends) > 1 else []
@@ -115,4 +119,4 @@ def _of_rank(lines: Sequence[str], rank: str) -> str:
     own = [line.removeprefix(mark) for line in attempt if line.startswith(mark)]
     if not own and sum(line.endswith(_TRACEBACK) for line in attempt) > 1:
         return ""
-    return _of_python(own or attempt)
+    return _python_exception(own or attempt)

@@ -53,7 +53,7 @@ TRACKER_GRACE_S = 3.0
 TAIL_BYTES = 64 << 10
 """How much of the end of stderr is searched for the termination message."""
 NOWHERE = Path(os.devnull)
-_ENDING = {"stop_signal", "stop_timeout", "depends_on", "pid_file", "log_file", "log_rotation"}
+_STOP_SETTINGS = {"stop_signal", "stop_timeout", "depends_on", "pid_file", "log_file", "log_rotation"}
 """The settings needed to stop a worker and clean up after it."""
 NO_PID = -1
 """A placeholder for an unknown main PID. It matches no process or session."""
@@ -368,7 +368,7 @@ class Worker:
             stdout, stderr = opened.enter_context(self._opened_log_files())
             self._forward_output()
             token, now = book.new_token(self._name), self._context.wall_clock()
-            ending = config.model_dump(mode="json", include=_ENDING, exclude_defaults=True)
+            ending = config.model_dump(mode="json", include=_STOP_SETTINGS, exclude_defaults=True)
             intent = Record(self._name, token, proc.boot_id(), self._config_hash, now, ending=ending)
             book.write(intent)
             undo.callback(book.remove, self._name)
@@ -438,11 +438,11 @@ class Worker:
         self._context.loop.call_at((self, "trackers"), inf, self._kill_orphans)
         if self._orphan_count:
             daemon = self.lifecycle.last_exit is not None and self.lifecycle.last_exit.kind is ExitKind.CLEAN
-            remedy = " (a worker must run in the foreground)" if daemon else ""
+            hint = " (a worker must run in the foreground)" if daemon else ""
             level = logging.WARNING if daemon else logging.INFO
             one = self._orphan_count == 1
             what = "1 process behind; it was" if one else f"{self._orphan_count} processes behind; they were"
-            _log.log(level, "%s left %s terminated%s", self._name, what, remedy)
+            _log.log(level, "%s left %s terminated%s", self._name, what, hint)
         self._process = self.orphan_search = self._pid_file = None
         self._release_log_files()
         self._context.book.remove(self._name)
@@ -474,7 +474,7 @@ class Worker:
             self._started_at or self._context.wall_clock(),
             process.pid,
             process.start_ticks,
-            self.config.model_dump(mode="json", include=_ENDING, exclude_defaults=True),
+            self.config.model_dump(mode="json", include=_STOP_SETTINGS, exclude_defaults=True),
         )
 
     @contextlib.contextmanager

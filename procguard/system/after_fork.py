@@ -26,16 +26,16 @@ C = TypeVar("C", bound=Closable)
 _owned: weakref.WeakSet[Closable] = weakref.WeakSet()
 
 
-def own(thing: C) -> C:
-    """Have forked children close their copy of ``thing``. It never needs to be unregistered."""
-    _owned.add(thing)
-    return thing
+def own(closable: C) -> C:
+    """Have forked children close their copy of ``closable``. It never needs to be unregistered."""
+    _owned.add(closable)
+    return closable
 
 
 def _close_inherited() -> None:
-    for thing in list(_owned):
+    for closable in list(_owned):
         with suppress(OSError):
-            thing.close()
+            closable.close()
     _owned.clear()
 
 

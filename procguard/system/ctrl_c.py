@@ -23,12 +23,12 @@ _IMPORT = "<frozen importlib._bootstrap>"
 
 def quiet_start() -> None:
     """Make Ctrl-C exit immediately, unless SIGINT is ignored, as with ``&`` in a script."""
-    _replace(signal.default_int_handler, _end)
+    _replace(signal.default_int_handler, _exit_now)
 
 
 def as_ever() -> None:
     """Undo ``quiet_start``."""
-    _replace(_end, signal.default_int_handler)
+    _replace(_exit_now, signal.default_int_handler)
 
 
 class Working:
@@ -39,10 +39,10 @@ class Working:
     """
 
     def __enter__(self) -> None:
-        _replace(_end, _interrupt)
+        _replace(_exit_now, _interrupt)
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
-        _replace(_interrupt, _end)
+        _replace(_interrupt, _exit_now)
         if kind is KeyboardInterrupt:
             raise SystemExit(EXIT_STATUS) from None
 
@@ -52,13 +52,13 @@ def _replace(old: object, new: signal._HANDLER) -> None:
         signal.signal(signal.SIGINT, new)
 
 
-def _end(number: int, frame: FrameType | None) -> None:
+def _exit_now(number: int, frame: FrameType | None) -> None:
     os._exit(EXIT_STATUS)
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
     while frame is not None:
         if frame.f_code.co_filename == _IMPORT:
-            _end(number, frame)
+            _exit_now(number, frame)
         frame = frame.f_back
     raise KeyboardInterrupt

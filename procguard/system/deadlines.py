@@ -114,10 +114,10 @@ class Suspensions:
     """Detects periods in which a polling loop did not run, so that it can extend its deadline."""
 
     def __init__(self, now: float, turn_s_max: float = 5.0) -> None:
-        self._turned_at, self.turn_s_max = now, turn_s_max
+        self._last_iteration_at, self.turn_s_max = now, turn_s_max
         """A longer gap between two iterations of the loop counts as a suspension."""
 
     def since_last(self, now: float) -> float:
         """Record an iteration. Returns the length of the suspension before it, or 0."""
-        gap_s, self._turned_at = now - self._turned_at, now
+        gap_s, self._last_iteration_at = now - self._last_iteration_at, now
         return gap_s if gap_s > self.turn_s_max else 0.0

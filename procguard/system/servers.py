@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 from procguard.errors import ConfigError
 
-LOOK_INTERVAL_S = 0.05
+BIND_RETRY_S = 0.05
 
 
 def listening_socket(
@@ -30,12 +30,12 @@ def listening_socket(
     Raises:
         ConfigError: The address cannot be bound.
     """
-    remedy = "use an address of this machine, or 0.0.0.0 for all interfaces"
+    hint = "use an address of this machine, or 0.0.0.0 for all interfaces"
     try:
         (family, kind, _, _, address), *_ = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         listener = socket.socket(family, kind)
     except OSError as error:
-        raise ConfigError(f"{host_key} = {host!r}: {error.strerror}; {remedy}") from None
+        raise ConfigError(f"{host_key} = {host!r}: {error.strerror}; {hint}") from None
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         _bind(listener, address, time.monotonic() + wait_s)
@@ -49,7 +49,7 @@ def listening_socket(
             ) from None
         if error.errno == errno.EACCES:
             raise ConfigError(f"{port_key} = {port} requires root; choose a port above 1023") from None
-        raise ConfigError(f"{host_key} = {host!r}: {error.strerror}; {remedy}") from None
+        raise ConfigError(f"{host_key} = {host!r}: {error.strerror}; {hint}") from None
     return listener
 
 
@@ -60,7 +60,7 @@ def _bind(listener: socket.socket, address: Any, until: float) -> None:
         except OSError as error:
             if error.errno != errno.EADDRINUSE or time.monotonic() >= until:
                 raise
-        time.sleep(LOOK_INTERVAL_S)
+        time.sleep(BIND_RETRY_S)
 
 
 class HeldPort:
@@ -95,10 +95,10 @@ class PromptRequests(BaseHTTPRequestHandler):
         """Called by ``socketserver``."""
         super().setup()
         self.rfile.close()
-        self.rfile = io.BufferedReader(_Until(self.connection, time.monotonic() + self.timeout))
+        self.rfile = io.BufferedReader(_DeadlineReader(self.connection, time.monotonic() + self.timeout))
 
 
-class _Until(io.RawIOBase):
+class _DeadlineReader(io.RawIOBase):
     """Reads a socket until a deadline, then raises ``TimeoutError``, so that ``http.server`` hangs up."""
 
     def __init__(self, connection: socket.socket, deadline: float) -> None:

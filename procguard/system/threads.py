@@ -35,7 +35,7 @@ class JobThread:
 
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._is_cancelled = False
+        self._is_canceled = False
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -55,13 +55,13 @@ class JobThread:
         Args:
             cancel: Stop after the current job instead.
         """
-        self._is_cancelled = cancel
+        self._is_canceled = cancel
         self._jobs.put(None)
         if self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
-        while (job := self._jobs.get()) is not None and not self._is_cancelled:
+        while (job := self._jobs.get()) is not None and not self._is_canceled:
             try:
                 job()
             except Exception:  # noqa: BLE001 - log the bug and run the next job

@@ -13,7 +13,7 @@ from tests.lighthouse.running import closed_port
 
 
 @pytest.fixture
-def folder(monkeypatch):
+def short_dir(monkeypatch):
     """Yield a directory whose path is short enough for a socket. Guards register in its ``run`` directory."""
     with tempfile.TemporaryDirectory(prefix="pg-") as name:
         monkeypatch.setenv("PROCGUARD_RUNTIME_DIR", str(Path(name) / "run"))

@@ -85,7 +85,7 @@ class Guard:
 
     def start(self, *words: str, at: Sequence[str] = ()) -> None:
         """Start the guard. ``at`` is a command prefix, such as ``nohup``."""
-        assert self.process is None or self.process.poll() is not None, "it runs"
+        assert self.process is None or self.process.poll() is not None, "the guard is already running"
         with self.said_file.open("ab") as said:
             self.process = subprocess.Popen(
                 [*at, sys.executable, "-m", "procguard.main", "--config", str(self.config), *words],
@@ -125,7 +125,7 @@ class Guard:
         try:
             return self.process.wait(DEADLINE_S)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"the guard does not end\n{self.account()}") from None
+            raise AssertionError(f"the guard did not exit\n{self.account()}") from None
 
     def __enter__(self) -> Guard:
         return self
@@ -149,7 +149,7 @@ class Guard:
             if not living:
                 break
             time.sleep(TICK_S)
-        assert not left, f"an orderly stop left {left}\n{self.account()}"
+        assert not left, f"processes {left} survived a graceful stop\n{self.account()}"
 
     # --- queries
 
@@ -237,7 +237,9 @@ class Guard:
         while True:
             if found := condition():
                 return found
-            assert time.monotonic() < until, f"not so after {DEADLINE_S:g} s: {what}\n{self.account()}"
+            assert time.monotonic() < until, (
+                f"timed out after {DEADLINE_S:g} s waiting for: {what}\n{self.account()}"
+            )
             time.sleep(TICK_S)
 
     def until_running(self, *worker_ids: str) -> dict[str, int]:
@@ -264,11 +266,11 @@ class Guard:
             state = self.state()
             return state["chains_count"] >= chains_count and state["recovery"] is None
 
-        self.until(over, f"{chains_count} recovery chains are over")
+        self.until(over, f"{chains_count} recoveries have finished")
 
     def account(self) -> str:
         """Return the guard's status and output for a failure message."""
-        status = json.dumps(self.snapshot(), indent=1) if self.lives else "it does not run"
+        status = json.dumps(self.snapshot(), indent=1) if self.lives else "the guard is not running"
         return f"--- status\n{status}\n--- {self.said_file}\n{self.said}"
 
     # --- processes

@@ -74,18 +74,18 @@ def test_the_dashboard_dependencies_are_checked(path: Path, monkeypatch: pytest.
 def test_json_output_contains_the_config_or_the_problems(path: Path) -> None:
     path.write_text(GOOD)
     found = check(path, "--json")
-    told = json.loads(found.stdout)
-    assert (found.exit_code, told["ok"], told["problems"]) == (0, True, [])
-    assert [worker["worker_id"] for worker in told["config"]["workers"]] == ["a", "b"]
+    result = json.loads(found.stdout)
+    assert (found.exit_code, result["ok"], result["problems"]) == (0, True, [])
+    assert [worker["worker_id"] for worker in result["config"]["workers"]] == ["a", "b"]
     path.write_text(BAD)
     found = check(path, "--json")
-    told = json.loads(found.stdout)
-    assert (found.exit_code, told["ok"], told["config"]) == (2, False, None)
-    assert [problem["key"] for problem in told["problems"]] == [
+    result = json.loads(found.stdout)
+    assert (found.exit_code, result["ok"], result["config"]) == (2, False, None)
+    assert [problem["key"] for problem in result["problems"]] == [
         "workers[0].command",
         "recovery.recovery_timeout",
     ]
-    assert told["problems"][1]["place"] == f"{path}, line 3"
+    assert result["problems"][1]["place"] == f"{path}, line 3"
 
 
 def test_environment_values_are_not_shown(path: Path) -> None:

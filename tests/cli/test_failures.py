@@ -13,14 +13,14 @@ from procguard.env import guard_folders
 from procguard.main import main
 from procguard.process.health.reports import FailureReports
 from procguard.wire.messages import Cause, CauseKind, Obituary, Process
-from tests.cli.test_lighthouse_status import says_hello
+from tests.cli.test_lighthouse_status import join_replica
 from tests.guard.fake_guard import FakeCommands, fake_guard
 from tests.lighthouse.running import Lighthouse, closed_port
 
 
 @pytest.fixture
-def guard(folder: Path) -> Iterator[FakeCommands]:
-    with fake_guard(folder, folders=guard_folders()) as (_, commands):
+def guard(short_dir: Path) -> Iterator[FakeCommands]:
+    with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         commands.fails("w0", "exited with code 3")
         commands.fails("w1", "killed by SIGKILL", commands.failed[0]["at"] + 60)
         commands.fails("w0", "killed by SIGSEGV", commands.failed[0]["at"] + 120)
@@ -31,8 +31,8 @@ def guard(folder: Path) -> Iterator[FakeCommands]:
 def address() -> Iterator[str]:
     """Yield the address of a lighthouse that has recorded a replica failure."""
     with Lighthouse("--port=0").listening() as lighthouse:
-        says_hello(lighthouse, "a")
-        says_hello(lighthouse, "b")
+        join_replica(lighthouse, "a")
+        join_replica(lighthouse, "b")
         killed = Cause(CauseKind.PROCESS_EXIT, signal=9)
         lighthouse.answer(Obituary("train", b"b".ljust(16, b"."), Process("", "", 0, 0), killed))
         yield f"127.0.0.1:{lighthouse.port}"
@@ -88,12 +88,12 @@ def test_an_unreachable_lighthouse_does_not_hide_guard_failures(guard: FakeComma
     assert "No lighthouse responded at localhost" in shown.stderr
 
 
-def test_reports_are_read_from_disk_after_the_guard_has_exited(folder: Path) -> None:
-    config = folder / "guard.yaml"
+def test_reports_are_read_from_disk_after_the_guard_has_exited(short_dir: Path) -> None:
+    config = short_dir / "guard.yaml"
     config.write_text("state: {state_file: state.json}\n")
     missing = procguard("failures", f"--config={config}")
     assert (missing.exit_code, "no guard is running with" in missing.stderr) == (1, True)
-    reports = FailureReports(folder / "state.json.d" / "failures")
+    reports = FailureReports(short_dir / "state.json.d" / "failures")
     reports.add("w0", 1_766_000_000.0, {"text": "killed by SIGSEGV", "stderr": "last words\n"})
     assert "killed by SIGSEGV" in procguard("failures", f"--config={config}").stdout
     assert "  last words" in procguard("failures", "w0", f"--config={config}").stdout
@@ -101,7 +101,7 @@ def test_reports_are_read_from_disk_after_the_guard_has_exited(folder: Path) -> 
 
 
 def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(
-    folder: Path, default_port: int
+    short_dir: Path, default_port: int
 ) -> None:
     for command in ("failures", "report"):
         shown = procguard(command, "--timeout=0.05")

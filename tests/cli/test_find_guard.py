@@ -14,22 +14,22 @@ from procguard.guard.control.socket_file import PATH_BYTES_MAX
 from tests.guard.fake_guard import fake_guard
 
 
-def in_folder(folder: Path, name: str) -> Path:
-    (folder / name).mkdir()
-    (folder / name / "g.yaml").write_text("state: {state_file: s.json}\n")
-    return folder / name
+def config_directory(short_dir: Path, name: str) -> Path:
+    (short_dir / name).mkdir()
+    (short_dir / name / "g.yaml").write_text("state: {state_file: s.json}\n")
+    return short_dir / name
 
 
-def test_the_only_running_guard_is_found_without_flags(folder: Path) -> None:
+def test_the_only_running_guard_is_found_without_flags(short_dir: Path) -> None:
     assert only_guard() is None
-    with fake_guard(folder, folders=guard_folders()) as (server, _):
+    with fake_guard(short_dir, folders=guard_folders()) as (server, _):
         assert find_guard().socket == server.path
     with pytest.raises(GuardUnreachable, match=r"no guard is running .*`procguard --config FILE`"):
         find_guard()
 
 
-def test_several_running_guards_require_a_flag(folder: Path) -> None:
-    one, other = in_folder(folder, "one"), in_folder(folder, "other")
+def test_several_running_guards_require_a_flag(short_dir: Path) -> None:
+    one, other = config_directory(short_dir, "one"), config_directory(short_dir, "other")
     with (
         fake_guard(one, config=one / "g.yaml", folders=guard_folders()) as (server, _),
         fake_guard(other, folders=guard_folders()) as (server_without_config, _),
@@ -43,7 +43,7 @@ def test_several_running_guards_require_a_flag(folder: Path) -> None:
 
 
 def test_flags_override_the_socket_environment_variable(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PROCGUARD_GUARD_SOCKET", "/from/variable")
     assert find_guard() == (Path("/from/variable"), "PROCGUARD_GUARD_SOCKET")
@@ -52,28 +52,28 @@ def test_flags_override_the_socket_environment_variable(
         find_guard(config="g.yaml", socket="/from/flag")
 
 
-def test_a_guard_is_found_after_its_config_file_has_become_invalid(folder: Path) -> None:
-    config = in_folder(folder, "one") / "g.yaml"
-    with fake_guard(folder, config=config, folders=guard_folders()) as (server, _):
+def test_a_guard_is_found_after_its_config_file_has_become_invalid(short_dir: Path) -> None:
+    config = config_directory(short_dir, "one") / "g.yaml"
+    with fake_guard(short_dir, config=config, folders=guard_folders()) as (server, _):
         config.write_text("workers: [")
-        (folder / "link.yaml").symlink_to(config)
+        (short_dir / "link.yaml").symlink_to(config)
         assert find_guard(config=str(config)).socket == server.path
-        assert find_guard(config=str(folder / "link.yaml")).socket == server.path
+        assert find_guard(config=str(short_dir / "link.yaml")).socket == server.path
 
 
 def test_an_environment_variable_in_the_state_path_selects_among_guards_of_one_config(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = folder / "job.yaml"
+    config = short_dir / "job.yaml"
     config.write_text("state: {state_file: '${JOB}/s.json'}\n")
-    (folder / "a").mkdir()
-    (folder / "b").mkdir()
-    with fake_guard(folder / "a", config=config, folders=guard_folders()) as (a, _):
-        assert find_guard(config=str(config)).socket == a.path, "JOB is not set, and there is only this one"
+    (short_dir / "a").mkdir()
+    (short_dir / "b").mkdir()
+    with fake_guard(short_dir / "a", config=config, folders=guard_folders()) as (a, _):
+        assert find_guard(config=str(config)).socket == a.path, "without JOB, the only guard is selected"
         monkeypatch.setenv("JOB", "b")
         with pytest.raises(GuardUnreachable, match=rf"b/s.json.sock(?s:.*)\n  --socket {a.path}   \(pid"):
             find_guard(config=str(config))
-        with fake_guard(folder / "b", config=config, folders=guard_folders()) as (b, _):
+        with fake_guard(short_dir / "b", config=config, folders=guard_folders()) as (b, _):
             assert find_guard(config=str(config)).socket == b.path
             monkeypatch.setenv("JOB", "a")
             assert find_guard(config=str(config)).socket == a.path
@@ -85,24 +85,24 @@ def test_an_environment_variable_in_the_state_path_selects_among_guards_of_one_c
                 assert f"--socket {b.path}   (pid" in str(error.value)
 
 
-def test_a_guard_is_found_even_if_its_config_now_names_another_state_file(folder: Path) -> None:
-    config = in_folder(folder, "one") / "g.yaml"
-    with fake_guard(folder, config=config, folders=guard_folders()) as (server, _):
+def test_a_guard_is_found_even_if_its_config_now_names_another_state_file(short_dir: Path) -> None:
+    config = config_directory(short_dir, "one") / "g.yaml"
+    with fake_guard(short_dir, config=config, folders=guard_folders()) as (server, _):
         assert find_guard(config=str(config)).socket == server.path
 
 
-def test_a_guard_that_is_not_registered_is_found_by_its_state_file(folder: Path) -> None:
-    one = in_folder(folder, "one")
+def test_a_guard_that_is_not_registered_is_found_by_its_state_file(short_dir: Path) -> None:
+    one = config_directory(short_dir, "one")
     with fake_guard(one) as (server, _):
         assert find_guard(config=str(one / "g.yaml")).socket == server.path
-    deep = in_folder(folder, "d" * PATH_BYTES_MAX)
+    deep = config_directory(short_dir, "d" * PATH_BYTES_MAX)
     with fake_guard(deep, folders=guard_folders()) as (server, _):
-        assert server.path.parent == folder / "run"
+        assert server.path.parent == short_dir / "run"
         assert find_guard(config=str(deep / "g.yaml")).socket == server.path
 
 
-def test_a_config_without_a_running_guard_gives_an_error_with_a_hint(folder: Path) -> None:
-    config = in_folder(folder, "one") / "g.yaml"
+def test_a_config_without_a_running_guard_gives_an_error_with_a_hint(short_dir: Path) -> None:
+    config = config_directory(short_dir, "one") / "g.yaml"
     with pytest.raises(
         GuardUnreachable, match=rf".*/s.json.sock\). Start it with `procguard --config {config}`"
     ):
@@ -110,20 +110,20 @@ def test_a_config_without_a_running_guard_gives_an_error_with_a_hint(folder: Pat
     with pytest.raises(
         UsageError, match=r"--config: .*missing.yaml: cannot be read \(No such file or directory\)"
     ):
-        find_guard(config=str(folder / "missing.yaml"))
+        find_guard(config=str(short_dir / "missing.yaml"))
 
 
 @pytest.mark.parametrize("content", ["", "state: 3", "state: {state_file: 7}", "state: {state_file: ''}"])
-def test_a_config_without_a_valid_state_file_uses_the_default_path(folder: Path, content: str) -> None:
-    config = folder / "g.yaml"
+def test_a_config_without_a_valid_state_file_uses_the_default_path(short_dir: Path, content: str) -> None:
+    config = short_dir / "g.yaml"
     config.write_text(content)
-    with pytest.raises(GuardUnreachable, match=rf"{folder}/procguard_state.json.sock"):
+    with pytest.raises(GuardUnreachable, match=rf"{short_dir}/procguard_state.json.sock"):
         find_guard(config=str(config))
 
 
 @pytest.mark.parametrize("content", ["[]", "workers: [", "\x00"])
-def test_an_invalid_config_file_is_a_usage_error(folder: Path, content: str) -> None:
-    config = folder / "g.yaml"
+def test_an_invalid_config_file_is_a_usage_error(short_dir: Path, content: str) -> None:
+    config = short_dir / "g.yaml"
     config.write_text(content)
     with pytest.raises(UsageError, match=rf"--config: {config}"):
         find_guard(config=str(config))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.cli.follow_logs import LOST_LOOKS_MAX, RotatingFile
+from procguard.cli.follow_logs import LOST_POLLS_MAX, RotatingFile
 from procguard.process.log_position import backup
 
 
@@ -19,7 +19,7 @@ def log(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def following(log: Path) -> Iterator[RotatingFile]:
+def log_file(log: Path) -> Iterator[RotatingFile]:
     log.write_bytes(b"")
     found = RotatingFile(log)
     yield found
@@ -60,9 +60,9 @@ def cut_front(path: Path, size: int) -> None:
 
 
 def tail(path: Path, count: int) -> bytes:
-    following = RotatingFile(path)
-    lines = following.tail(count)
-    following.close()
+    log_file = RotatingFile(path)
+    lines = log_file.tail(count)
+    log_file.close()
     return lines
 
 
@@ -99,127 +99,127 @@ def test_a_path_that_is_not_a_regular_file_has_no_lines(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     for path in (tmp_path, tmp_path / "fifo", tmp_path / "nothing", Path("/dev/zero")):
         assert tail(path, 5) == b""
-        following = RotatingFile(path)
-        assert following.read() == b""
-        following.close()
+        log_file = RotatingFile(path)
+        assert log_file.read() == b""
+        log_file.close()
 
 
 # --- following
 
 
-def test_read_returns_appended_data(log: Path, following: RotatingFile) -> None:
-    assert following.read() == b""
+def test_read_returns_appended_data(log: Path, log_file: RotatingFile) -> None:
+    assert log_file.read() == b""
     append(log, b"one\n")
-    assert following.read() == b"one\n"
-    assert following.read() == b""
+    assert log_file.read() == b"one\n"
+    assert log_file.read() == b""
     append(log, b"half")
-    assert following.read() == b"half"
+    assert log_file.read() == b"half"
 
 
 def test_read_starts_where_the_tail_ended(log: Path) -> None:
     log.write_bytes(b"old\n" * 100)
-    following = RotatingFile(log)
-    assert following.tail(3) == b"old\n" * 3
+    log_file = RotatingFile(log)
+    assert log_file.tail(3) == b"old\n" * 3
     append(log, b"new\n")
-    assert following.read() == b"new\n"
-    following.close()
+    assert log_file.read() == b"new\n"
+    log_file.close()
 
 
 def test_a_file_created_later_is_followed(tmp_path: Path) -> None:
-    following = RotatingFile(tmp_path / "later.log")
-    assert following.read() == b""
+    log_file = RotatingFile(tmp_path / "later.log")
+    assert log_file.read() == b""
     append(tmp_path / "later.log", b"here\n")
-    assert following.read() == b"here\n"
-    following.close()
+    assert log_file.read() == b"here\n"
+    log_file.close()
 
 
-def test_unread_data_survives_a_copy_and_truncate_rotation(log: Path, following: RotatingFile) -> None:
+def test_unread_data_survives_a_copy_and_truncate_rotation(log: Path, log_file: RotatingFile) -> None:
     append(log, b"one\n")
-    following.read()
+    log_file.read()
     append(log, b"unread\n")
     cut_all(log)
     append(log, b"two\n")
-    assert following.read() == b"unread\ntwo\n"
+    assert log_file.read() == b"unread\ntwo\n"
 
 
 def test_truncation_is_detected_after_the_file_grows_past_the_old_offset(
-    log: Path, following: RotatingFile
+    log: Path, log_file: RotatingFile
 ) -> None:
     append(log, b"one\n")
-    following.read()
+    log_file.read()
     cut_all(log)
     append(log, b"two, and more than there was before\n")
-    assert following.read() == b"two, and more than there was before\n"
+    assert log_file.read() == b"two, and more than there was before\n"
 
 
 @pytest.mark.parametrize("size", [1, 4, 5, 8])
 def test_removing_the_front_of_the_file_loses_and_repeats_nothing(
-    log: Path, following: RotatingFile, size: int
+    log: Path, log_file: RotatingFile, size: int
 ) -> None:
     append(log, b"one\ntwo\n")
-    assert following.read() == b"one\ntwo\n"
+    assert log_file.read() == b"one\ntwo\n"
     append(log, b"three\n")
     cut_front(log, size)
     append(log, b"four\n")
-    assert following.read() == b"three\nfour\n"
+    assert log_file.read() == b"three\nfour\n"
     append(log, b"five\n")
-    assert following.read() == b"five\n"
+    assert log_file.read() == b"five\n"
 
 
-def test_read_waits_for_the_backup_to_be_renamed_after_a_rotation(log: Path, following: RotatingFile) -> None:
+def test_read_waits_for_the_backup_to_be_renamed_after_a_rotation(log: Path, log_file: RotatingFile) -> None:
     append(log, b"one\ntwo\n")
-    following.read()
+    log_file.read()
     append(log, b"three\n")
     cut_front(log, 8)
     copy = backup(log, 1).rename(log.with_name("unfinished"))
-    assert following.read() == b""
+    assert log_file.read() == b""
     copy.rename(backup(log, 1))
-    assert following.read() == b"three\n"
+    assert log_file.read() == b"three\n"
 
 
-def test_read_resumes_after_truncation_without_a_backup(log: Path, following: RotatingFile) -> None:
+def test_read_resumes_after_truncation_without_a_backup(log: Path, log_file: RotatingFile) -> None:
     append(log, b"one\ntwo\n")
-    following.read()
+    log_file.read()
     os.truncate(log, 0)
     append(log, b"three\n")
-    assert b"".join(following.read() for _ in range(LOST_LOOKS_MAX + 1)) == b"three\n"
+    assert b"".join(log_file.read() for _ in range(LOST_POLLS_MAX + 1)) == b"three\n"
 
 
-def test_a_renamed_and_recreated_file_is_followed(log: Path, following: RotatingFile) -> None:
+def test_a_renamed_and_recreated_file_is_followed(log: Path, log_file: RotatingFile) -> None:
     append(log, b"one\n")
-    following.read()
+    log_file.read()
     append(log, b"two\n")
     log.rename(backup(log, 1))
     log.write_bytes(b"three\n")
-    assert following.read() + following.read() == b"two\nthree\n"
+    assert log_file.read() + log_file.read() == b"two\nthree\n"
 
 
-def test_a_removed_and_recreated_file_is_followed(log: Path, following: RotatingFile) -> None:
+def test_a_removed_and_recreated_file_is_followed(log: Path, log_file: RotatingFile) -> None:
     append(log, b"one\n")
-    following.read()
+    log_file.read()
     log.unlink()
-    assert following.read() == b""
+    assert log_file.read() == b""
     log.write_bytes(b"two\n")
-    assert following.read() == b"two\n"
+    assert log_file.read() == b"two\n"
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_each_line_is_read_exactly_once_across_random_rotations(
-    log: Path, following: RotatingFile, seed: int
+    log: Path, log_file: RotatingFile, seed: int
 ) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     written, read = b"", b""
     for number in range(300):
-        line = b"%d %s\n" % (number, b"x" * chance.randrange(40))
+        line = b"%d %s\n" % (number, b"x" * rng.randrange(40))
         append(log, line)
         written += line
-        if chance.random() < 0.05:
-            if chance.random() < 0.5:
+        if rng.random() < 0.05:
+            if rng.random() < 0.5:
                 cut_all(log)
             else:
-                cut_front(log, chance.randrange(log.stat().st_size) + 1)
-            if chance.random() < 0.5:
-                read += following.read()
-        elif chance.random() < 0.3:
-            read += following.read()
-    assert read + following.read() == written, f"seed {seed}"
+                cut_front(log, rng.randrange(log.stat().st_size) + 1)
+            if rng.random() < 0.5:
+                read += log_file.read()
+        elif rng.random() < 0.3:
+            read += log_file.read()
+    assert read + log_file.read() == written, f"seed {seed}"

@@ -10,11 +10,11 @@ from rich.cells import cell_len
 from procguard.cli.guard_table import (
     Style,
     as_text,
+    describe_worker,
     event_line,
     guard_lines,
     style_of,
     task_rows,
-    why,
     without_usage,
 )
 from tests.guard.fake_guard import STARTED_AT, worker
@@ -30,13 +30,13 @@ WAITING = worker(
     next_start_at=NOW + 3.2,
     last_exit={"kind": "error", "text": "exit code 3", "at": NOW - 1.5},
 )
-GAVE_UP = worker(
+EXHAUSTED = worker(
     "w2",
     "exhausted",
     restarts=5,
     last_exit={"kind": "oom", "text": "killed for memory (oom)", "at": NOW - 60},
 )
-SICK = worker("w3", health="unhealthy", reasons=["http://127.0.0.1:80 answers 503"])
+UNHEALTHY = worker("w3", health="unhealthy", reasons=["http://127.0.0.1:80 answers 503"])
 STOPPED = worker(
     "w4", "stopped", last_exit={"kind": "operator", "text": "stopped by operator", "at": NOW - 5}
 )
@@ -65,7 +65,7 @@ def shown(
 
 
 def test_the_table_shows_the_guard_the_recovery_and_each_worker() -> None:
-    assert shown(UP, WAITING, GAVE_UP, SICK, STOPPED, recovery=RECOVERY, state="recovering") == [
+    assert shown(UP, WAITING, EXHAUSTED, UNHEALTHY, STOPPED, recovery=RECOVERY, state="recovering") == [
         "Guard 42: recovering, up for 2 h 3 min",
         "  /etc/g.yaml",
         "  5 workers: 1 running, 1 waiting, 1 gave up, 1 unhealthy, 1 stopped",
@@ -85,11 +85,11 @@ def test_the_table_shows_the_guard_the_recovery_and_each_worker() -> None:
 @pytest.mark.parametrize("width", [40, 60, 80, 120])
 def test_the_table_fits_the_terminal_width(width: int) -> None:
     long = worker("a-worker-with-a-name-of-some-length-and-more-of-it", reasons=["it says " + "much " * 50])
-    lines = shown(UP, WAITING, GAVE_UP, SICK, long, width=width, recovery=RECOVERY)
+    lines = shown(UP, WAITING, EXHAUSTED, UNHEALTHY, long, width=width, recovery=RECOVERY)
     assert max(map(len, lines)) <= width
     text = " ".join(" ".join(lines).split())
-    for said in ("exit code 3; starts in 3.2 s", "gave up after 5 restarts in 300 s", "answers 503"):
-        assert said in text
+    for expected in ("exit code 3; starts in 3.2 s", "gave up after 5 restarts in 300 s", "answers 503"):
+        assert expected in text
     assert "STATE" in text
 
 
@@ -105,7 +105,7 @@ def test_a_narrow_terminal_drops_the_least_important_columns() -> None:
 
 def test_a_short_terminal_shows_failing_workers_first() -> None:
     fleet = [worker(f"w{i}") for i in range(50)]
-    fleet[40] = {**GAVE_UP, "worker_id": "w40"}
+    fleet[40] = {**EXHAUSTED, "worker_id": "w40"}
     fleet[45] = {**WAITING, "worker_id": "w45"}
     lines = shown(*fleet, width=120, height=12)
     assert len(lines) <= 12
@@ -115,12 +115,12 @@ def test_a_short_terminal_shows_failing_workers_first() -> None:
 
 
 def test_workers_keep_their_order_if_all_fit() -> None:
-    lines = shown(UP, GAVE_UP, WAITING, width=120, height=30)
+    lines = shown(UP, EXHAUSTED, WAITING, width=120, height=30)
     assert [line.split()[0] for line in lines if line.startswith("w")] == ["w0", "w2", "w1"]
 
 
 def test_a_guard_that_stopped_recovering_shows_the_reason() -> None:
-    lines = shown(GAVE_UP, state="gave_up", reason="3 recoveries in a row failed", exit_code=3)
+    lines = shown(EXHAUSTED, state="gave_up", reason="3 recoveries in a row failed", exit_code=3)
     assert lines[0] == "Guard 42: gave up: 3 recoveries in a row failed (exit code 3), up for 2 h 3 min"
 
 
@@ -142,7 +142,7 @@ def test_control_characters_in_names_are_escaped() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "expected"),
     [
         ({"state": "waiting", "next_start_at": NOW - 1}, "starts now"),
         (
@@ -160,9 +160,9 @@ def test_control_characters_in_names_are_escaped() -> None:
         ({"state": "finished", "last_exit": {"text": "exit code 0", "at": NOW}}, "exit code 0"),
     ],
 )
-def test_the_details_show_the_cause_and_the_next_action(fields: dict[str, Any], said: str) -> None:
-    assert why(fields, NOW).startswith(said)
-    assert bool(why(fields, NOW)) == bool(said)
+def test_the_details_show_the_cause_and_the_next_action(fields: dict[str, Any], expected: str) -> None:
+    assert describe_worker(fields, NOW).startswith(expected)
+    assert bool(describe_worker(fields, NOW)) == bool(expected)
 
 
 def test_cpu_and_memory_usage_do_not_count_as_a_change() -> None:
@@ -188,7 +188,7 @@ def test_a_remote_worker_shows_its_host() -> None:
     lines = as_text(guard_lines(snapshot(UP, away), NOW)).splitlines()
     assert lines[-3].split()[:5] == ["WORKER", "STATE", "FOR", "HOST", "PID"]
     assert "unreachable" in lines[-1] and "node7" in lines[-1]
-    assert why(away, NOW) == f"{silence}; will be synchronized when its launcher reconnects"
+    assert describe_worker(away, NOW) == f"{silence}; will be synchronized when its launcher reconnects"
 
 
 @pytest.mark.parametrize("width", [40, 120])

@@ -27,8 +27,8 @@ from tests.guard.fake_guard import DEADLINE_S, STARTED_AT, FakeCommands, fake_gu
 
 
 @pytest.fixture
-def guard(folder: Path) -> Iterator[FakeCommands]:
-    with fake_guard(folder, folders=guard_folders()) as (_, commands):
+def guard(short_dir: Path) -> Iterator[FakeCommands]:
+    with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         yield commands
 
 
@@ -36,18 +36,18 @@ def procguard(*arguments: str) -> Result:
     return CliRunner().invoke(main, arguments)
 
 
-class Enough(Exception):
+class StopLoop(Exception):
     """Raised to break out of an endless follow loop."""
 
 
-def turns(*steps: Callable[[], Any]) -> Callable[[float], None]:
-    """Return a fake sleep that runs one of ``steps`` per call and then raises ``Enough``."""
+def scripted_pause(*steps: Callable[[], Any]) -> Callable[[float], None]:
+    """Return a fake sleep that runs one of ``steps`` per call and then raises ``StopLoop``."""
     left = iter(steps)
 
     def pause(seconds: float) -> None:
         step = next(left, None)
         if step is None:
-            raise Enough
+            raise StopLoop
         step()
 
     return pause
@@ -57,7 +57,7 @@ def turns(*steps: Callable[[], Any]) -> Callable[[float], None]:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said", "told"),
+    ("arguments", "message", "told"),
     [
         (["start", "w1"], "w1: running\n", ("start", ["w1"])),
         (["stop", "w1", "w0"], "w1: stopped\nw0: stopped\n", ("stop", ["w1", "w0"], False)),
@@ -66,11 +66,11 @@ def turns(*steps: Callable[[], Any]) -> Callable[[float], None]:
     ],
 )
 def test_start_stop_and_restart_reach_the_guard_and_print_the_result(
-    guard: FakeCommands, arguments: list[str], said: str, told: tuple[Any, ...]
+    guard: FakeCommands, arguments: list[str], message: str, told: tuple[Any, ...]
 ) -> None:
     for _ in range(2):
         shown = procguard(*arguments)
-        assert (shown.exit_code, shown.stdout, shown.stderr) == (0, said, "")
+        assert (shown.exit_code, shown.stdout, shown.stderr) == (0, message, "")
     assert guard.told == [told, told]
     as_json = json.loads(procguard(*arguments, "--json").stdout)
     assert as_json == dict.fromkeys(told[1], True)
@@ -94,8 +94,8 @@ def test_a_failed_command_exits_with_1(guard: FakeCommands) -> None:
     assert shown.stderr.startswith("w0: ") and "still running" in shown.stderr
     as_json = procguard("start", "w0", "--json")
     assert (as_json.exit_code, json.loads(as_json.stdout)) == (1, {"w0": False})
-    guard.refusal = GuardError("the chain is at work")
-    assert procguard("start", "w0").stderr == "Error: the chain is at work\n"
+    guard.refusal = GuardError("a recovery is in progress")
+    assert procguard("start", "w0").stderr == "Error: a recovery is in progress\n"
 
 
 @pytest.mark.parametrize("verb", ["start", "stop", "restart"])
@@ -109,7 +109,7 @@ def test_a_command_requires_known_workers_or_all_but_not_both(guard: FakeCommand
     assert guard.told == []
 
 
-def test_without_a_guard_each_subcommand_explains_how_to_start_one(folder: Path) -> None:
+def test_without_a_guard_each_subcommand_explains_how_to_start_one(short_dir: Path) -> None:
     for arguments in (
         ["start", "w0"],
         ["stop", "--all"],
@@ -157,46 +157,48 @@ def test_events_shows_the_most_recent_events(guard: FakeCommands) -> None:
     assert [json.loads(line)["seq"] for line in lines] == list(range(10, 30))
 
 
-def test_events_are_followed_across_a_guard_restart(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_events_are_followed_across_a_guard_restart(
+    short_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     first, second = FakeCommands(), FakeCommands()
     first.happened = [happened(1), happened(2)]
     second.happened = [happened(1)]
-    running = fake_guard(folder, first)
+    running = fake_guard(short_dir, first)
     server, _ = running.__enter__()
     with ControlClient(server.path) as client:
         client.ask("status")
         client.guard_pid = -1  # Both guards run in this process, so fake a different PID for the first.
-        later = fake_guard(folder, second)
-        pause = turns(
+        later = fake_guard(short_dir, second)
+        pause = scripted_pause(
             lambda: first.happened.append(happened(3)),
             lambda: running.__exit__(None, None, None),
             lambda: None,
             later.__enter__,
         )
         seen: list[int] = []
-        with pytest.raises(Enough):
+        with pytest.raises(StopLoop):
             for events in new_events(client, 2, pause):
                 seen += [event["seq"] for event in events]
         later.__exit__(None, None, None)
     assert seen == [3, 1]
-    said = capsys.readouterr().err
-    assert said.count("retrying") == 1
-    assert "Reconnected" in said
+    message = capsys.readouterr().err
+    assert message.count("retrying") == 1
+    assert "Reconnected" in message
 
 
 # --- logs
 
 
-def wrote(guard: FakeCommands, folder: Path, out: str, err: str) -> tuple[Path, Path]:
-    paths = folder / "w.log", folder / "w.err"
+def write_logs(guard: FakeCommands, short_dir: Path, out: str, err: str) -> tuple[Path, Path]:
+    paths = short_dir / "w.log", short_dir / "w.err"
     paths[0].write_text(out)
     paths[1].write_text(err)
     guard.paths = {"stdout": str(paths[0]), "stderr": str(paths[1])}
     return paths
 
 
-def test_logs_shows_stdout_and_stderr_under_headings(guard: FakeCommands, folder: Path) -> None:
-    wrote(guard, folder, "one\ntwo\nthree\n", "Traceback\nBoom")
+def test_logs_shows_stdout_and_stderr_under_headings(guard: FakeCommands, short_dir: Path) -> None:
+    write_logs(guard, short_dir, "one\ntwo\nthree\n", "Traceback\nBoom")
     shown = procguard("logs", "w0", "-n", "2").stdout
     assert shown == "==> w0 stdout <==\ntwo\nthree\n\n==> w0 stderr <==\nTraceback\nBoom\n"
     assert procguard("logs", "w0", "--stderr").stdout == "Traceback\nBoom"
@@ -207,16 +209,16 @@ def test_logs_shows_stdout_and_stderr_under_headings(guard: FakeCommands, folder
     ]
 
 
-def test_a_log_file_shared_by_stdout_and_stderr_is_shown_once(guard: FakeCommands, folder: Path) -> None:
-    out, _ = wrote(guard, folder, "one\n\x1b[32mgreen\x1b[0m\n", "")
+def test_a_log_file_shared_by_stdout_and_stderr_is_shown_once(guard: FakeCommands, short_dir: Path) -> None:
+    out, _ = write_logs(guard, short_dir, "one\n\x1b[32mgreen\x1b[0m\n", "")
     guard.paths = {"stdout": str(out), "stderr": str(out)}
     assert procguard("logs", "w0").stdout_bytes == b"one\n\x1b[32mgreen\x1b[0m\n"
 
 
 def test_logs_handles_empty_files_unknown_workers_and_missing_paths(
-    guard: FakeCommands, folder: Path
+    guard: FakeCommands, short_dir: Path
 ) -> None:
-    wrote(guard, folder, "", "")
+    write_logs(guard, short_dir, "", "")
     assert procguard("logs", "w0").stdout == ""
     assert procguard("logs", "w9").exit_code == 2
     guard.paths = {}
@@ -226,13 +228,13 @@ def test_logs_handles_empty_files_unknown_workers_and_missing_paths(
 
 def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
     guard: FakeCommands,
-    folder: Path,
+    short_dir: Path,
     capfdbinary: pytest.CaptureFixture[bytes],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    out, _ = wrote(guard, folder, "old\n", "")
+    out, _ = write_logs(guard, short_dir, "old\n", "")
     guard.paths = {"stdout": str(out)}
-    other = folder / "other.log"
+    other = short_dir / "other.log"
 
     def add(path: Path, text: str) -> Callable[[], None]:
         def write() -> None:
@@ -242,7 +244,7 @@ def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
         return write
 
     def rotate() -> None:
-        (folder / "w.log.1").write_bytes(out.read_bytes())
+        (short_dir / "w.log.1").write_bytes(out.read_bytes())
         os.truncate(out, 0)
 
     def move() -> None:
@@ -250,11 +252,11 @@ def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
         guard.paths = {"stdout": str(other)}
 
     def vanish() -> None:
-        client.path = folder / "nobody.sock"
+        client.path = short_dir / "nobody.sock"
         client.close()
 
     nothing = [lambda: None] * (POLLS_PER_PATH_REQUEST + 1)
-    pause = turns(
+    pause = scripted_pause(
         add(out, "one\n"),
         rotate,
         add(out, "two\n"),
@@ -266,9 +268,9 @@ def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
         *nothing,
         add(other, "last\n"),
     )
-    with ControlClient(folder / "s.json.sock") as client:
+    with ControlClient(short_dir / "s.json.sock") as client:
         printer = LogPrinter("w0", {"stdout": out}, 0, follow=True, json_wanted=False)
-        with closing(printer), pytest.raises(Enough):
+        with closing(printer), pytest.raises(StopLoop):
             follow_logs(client, "w0", None, printer, pause)
     printed = capfdbinary.readouterr()
     assert printed.out == b"one\ntwo\nelsewhere\nlast\n"

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from procguard.cli.guard_watch import Printed, live_screen, watch
+from procguard.cli.guard_watch import PrintedScreen, live_screen, watch
 from procguard.errors import GuardUnreachable
 from procguard.guard.control.client import ControlClient
-from tests.cli.test_guard_verbs import Enough, turns
+from tests.cli.test_guard_verbs import StopLoop, scripted_pause
 from tests.guard.fake_guard import DEADLINE_S, STARTED_AT, FakeCommands, fake_guard, worker
 
 NOW = STARTED_AT + 60
@@ -29,16 +29,16 @@ def snapshot(*workers: dict[str, Any]) -> dict[str, Any]:
     return {"guard": {"pid": 42, "started_at": STARTED_AT, "state": "running"}, "workers": [*workers]}
 
 
-def test_watch_prints_a_snapshot_for_each_change(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_watch_prints_a_snapshot_for_each_change(short_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     commands = FakeCommands(worker("w0"))
-    with fake_guard(folder, commands) as (server, _), ControlClient(server.path) as client:
-        pause = turns(
+    with fake_guard(short_dir, commands) as (server, _), ControlClient(server.path) as client:
+        pause = scripted_pause(
             lambda: commands.workers[0].update(cpu_percent=1.0),
             lambda: commands.workers[0].update(pid=5),
             lambda: None,
         )
-        with pytest.raises(Enough):
-            watch(client, Printed(json_wanted=True), pause)
+        with pytest.raises(StopLoop):
+            watch(client, PrintedScreen(json_wanted=True), pause)
     lines = capsys.readouterr().out.splitlines()
     assert [json.loads(line)["workers"][0]["pid"] for line in lines] == [4000, 5]
 
@@ -46,7 +46,7 @@ def test_watch_prints_a_snapshot_for_each_change(folder: Path, capsys: pytest.Ca
 def test_text_output_prints_the_table_with_a_timestamp_on_each_change(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    printed = Printed(json_wanted=False)
+    printed = PrintedScreen(json_wanted=False)
     printed.show(snapshot(worker("w0")), NOW)
     printed.show(snapshot(worker("w0")), NOW + 1)
     printed.show(snapshot(worker("w0", "stopped")), NOW + 2)
@@ -56,29 +56,29 @@ def test_text_output_prints_the_table_with_a_timestamp_on_each_change(
     assert "w0      stopped" in out
 
 
-def test_watch_reconnects_to_a_restarted_guard(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    first = fake_guard(folder)
+def test_watch_reconnects_to_a_restarted_guard(short_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    first = fake_guard(short_dir)
     server, _ = first.__enter__()
-    second = fake_guard(folder, FakeCommands(worker("new")))
+    second = fake_guard(short_dir, FakeCommands(worker("new")))
     with ControlClient(server.path) as client:
-        pause = turns(
+        pause = scripted_pause(
             lambda: first.__exit__(None, None, None),
             lambda: None,
             lambda: None,
             second.__enter__,
             lambda: None,
         )
-        with pytest.raises(Enough):
-            watch(client, Printed(json_wanted=True), pause)
+        with pytest.raises(StopLoop):
+            watch(client, PrintedScreen(json_wanted=True), pause)
     second.__exit__(None, None, None)
-    said = capsys.readouterr()
-    assert [json.loads(line)["workers"][-1]["worker_id"] for line in said.out.splitlines()] == ["w1", "new"]
-    assert said.err.count("retrying") == 1
+    output = capsys.readouterr()
+    assert [json.loads(line)["workers"][-1]["worker_id"] for line in output.out.splitlines()] == ["w1", "new"]
+    assert output.err.count("retrying") == 1
 
 
-def test_watch_fails_if_the_guard_never_responded(folder: Path) -> None:
-    with ControlClient(folder / "none.sock") as client, pytest.raises(GuardUnreachable):
-        watch(client, Printed(json_wanted=True), turns())
+def test_watch_fails_if_the_guard_never_responded(short_dir: Path) -> None:
+    with ControlClient(short_dir / "none.sock") as client, pytest.raises(GuardUnreachable):
+        watch(client, PrintedScreen(json_wanted=True), scripted_pause())
 
 
 @pytest.mark.parametrize("width", [60, 120])
@@ -87,7 +87,7 @@ def test_the_live_view_uses_the_alternate_screen_and_shows_an_outage(width: int)
     console = Console(file=out, force_terminal=True, width=width, height=20, color_system="standard")
     with live_screen(console) as screen:
         screen.show(snapshot(worker("w0"), *(worker(f"x{i}", "exhausted") for i in range(30))), NOW)
-        screen.away("no guard runs at /x", NOW + 5)
+        screen.show_unreachable("no guard runs at /x", NOW + 5)
     drawn = out.getvalue()
     assert drawn.startswith("\x1b[?1049h")
     assert "\x1b[?1049l" in drawn
@@ -96,30 +96,30 @@ def test_the_live_view_uses_the_alternate_screen_and_shows_an_outage(width: int)
     assert "NO RESPONSE since" in drawn
 
 
-def run_on_terminal(folder: Path, end: signal.Signals) -> tuple[int, bytes]:
+def run_on_terminal(short_dir: Path, end: signal.Signals) -> tuple[int, bytes]:
     """Run the command on a pseudo-terminal, signal it once it shows a worker, and return the result."""
-    ours, theirs = pty.openpty()
+    primary, secondary = pty.openpty()
     command = [
         sys.executable,
         "-m",
         "procguard.main",
         "status",
         "--watch",
-        f"--socket={folder / 's.json.sock'}",
+        f"--socket={short_dir / 's.json.sock'}",
     ]
     environ = {**os.environ, "TERM": "xterm", "COLUMNS": "80", "LINES": "24"}
-    process = subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, env=environ)
-    os.close(theirs)
+    process = subprocess.Popen(command, stdin=secondary, stdout=secondary, stderr=secondary, env=environ)
+    os.close(secondary)
     seen = b""
     try:
         while b"w1" not in seen:
-            assert select.select([ours], [], [], DEADLINE_S)[0], seen
-            seen += os.read(ours, 65536)
+            assert select.select([primary], [], [], DEADLINE_S)[0], seen
+            seen += os.read(primary, 65536)
         process.send_signal(end)
         while True:
-            assert select.select([ours], [], [], DEADLINE_S)[0], seen
+            assert select.select([primary], [], [], DEADLINE_S)[0], seen
             try:
-                piece = os.read(ours, 65536)
+                piece = os.read(primary, 65536)
             except OSError:  # The last process that had the terminal open has exited.
                 break
             if not piece:
@@ -129,13 +129,13 @@ def run_on_terminal(folder: Path, end: signal.Signals) -> tuple[int, bytes]:
     finally:
         process.kill()
         process.wait(DEADLINE_S)
-        os.close(ours)
+        os.close(primary)
 
 
 @pytest.mark.parametrize(("end", "code"), [(signal.SIGINT, 0), (signal.SIGTERM, 143)])
-def test_the_terminal_is_restored_on_exit(folder: Path, end: signal.Signals, code: int) -> None:
-    with fake_guard(folder):
-        exit_code, seen = run_on_terminal(folder, end)
+def test_the_terminal_is_restored_on_exit(short_dir: Path, end: signal.Signals, code: int) -> None:
+    with fake_guard(short_dir):
+        exit_code, seen = run_on_terminal(short_dir, end)
     assert exit_code == code
     assert b"\x1b[?1049h" in seen
     assert seen.rindex(b"\x1b[?1049l") > seen.rindex(b"w1")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from procguard.cli import failures
-from procguard.cli.failure_sources import Known
+from procguard.cli.failure_sources import FailureData
 from procguard.cli.lighthouse_status import as_text
 from procguard.cli.report import report_page
 from procguard.env import Address
@@ -21,7 +21,7 @@ def render(request, capsys):
             return as_text(Snapshot(7, 600.0, SETTINGS, (job,), ()), Address("localhost", 1))
         if request.param == "report":
             return report_page([job], None, [], 1e9)
-        failures._print(Known((job,), None, 1e9, []), 20)
+        failures._print(FailureData((job,), None, 1e9, []), 20)
         return capsys.readouterr().out
 
     return render

@@ -64,7 +64,7 @@ def test_the_summary_describes_the_cost_of_failures() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ratio", "said"), [(1.0, "100 %"), (0.999_999, "99.99 %"), (0.5, "50 %"), (0.98765, "98.77 %")]
+    ("ratio", "expected"), [(1.0, "100 %"), (0.999_999, "99.99 %"), (0.5, "50 %"), (0.98765, "98.77 %")]
 )
-def test_only_a_ratio_of_one_is_shown_as_100_percent(ratio: float, said: str) -> None:
-    assert share(ratio) == said
+def test_only_a_ratio_of_one_is_shown_as_100_percent(ratio: float, expected: str) -> None:
+    assert share(ratio) == expected

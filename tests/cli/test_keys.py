@@ -74,8 +74,8 @@ def test_added_and_revoked_keys_are_reflected_in_the_list() -> None:
 
 def test_the_output_contains_no_secret_key(here: Path) -> None:
     made = Keys(here / "DIR")
-    said = [keys("list", "DIR"), keys("add", "DIR", "c"), keys("add", "DIR", "a"), keys("new", "DIR")]
-    shown = "".join(result.output for result in said)
+    results = [keys("list", "DIR"), keys("add", "DIR", "c"), keys("add", "DIR", "a"), keys("new", "DIR")]
+    shown = "".join(result.output for result in results)
     assert fingerprint(made.member().public) in shown
     assert not [secret for secret in made.secrets() if secret[:16] in shown]
 

@@ -4,71 +4,71 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.cli.lighthouse_drain import Life, wait_for_end
+from procguard.cli.lighthouse_drain import DrainTarget, wait_for_drain
 from procguard.wire.snapshot_messages import Snapshot
 from tests.lighthouse.scenario import Scenario
 from tests.lighthouse.trainer import JOB
 
 
-class Waiting:
+class DrainDuringRestart:
     """A client that has requested a drain of replica "b" just before the lighthouse restarts.
 
     Args:
-        back_at: The time at which each replica reconnects.
+        reconnect_at: The time at which each replica reconnects.
         in_quorum: Whether the replicas were in a quorum, so that each one's claim names the other.
     """
 
-    def __init__(self, back_at: dict[str, float], *, in_quorum: bool = False) -> None:
+    def __init__(self, reconnect_at: dict[str, float], *, in_quorum: bool = False) -> None:
         self.scenario = Scenario()
         self.scenario.join("a", "b")
         if in_quorum:
             self.scenario.ask("a", "b")
         incarnation = self.scenario.trainer("b").incarnation
         assert incarnation is not None
-        self.lives = {Life(JOB, "b", incarnation): self.scenario.core.epoch}
-        self.back_at = back_at
-        self.asked_at: list[float] = []
+        self.draining = {DrainTarget(JOB, "b", incarnation): self.scenario.core.epoch}
+        self.reconnect_at = reconnect_at
+        self.requested_at: list[float] = []
         self.scenario.silence("a", "b")
         self.scenario.restart()
 
-    def look(self) -> Snapshot:
+    def snapshot_now(self) -> Snapshot:
         return self.scenario.core.snapshot(JOB, self.scenario.now)
 
-    def ask_to_end(self, life: Life) -> None:
-        self.asked_at.append(self.scenario.now)
+    def request_drain(self, replica: DrainTarget) -> None:
+        self.requested_at.append(self.scenario.now)
         self.scenario.leave("b", 12)
 
     def pause(self, seconds: float) -> None:
         self.scenario.advance(seconds)
-        assert self.scenario.now < 60.0, "it waits for ever"
-        self.scenario.come_back(*[who for who, at in self.back_at.items() if at == self.scenario.now])
+        assert self.scenario.now < 60.0, "the wait must be bounded"
+        self.scenario.come_back(*[who for who, at in self.reconnect_at.items() if at == self.scenario.now])
 
 
 def test_the_drain_is_repeated_when_the_replica_reconnects_after_a_restart(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    waiting = Waiting({"b": 1.0})
-    wait_for_end(waiting.lives, waiting.look, waiting.ask_to_end, waiting.pause)
-    assert (waiting.asked_at, waiting.scenario.now) == ([1.0], 1.5)
+    drain = DrainDuringRestart({"b": 1.0})
+    wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
+    assert (drain.requested_at, drain.scenario.now) == ([1.0], 1.5)
     assert capsys.readouterr().out == "Replica b has left at step 12\n"
 
 
 def test_the_wait_for_a_replica_that_left_during_the_outage_is_bounded(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    waiting = Waiting({})
-    wait_for_end(waiting.lives, waiting.look, waiting.ask_to_end, waiting.pause)
-    assert (waiting.asked_at, waiting.scenario.now) == ([], 2.0)
+    drain = DrainDuringRestart({})
+    wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
+    assert (drain.requested_at, drain.scenario.now) == ([], 2.0)
     assert capsys.readouterr().out == "Replica b has left\n"
 
 
 def test_a_replica_known_only_from_a_claim_is_drained_once_it_reconnects() -> None:
-    waiting = Waiting({"a": 0.5, "b": 1.5}, in_quorum=True)
-    wait_for_end(waiting.lives, waiting.look, waiting.ask_to_end, waiting.pause)
-    assert waiting.asked_at == [1.5]
+    drain = DrainDuringRestart({"a": 0.5, "b": 1.5}, in_quorum=True)
+    wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
+    assert drain.requested_at == [1.5]
 
 
 def test_the_wait_is_extended_while_other_replicas_reconnect() -> None:
-    waiting = Waiting({"a": 1.5, "b": 3.0})
-    wait_for_end(waiting.lives, waiting.look, waiting.ask_to_end, waiting.pause)
-    assert waiting.asked_at == [3.0]
+    drain = DrainDuringRestart({"a": 1.5, "b": 3.0})
+    wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
+    assert drain.requested_at == [3.0]

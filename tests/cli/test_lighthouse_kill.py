@@ -56,15 +56,15 @@ def test_a_live_replica_is_preferred_over_a_failed_one() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "job_id", "said"),
+    ("name", "job_id", "expected"),
     [
         ("zz", "", r"no replica zz in any job; known replicas: b \(job other\)"),
         ("b", "train", "no replica b in job train; known replicas: none"),
         ("a", "", "replica a of job train .*failed.* killed by SIGKILL"),
     ],
 )
-def test_an_unknown_or_failed_replica_is_a_usage_error(name: str, job_id: str, said: str) -> None:
-    with pytest.raises(UsageError, match=said):
+def test_an_unknown_or_failed_replica_is_a_usage_error(name: str, job_id: str, expected: str) -> None:
+    with pytest.raises(UsageError, match=expected):
         choose(snapshot("a", "other:b", dead="a"), name, job_id)
 
 
@@ -80,7 +80,7 @@ def test_an_unanswered_eviction_reports_that_its_outcome_is_unknown(
         )
 
 
-def test_kill_requires_an_operator_key_before_it_connects(folder: Path, default_port: int) -> None:
+def test_kill_requires_an_operator_key_before_it_connects(short_dir: Path, default_port: int) -> None:
     shown = CliRunner().invoke(main, ["kill", "a"])
     assert shown.exit_code == 2
     assert "procguard keys add DIR NAME --operator" in shown.stderr

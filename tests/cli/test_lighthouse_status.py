@@ -74,7 +74,7 @@ def procguard(*arguments: str, **environ: str) -> Result:
     return CliRunner().invoke(main, arguments, env=environ)
 
 
-def says_hello(lighthouse: Lighthouse, name: str) -> None:
+def join_replica(lighthouse: Lighthouse, name: str) -> None:
     process = Process("node1", "boot", 4242, 99)
     token = name.encode().ljust(16, b".")
     lighthouse.answer(Hello("train", name, token, process, 0, 1, "", None, b"", "", 0, 0, 0.0))
@@ -245,7 +245,7 @@ def test_json_output_uses_names_and_plain_values() -> None:
 
 def test_status_queries_the_lighthouse_in_the_environment_variable() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
-        says_hello(lighthouse, "a")
+        join_replica(lighthouse, "a")
         shown = procguard("status", PROCGUARD_LIGHTHOUSE=f"http://127.0.0.1:{lighthouse.port}")
         assert (shown.exit_code, shown.stderr) == (0, "")
         assert f"Lighthouse 127.0.0.1:{lighthouse.port}: " in shown.stdout
@@ -255,7 +255,7 @@ def test_status_queries_the_lighthouse_in_the_environment_variable() -> None:
 
 def test_the_lighthouse_flag_overrides_the_environment_variable() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
-        says_hello(lighthouse, "a")
+        join_replica(lighthouse, "a")
         flags = ("status", "--json", f"--lighthouse=localhost:{lighthouse.port}")
         shown = procguard(*flags, PROCGUARD_LIGHTHOUSE="not an address")
         assert json.loads(shown.stdout)["jobs"][0]["members"][0]["replica_id"] == "a"
@@ -269,7 +269,7 @@ def test_the_ipv6_address_of_a_host_name_is_also_tried() -> None:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
         socket.getaddrinfo("localhost", 0, socket.AF_INET6)
     except OSError:
-        pytest.skip("localhost is no IPv6 address here")
+        pytest.skip("localhost has no IPv6 address")
     with Lighthouse("--port=0", "--bind=::1").listening() as lighthouse:
         shown = procguard("status", f"--lighthouse=localhost:{lighthouse.port}", f"--timeout={DEADLINE_S}")
         assert shown.exit_code == 0
@@ -287,15 +287,15 @@ def test_a_closed_port_gives_an_error_with_a_hint() -> None:
 
 
 def test_a_server_that_is_not_a_lighthouse_is_an_error() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as stranger:
-        port = stranger.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as unrelated:
+        port = unrelated.getsockname()[1]
         shown = procguard("status", "--timeout=0.05", f"--lighthouse=127.0.0.1:{port}")
     assert shown.exit_code == 1
     assert "(from --lighthouse)" in shown.stderr
 
 
 @pytest.mark.parametrize(
-    ("arguments", "environ", "said"),
+    ("arguments", "environ", "expected"),
     [
         (["--lighthouse=29510"], {}, "--lighthouse: '29510' is not an address"),
         ([], {"PROCGUARD_LIGHTHOUSE": "a b"}, "PROCGUARD_LIGHTHOUSE: 'a b' is not an address"),
@@ -304,11 +304,11 @@ def test_a_server_that_is_not_a_lighthouse_is_an_error() -> None:
     ],
 )
 def test_an_invalid_option_value_exits_with_2(
-    arguments: list[str], environ: dict[str, str], said: str
+    arguments: list[str], environ: dict[str, str], expected: str
 ) -> None:
     shown = procguard("status", *arguments, **environ)
     assert shown.exit_code == 2
-    assert said in shown.stderr
+    assert expected in shown.stderr
     assert shown.stdout == ""
 
 

@@ -84,7 +84,7 @@ def test_the_report_includes_the_stderr_and_stacks_of_failed_workers() -> None:
     assert "pid 3999: exited with code 3" in text
     assert "```text\nTraceback (most recent call last):\nRuntimeError: out of luck\n```" in text
     assert "Stack traces:\n\n```text\nFile x\n```" in text
-    assert "`````text\n````\n`````" in text, "the fence is longer than what it holds"
+    assert "`````text\n````\n`````" in text, "the fence must be longer than the backticks inside"
 
 
 def test_a_report_without_a_lighthouse_has_no_job_section() -> None:

@@ -19,18 +19,18 @@ def procguard(*arguments: str, **environ: str) -> Result:
     return CliRunner().invoke(main, arguments, env=environ)
 
 
-def test_status_queries_the_local_guard_by_default(folder: Path) -> None:
-    with fake_guard(folder, folders=guard_folders()):
+def test_status_queries_the_local_guard_by_default(short_dir: Path) -> None:
+    with fake_guard(short_dir, folders=guard_folders()):
         shown = procguard("status")
         assert (shown.exit_code, shown.stderr) == (0, "")
         assert shown.stdout.startswith("Guard 4242: running")
         assert json.loads(procguard("status", "--json").stdout)["guard"]["pid"] == 4242
 
 
-def test_an_explicit_lighthouse_takes_precedence_over_the_local_guard(folder: Path) -> None:
+def test_an_explicit_lighthouse_takes_precedence_over_the_local_guard(short_dir: Path) -> None:
     with (
         Lighthouse("--port=0").listening() as lighthouse,
-        fake_guard(folder, folders=guard_folders()) as (server, _),
+        fake_guard(short_dir, folders=guard_folders()) as (server, _),
     ):
         address = f"127.0.0.1:{lighthouse.port}"
         by_variable = procguard("status", PROCGUARD_LIGHTHOUSE=address)
@@ -45,7 +45,7 @@ def test_an_explicit_lighthouse_takes_precedence_over_the_local_guard(folder: Pa
 
 
 def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(
-    folder: Path, default_port: int
+    short_dir: Path, default_port: int
 ) -> None:
     shown = procguard("status", "--timeout=0.05")
     assert shown.exit_code == 1
@@ -57,15 +57,15 @@ def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(
     assert "requires an operator key" in killed.stderr
 
 
-def test_an_unreachable_explicit_lighthouse_does_not_fall_back_to_the_guard(folder: Path) -> None:
-    with fake_guard(folder, folders=guard_folders()), closed_port() as port:
+def test_an_unreachable_explicit_lighthouse_does_not_fall_back_to_the_guard(short_dir: Path) -> None:
+    with fake_guard(short_dir, folders=guard_folders()), closed_port() as port:
         shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
         assert shown.exit_code == 1
         assert shown.stderr.startswith("Error: No lighthouse responded at localhost:")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (
             ["status", "--guard", "--lighthouse=a:1"],
@@ -91,10 +91,12 @@ def test_an_unreachable_explicit_lighthouse_does_not_fall_back_to_the_guard(fold
         ),
     ],
 )
-def test_conflicting_or_invalid_arguments_are_errors(folder: Path, arguments: list[str], said: str) -> None:
+def test_conflicting_or_invalid_arguments_are_errors(
+    short_dir: Path, arguments: list[str], expected: str
+) -> None:
     shown = procguard(*arguments)
     assert shown.exit_code in (1, 2)
-    assert said in shown.stderr
+    assert expected in shown.stderr
     assert shown.stdout == ""
 
 
@@ -111,15 +113,15 @@ def test_conflicting_or_invalid_arguments_are_errors(folder: Path, arguments: li
         ["drain", "w0", "--job="],
     ],
 )
-def test_an_empty_flag_value_is_a_usage_error(folder: Path, arguments: list[str]) -> None:
-    with fake_guard(folder, folders=guard_folders()) as (_, commands):
+def test_an_empty_flag_value_is_a_usage_error(short_dir: Path, arguments: list[str]) -> None:
+    with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         shown = procguard(*arguments)
         assert (shown.exit_code, shown.stdout, commands.told) == (2, "", [])
         assert f"Error: {arguments[-1][:-1]} is empty" in shown.stderr
 
 
-def test_kill_signals_workers(folder: Path) -> None:
-    with fake_guard(folder, folders=guard_folders()) as (_, commands):
+def test_kill_signals_workers(short_dir: Path) -> None:
+    with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         killed = procguard("kill", "w0", "w1", "--signal", "term")
         assert (killed.exit_code, killed.stdout) == (0, "w0: received SIGTERM\nw1: received SIGTERM\n")
         assert json.loads(procguard("kill", "w1", "--json").stdout) == {"w1": True}
@@ -130,8 +132,8 @@ def test_kill_signals_workers(folder: Path) -> None:
         assert "--signal: 'X'" in procguard("kill", "w0", "--signal=X").stderr
 
 
-def test_killing_an_unknown_worker_suggests_the_lighthouse_option(folder: Path) -> None:
-    with fake_guard(folder, folders=guard_folders()) as (_, commands):
+def test_killing_an_unknown_worker_suggests_the_lighthouse_option(short_dir: Path) -> None:
+    with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         shown = procguard("kill", "replica-7")
         assert shown.exit_code == 2
         assert "no worker 'replica-7'" in shown.stderr
@@ -139,8 +141,8 @@ def test_killing_an_unknown_worker_suggests_the_lighthouse_option(folder: Path) 
         assert commands.told == []
 
 
-def test_kill_does_not_signal_a_local_worker_if_a_lighthouse_is_set(folder: Path) -> None:
-    with fake_guard(folder, folders=guard_folders()) as (_, commands):
+def test_kill_does_not_signal_a_local_worker_if_a_lighthouse_is_set(short_dir: Path) -> None:
+    with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         shown = procguard("kill", "w0", PROCGUARD_LIGHTHOUSE="localhost:1")
         assert shown.exit_code == 2
         assert shown.stderr.startswith("Error: procguard kill requires an operator key")

@@ -13,7 +13,7 @@ import pytest
 
 from procguard.process.health.notify_socket import socket_path
 from tests.guard.conftest import nothing_left
-from tests.launcher.fake_manager import FakeManager
+from tests.launcher.fake_guard import FakeGuard
 
 __all__ = ["nothing_left"]
 
@@ -22,8 +22,8 @@ STOP_TIMEOUT_S = 60
 
 
 @pytest.fixture
-def guard() -> Iterator[FakeManager]:
-    running = FakeManager()
+def guard() -> Iterator[FakeGuard]:
+    running = FakeGuard()
     yield running
     running.close()
 
@@ -36,7 +36,7 @@ def launch(tmp_path: Path, nothing_left: None) -> Iterator[Launch]:
     """
     launchers = []
 
-    def start(manager: FakeManager, command: str, *options: str) -> subprocess.Popen[str]:
+    def start(manager: FakeGuard, command: str, *options: str) -> subprocess.Popen[str]:
         program = [sys.executable, "-m", "procguard.worker_launcher", "--worker-id", "w0"]
         launcher = subprocess.Popen(
             [*program, "--manager-url", manager.url, "--command", command, *options],

@@ -9,23 +9,23 @@ import pytest
 from procguard.launcher.core import (
     GUARD_DECIDES_S,
     INTERRUPTED,
-    Begun,
     CommandDone,
     Effect,
-    Ending,
     Event,
     GuardAnswered,
-    GuardForgot,
     GuardRegistered,
-    Happened,
     LauncherCore,
     LauncherRecord,
+    LauncherStarted,
+    Log,
+    RegistrationLost,
     Save,
-    Say,
-    Signal,
-    Start,
-    Stop,
+    ShuttingDown,
+    SignalWorker,
+    StartWorker,
+    StopWorker,
     Tick,
+    WorkerChanged,
 )
 from procguard.process.exits import ExitKind, StopReason, WorkerState
 from procguard.process.remote_messages import (
@@ -46,7 +46,7 @@ TIMEOUT_S = 10.0
 NEW = LauncherRecord(launcher_id="0" * 32, wanted=True)
 
 
-class Stage:
+class Harness:
     """A LauncherCore with a virtual clock."""
 
     def __init__(self, record: LauncherRecord = NEW, *, max_restarts: int = 5) -> None:
@@ -60,13 +60,13 @@ class Stage:
         self.core = LauncherCore(record, self.policy, lambda: 0.0)
 
     def step(self, event: Event) -> list[Effect]:
-        """Apply the event and return its effects, except Save and Say."""
+        """Apply the event and return its effects, except Save and Log."""
         effects = self.core.step(event, self.now)
         for effect in effects:
             if isinstance(effect, Save):
                 self.saved = effect.record
         assert [effect for effect in effects if isinstance(effect, Save)] in ([], [*effects][:1])
-        return [effect for effect in effects if not isinstance(effect, (Save, Say))]
+        return [effect for effect in effects if not isinstance(effect, (Save, Log))]
 
     def register(self, *, epoch: int = 1, recovers: bool = True) -> list[Effect]:
         return self.step(
@@ -81,7 +81,9 @@ class Stage:
             )
         )
 
-    def beat(self, *commands: RemoteCommand, event_seq: int | None = None, epoch: int = 1) -> list[Effect]:
+    def heartbeat(
+        self, *commands: RemoteCommand, event_seq: int | None = None, epoch: int = 1
+    ) -> list[Effect]:
         """Simulate an answered heartbeat. By default, the answer acknowledges all events."""
         heartbeat = self.core.heartbeat(RUNNING, 0.0)
         assert heartbeat is not None
@@ -89,7 +91,7 @@ class Stage:
         answer = HeartbeatAnswer(epoch=epoch, event_seq=seq, commands=commands)
         return self.step(GuardAnswered(heartbeat, answer))
 
-    def pass_time(self, seconds: float) -> list[Effect]:
+    def advance(self, seconds: float) -> list[Effect]:
         """Advance the clock, with a Tick at each deadline, and return the effects."""
         end = self.now + seconds
         effects = []
@@ -99,8 +101,8 @@ class Stage:
         self.now = end
         return effects
 
-    def happens(self, kind: EventKind, **fields: Any) -> list[Effect]:
-        return self.step(Happened(RemoteEvent(seq=1, kind=kind, at=1.0, **fields)))
+    def worker_event(self, kind: EventKind, **fields: Any) -> list[Effect]:
+        return self.step(WorkerChanged(RemoteEvent(seq=1, kind=kind, at=1.0, **fields)))
 
 
 def start(number: int, **fields: Any) -> RemoteCommand:
@@ -111,184 +113,186 @@ def stop(number: int, reason: StopReason = StopReason.OPERATOR) -> RemoteCommand
     return RemoteCommand(number=number, verb=CommandVerb.STOP, reason=reason)
 
 
-OWN_START = Start(0.0, {}, ())
+LOCAL_START = StartWorker(0.0, {}, ())
 
 
 @pytest.fixture
-def stage() -> Stage:
-    return Stage()
+def harness() -> Harness:
+    return Harness()
 
 
 # --- startup ---
 
 
-def test_worker_starts_without_waiting_for_a_guard(stage: Stage) -> None:
-    assert stage.step(Begun(lives=False)) == [OWN_START]
+def test_worker_starts_without_waiting_for_a_guard(harness: Harness) -> None:
+    assert harness.step(LauncherStarted(adopted=False)) == [LOCAL_START]
 
 
 @pytest.mark.parametrize("changes", [{"wanted": False}, {"finished": True}])
 def test_stopped_or_finished_worker_is_not_started(changes: dict[str, bool]) -> None:
-    assert Stage(NEW.model_copy(update=changes)).step(Begun(lives=False)) == []
+    assert Harness(NEW.model_copy(update=changes)).step(LauncherStarted(adopted=False)) == []
 
 
-def test_running_worker_is_not_started_twice(stage: Stage) -> None:
-    assert stage.step(Begun(lives=True)) == []
+def test_running_worker_is_not_started_twice(harness: Harness) -> None:
+    assert harness.step(LauncherStarted(adopted=True)) == []
 
 
 # --- restarts ---
 
 
-def test_connected_guard_decides_about_restarts(stage: Stage) -> None:
-    stage.register()
-    assert stage.happens(EventKind.FAILED, text="killed") == []
-    stage.now += TIMEOUT_S - 1
-    assert stage.beat(start(1, environment={"A": "b"})) == [Start(0.0, {"A": "b"}, (), 1, 1)]
-    assert stage.pass_time(10 * TIMEOUT_S) == []
+def test_connected_guard_decides_about_restarts(harness: Harness) -> None:
+    harness.register()
+    assert harness.worker_event(EventKind.FAILED, text="killed") == []
+    harness.now += TIMEOUT_S - 1
+    assert harness.heartbeat(start(1, environment={"A": "b"})) == [StartWorker(0.0, {"A": "b"}, (), 1, 1)]
+    assert harness.advance(10 * TIMEOUT_S) == []
 
 
-def test_agent_restarts_a_failed_worker_after_the_guard_times_out(stage: Stage) -> None:
-    stage.register()
-    stage.beat(start(1, environment={"A": "b"}, tasks=({"task_id": "t"},)))
-    stage.happens(EventKind.STARTED, pid=1)
-    stage.happens(EventKind.FAILED, text="killed")
-    assert stage.pass_time(TIMEOUT_S - 0.1) == []
-    assert stage.pass_time(0.2) == [Start(0.0, {"A": "b"}, ({"task_id": "t"},))]
-    assert stage.pass_time(100.0) == []
+def test_agent_restarts_a_failed_worker_after_the_guard_times_out(harness: Harness) -> None:
+    harness.register()
+    harness.heartbeat(start(1, environment={"A": "b"}, tasks=({"task_id": "t"},)))
+    harness.worker_event(EventKind.STARTED, pid=1)
+    harness.worker_event(EventKind.FAILED, text="killed")
+    assert harness.advance(TIMEOUT_S - 0.1) == []
+    assert harness.advance(0.2) == [StartWorker(0.0, {"A": "b"}, ({"task_id": "t"},))]
+    assert harness.advance(100.0) == []
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-def test_agent_restarts_the_worker_if_the_guard_dies_during_a_recovery(stage: Stage, recovers: bool) -> None:
-    stage.register(recovers=recovers)
-    (asked,) = stage.beat(stop(1, StopReason.RECOVERY))
-    assert isinstance(asked, Stop)
-    assert stage.pass_time(TIMEOUT_S + 1) == [OWN_START]
+def test_agent_restarts_the_worker_if_the_guard_dies_during_a_recovery(
+    harness: Harness, recovers: bool
+) -> None:
+    harness.register(recovers=recovers)
+    (asked,) = harness.heartbeat(stop(1, StopReason.RECOVERY))
+    assert isinstance(asked, StopWorker)
+    assert harness.advance(TIMEOUT_S + 1) == [LOCAL_START]
 
 
-def test_worker_stays_down_if_the_connected_guard_does_not_restart_it(stage: Stage) -> None:
-    stage.register()
-    stage.happens(EventKind.FAILED, text="killed")
+def test_worker_stays_down_if_the_connected_guard_does_not_restart_it(harness: Harness) -> None:
+    harness.register()
+    harness.worker_event(EventKind.FAILED, text="killed")
     for _ in range(int(GUARD_DECIDES_S)):
-        assert stage.pass_time(1.0) == []
-        assert stage.beat() == []
-    assert stage.pass_time(10 * TIMEOUT_S) == []
+        assert harness.advance(1.0) == []
+        assert harness.heartbeat() == []
+    assert harness.advance(10 * TIMEOUT_S) == []
 
 
-@pytest.mark.parametrize("guard", ["none", "recovers nobody", "silent"])
-def test_agent_restarts_the_worker_if_no_guard_recovers_it(stage: Stage, guard: str) -> None:
+@pytest.mark.parametrize("guard", ["none", "recovery disabled", "silent"])
+def test_agent_restarts_the_worker_if_no_guard_recovers_it(harness: Harness, guard: str) -> None:
     if guard != "none":
-        stage.register(recovers=guard == "silent")
+        harness.register(recovers=guard == "silent")
     if guard == "silent":
-        stage.pass_time(TIMEOUT_S)
-    assert stage.happens(EventKind.FAILED, text="killed") == [OWN_START]
-    assert stage.happens(EventKind.FAILED, text="killed") == [Start(1.0, {}, ())]
-    stop_it, again = stage.happens(EventKind.FAILED, text="no heartbeat", hung=True)
-    assert stop_it == Stop(StopReason.WATCHDOG, "no heartbeat")
-    assert again == Start(2.0, {}, ())
+        harness.advance(TIMEOUT_S)
+    assert harness.worker_event(EventKind.FAILED, text="killed") == [LOCAL_START]
+    assert harness.worker_event(EventKind.FAILED, text="killed") == [StartWorker(1.0, {}, ())]
+    stop_it, again = harness.worker_event(EventKind.FAILED, text="no heartbeat", hung=True)
+    assert stop_it == StopWorker(StopReason.WATCHDOG, "no heartbeat")
+    assert again == StartWorker(2.0, {}, ())
 
 
 def test_restart_limit_survives_an_agent_restart() -> None:
-    stage = Stage(max_restarts=2)
-    assert stage.happens(EventKind.FAILED)
-    stage.begin(stage.saved)
-    assert stage.happens(EventKind.FAILED)
-    assert stage.happens(EventKind.FAILED) == []
+    harness = Harness(max_restarts=2)
+    assert harness.worker_event(EventKind.FAILED)
+    harness.begin(harness.saved)
+    assert harness.worker_event(EventKind.FAILED)
+    assert harness.worker_event(EventKind.FAILED) == []
 
 
-def test_worker_is_not_restarted_after_a_stop_or_during_shutdown(stage: Stage) -> None:
-    stage.register()
-    stage.beat(stop(1))
-    assert stage.happens(EventKind.FAILED, text="killed") == []
-    assert stage.pass_time(10 * TIMEOUT_S) == []
-    other = Stage()
-    other.step(Ending())
-    assert other.happens(EventKind.FAILED, text="killed") == []
+def test_worker_is_not_restarted_after_a_stop_or_during_shutdown(harness: Harness) -> None:
+    harness.register()
+    harness.heartbeat(stop(1))
+    assert harness.worker_event(EventKind.FAILED, text="killed") == []
+    assert harness.advance(10 * TIMEOUT_S) == []
+    other = Harness()
+    other.step(ShuttingDown())
+    assert other.worker_event(EventKind.FAILED, text="killed") == []
 
 
-def test_finished_worker_runs_again_after_a_graceful_agent_restart(stage: Stage) -> None:
+def test_finished_worker_runs_again_after_a_graceful_agent_restart(harness: Harness) -> None:
     clean = ExitReport(kind=ExitKind.CLEAN, code=0)
-    assert stage.happens(EventKind.ENDED, exit=clean) == []
-    assert stage.saved.finished
-    stage.step(Ending())
-    stage.begin(stage.saved)
-    assert stage.step(Begun(lives=False)) == [OWN_START]
+    assert harness.worker_event(EventKind.ENDED, exit=clean) == []
+    assert harness.saved.finished
+    harness.step(ShuttingDown())
+    harness.begin(harness.saved)
+    assert harness.step(LauncherStarted(adopted=False)) == [LOCAL_START]
 
 
 # --- commands ---
 
 
-def test_duplicate_command_is_executed_once(stage: Stage) -> None:
-    stage.register()
-    early = stage.core.heartbeat(RUNNING, 1.0)
+def test_duplicate_command_is_executed_once(harness: Harness) -> None:
+    harness.register()
+    early = harness.core.heartbeat(RUNNING, 1.0)
     assert early is not None
-    assert len(stage.beat(stop(1), start(2))) == 2
-    assert stage.beat(stop(1), start(2)) == []
+    assert len(harness.heartbeat(stop(1), start(2))) == 2
+    assert harness.heartbeat(stop(1), start(2)) == []
     late = HeartbeatAnswer(epoch=1, event_seq=0, commands=(stop(1),))
-    assert stage.step(GuardAnswered(early, late)) == []
-    heartbeat = stage.core.heartbeat(RUNNING, 0.0)
+    assert harness.step(GuardAnswered(early, late)) == []
+    heartbeat = harness.core.heartbeat(RUNNING, 0.0)
     assert heartbeat is not None and heartbeat.received == 2
 
 
-def test_pending_command_is_executed_after_an_agent_crash(stage: Stage) -> None:
-    stage.register()
-    stage.beat(stop(1, StopReason.RECOVERY), start(2))
-    stage.step(CommandDone(1, 1, True))
-    stage.begin(stage.saved)
-    assert stage.step(Begun(lives=False)) == [Start(0.0, {}, (), 1, 2)]
-    stage.register()
-    assert stage.beat(stop(1, StopReason.RECOVERY), start(2)) == []
+def test_pending_command_is_executed_after_an_agent_crash(harness: Harness) -> None:
+    harness.register()
+    harness.heartbeat(stop(1, StopReason.RECOVERY), start(2))
+    harness.step(CommandDone(1, 1, True))
+    harness.begin(harness.saved)
+    assert harness.step(LauncherStarted(adopted=False)) == [StartWorker(0.0, {}, (), 1, 2)]
+    harness.register()
+    assert harness.heartbeat(stop(1, StopReason.RECOVERY), start(2)) == []
 
 
-def test_unconfirmed_result_is_sent_after_an_agent_crash(stage: Stage) -> None:
-    stage.register()
-    stage.beat(start(1))
-    stage.step(CommandDone(1, 1, False, "no such program"))
-    stage.begin(stage.saved)
-    stage.step(Begun(lives=True))
-    stage.register()
-    heartbeat = stage.core.heartbeat(RUNNING, 0.0)
+def test_unconfirmed_result_is_sent_after_an_agent_crash(harness: Harness) -> None:
+    harness.register()
+    harness.heartbeat(start(1))
+    harness.step(CommandDone(1, 1, False, "no such program"))
+    harness.begin(harness.saved)
+    harness.step(LauncherStarted(adopted=True))
+    harness.register()
+    heartbeat = harness.core.heartbeat(RUNNING, 0.0)
     assert heartbeat is not None
     assert heartbeat.results == (CommandResult(number=1, ok=False, error="no such program"),)
-    stage.beat()
-    assert not stage.core.has_news
+    harness.heartbeat()
+    assert not harness.core.has_unconfirmed
 
 
-def test_a_signal_is_never_sent_twice(stage: Stage) -> None:
-    stage.register()
+def test_a_signal_is_never_sent_twice(harness: Harness) -> None:
+    harness.register()
     kill = RemoteCommand(number=1, verb=CommandVerb.SIGNAL, signal=9)
-    assert stage.beat(kill) == [Signal(9, 1, 1)]
-    stage.begin(stage.saved)
-    assert stage.step(Begun(lives=True)) == []
-    assert stage.saved.results == (CommandResult(number=1, ok=False, error=INTERRUPTED),)
+    assert harness.heartbeat(kill) == [SignalWorker(9, 1, 1)]
+    harness.begin(harness.saved)
+    assert harness.step(LauncherStarted(adopted=True)) == []
+    assert harness.saved.results == (CommandResult(number=1, ok=False, error=INTERRUPTED),)
 
 
-def test_new_guard_restarts_the_command_numbering(stage: Stage) -> None:
-    stage.register()
-    stage.beat(start(1), start(2))
-    stage.step(CommandDone(1, 1, True))
-    stage.step(GuardForgot(1))
-    assert stage.core.heartbeat(RUNNING, 0.0) is None
-    stage.register(epoch=2)
-    stage.step(CommandDone(1, 2, True))
-    assert not stage.core.has_news, "answers to commands of a guard that is gone"
-    stage.step(GuardForgot(1))
-    assert stage.core.guard is not None, "a late refusal of the guard before"
-    (done,) = stage.beat(stop(1), epoch=2)
-    assert isinstance(done, Stop)
+def test_new_guard_restarts_the_command_numbering(harness: Harness) -> None:
+    harness.register()
+    harness.heartbeat(start(1), start(2))
+    harness.step(CommandDone(1, 1, True))
+    harness.step(RegistrationLost(1))
+    assert harness.core.heartbeat(RUNNING, 0.0) is None
+    harness.register(epoch=2)
+    harness.step(CommandDone(1, 2, True))
+    assert not harness.core.has_unconfirmed, "results for the previous guard must be dropped"
+    harness.step(RegistrationLost(1))
+    assert harness.core.guard is not None, "a late rejection by the previous guard must be ignored"
+    (done,) = harness.heartbeat(stop(1), epoch=2)
+    assert isinstance(done, StopWorker)
 
 
 # --- events ---
 
 
-def test_events_are_resent_until_acknowledged_and_numbered_across_restarts(stage: Stage) -> None:
-    stage.register()
+def test_events_are_resent_until_acknowledged_and_numbered_across_restarts(harness: Harness) -> None:
+    harness.register()
     for pid in (1, 2, 3):
-        stage.happens(EventKind.STARTED, pid=pid)
-    stage.beat(event_seq=2)
-    assert [event.seq for event in stage.core.events] == [3]
-    stage.beat(event_seq=1)  # An answer that arrives out of order.
-    assert [event.seq for event in stage.core.events] == [3]
-    assert stage.core.next_event == 3
-    stage.begin(stage.saved)
-    assert stage.core.next_event == 4
-    stage.happens(EventKind.STARTED, pid=4)
-    assert stage.core.next_event == 4
+        harness.worker_event(EventKind.STARTED, pid=pid)
+    harness.heartbeat(event_seq=2)
+    assert [event.seq for event in harness.core.events] == [3]
+    harness.heartbeat(event_seq=1)  # An answer that arrives out of order.
+    assert [event.seq for event in harness.core.events] == [3]
+    assert harness.core.next_event == 3
+    harness.begin(harness.saved)
+    assert harness.core.next_event == 4
+    harness.worker_event(EventKind.STARTED, pid=4)
+    assert harness.core.next_event == 4

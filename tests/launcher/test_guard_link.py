@@ -15,7 +15,7 @@ from procguard.process.remote_messages import LogEnd
 
 
 @contextmanager
-def server_that_says(answer: bytes) -> Iterator[ManagerUrl]:
+def server_responding_with(answer: bytes) -> Iterator[ManagerUrl]:
     """Serve one request with ``answer``, then close the connection."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -33,7 +33,7 @@ def server_that_says(answer: bytes) -> Iterator[ManagerUrl]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "kind", "said"),
+    ("answer", "kind", "expected"),
     [
         (b'HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{"en', GuardUnreachable, "cannot reach"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n", GuardUnreachable, "cannot reach"),
@@ -45,11 +45,11 @@ def server_that_says(answer: bytes) -> Iterator[ManagerUrl]:
     ],
 )
 def test_invalid_response_raises_the_matching_error(
-    answer: bytes, kind: type[ProcGuardError], said: str
+    answer: bytes, kind: type[ProcGuardError], expected: str
 ) -> None:
-    with server_that_says(answer) as url:
+    with server_responding_with(answer) as url:
         link = GuardLink(url, None)
-        with pytest.raises(ProcGuardError, match=said) as caught:
+        with pytest.raises(ProcGuardError, match=expected) as caught:
             link.post("/api", b"{}", LogEnd)
         link.close()
     assert type(caught.value) is kind

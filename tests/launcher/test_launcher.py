@@ -14,9 +14,9 @@ from procguard.process.exits import ExitKind, StopReason, WorkerState
 from procguard.process.remote_messages import CommandVerb, EventKind
 from tests.guard.processes import kill, lives, until
 from tests.launcher.conftest import Launch
-from tests.launcher.fake_manager import FakeManager
+from tests.launcher.fake_guard import FakeGuard
 
-COUNTS = f"{sys.executable} -u count.py"
+COUNT_COMMAND = f"{sys.executable} -u count.py"
 """A command that prints consecutively numbered lines."""
 
 
@@ -24,7 +24,7 @@ COUNTS = f"{sys.executable} -u count.py"
 def program(tmp_path: Path) -> None:
     (tmp_path / "count.py").write_text(
         "import itertools, os, time\n"
-        "variables = [os.environ.get(name) for name in ('PROCGUARD_TASKS', 'COLOUR', 'REPLICA_ID')]\n"
+        "variables = [os.environ.get(name) for name in ('PROCGUARD_TASKS', 'COLOR', 'REPLICA_ID')]\n"
         "print('tasks', *variables)\n"
         "for number in itertools.count():\n"
         "    print(f'{os.getpid()} {number:012}')\n"
@@ -32,7 +32,7 @@ def program(tmp_path: Path) -> None:
     )
 
 
-def numbers_without_hole(log: bytes) -> bool:
+def has_consecutive_numbers(log: bytes) -> bool:
     """Return whether the log has numbered lines and each process's lines count up without a gap."""
     expected: dict[bytes, int] = {}
     for line in log.splitlines()[:-1]:
@@ -44,19 +44,19 @@ def numbers_without_hole(log: bytes) -> bool:
     return bool(expected)
 
 
-def test_agent_executes_commands_and_uploads_output(guard: FakeManager, launch: Launch) -> None:
-    launcher = launch(guard, COUNTS, "--env", "COLOUR=blue")
+def test_agent_executes_commands_and_uploads_output(guard: FakeGuard, launch: Launch) -> None:
+    launcher = launch(guard, COUNT_COMMAND, "--env", "COLOR=blue")
     first = guard.event(EventKind.STARTED)
-    until(lambda: b"tasks [] blue None" in guard.logs["stdout"], "interpreter")
+    until(lambda: b"tasks [] blue None" in guard.logs["stdout"], "the worker's first line")
 
     assert guard.command(CommandVerb.STOP, reason=StopReason.RECOVERY).ok
     assert guard.event(EventKind.ENDED).exit.kind is ExitKind.OPERATOR  # type: ignore[union-attr]
     tasks = ({"task_id": "shard-1", "payload": None},)
-    # COLOUR stands in for variables such as PATH and LD_PRELOAD, which a guard must not set.
-    sent = {"REPLICA_ID": "r7", "COLOUR": "red"}
+    # COLOR stands in for variables such as PATH and LD_PRELOAD, which a guard must not set.
+    sent = {"REPLICA_ID": "r7", "COLOR": "red"}
     assert guard.command(CommandVerb.START, tasks=tasks, environment=sent).ok
     second = guard.event(EventKind.STARTED, after=first.seq)
-    until(lambda: b'tasks ["shard-1"] blue r7' in guard.logs["stdout"], "its task")
+    until(lambda: b'tasks ["shard-1"] blue r7' in guard.logs["stdout"], "the worker prints its task")
 
     assert guard.command(CommandVerb.SIGNAL, signal=signal.SIGKILL).ok
     failed = guard.event(EventKind.FAILED)
@@ -69,13 +69,13 @@ def test_agent_executes_commands_and_uploads_output(guard: FakeManager, launch: 
     assert third.pid is not None and not lives(third.pid)
     assert guard.event(EventKind.ENDED, after=third.seq)
     assert guard.heartbeats[-1].worker.state is WorkerState.STOPPED
-    until(lambda: numbers_without_hole(bytes(guard.logs["stdout"])), "its output")
+    until(lambda: has_consecutive_numbers(bytes(guard.logs["stdout"])), "the worker's output")
 
 
 def test_agent_keeps_the_worker_running_while_the_guard_is_unreachable(
-    guard: FakeManager, launch: Launch
+    guard: FakeGuard, launch: Launch
 ) -> None:
-    launch(guard, COUNTS)
+    launch(guard, COUNT_COMMAND)
     started = guard.event(EventKind.STARTED)
     guard.close()
     assert started.pid is not None
@@ -89,78 +89,78 @@ def test_agent_keeps_the_worker_running_while_the_guard_is_unreachable(
     assert guard.heartbeats[-1].worker.pid == again.pid
     until(lambda: guard.logs["stdout"], "output")
     assert guard.command(CommandVerb.STOP).ok
-    until(lambda: numbers_without_hole(bytes(guard.logs["stdout"])), "its output")
+    until(lambda: has_consecutive_numbers(bytes(guard.logs["stdout"])), "the worker's output")
 
 
-def test_restarted_agent_adopts_its_worker(guard: FakeManager, launch: Launch) -> None:
-    launcher = launch(guard, COUNTS)
+def test_restarted_agent_adopts_its_worker(guard: FakeGuard, launch: Launch) -> None:
+    launcher = launch(guard, COUNT_COMMAND)
     started = guard.event(EventKind.STARTED)
     until(lambda: guard.logs["stdout"], "output")
     launcher.kill()
     launcher.wait()
     asked = guard.ask(CommandVerb.STOP)
-    launch(guard, COUNTS)
+    launch(guard, COUNT_COMMAND)
     adopted = guard.event(EventKind.STARTED, after=started.seq)
     assert adopted.adopted and adopted.pid == started.pid
-    assert until(lambda: guard.results.get(asked), "the answer to what was asked meanwhile").ok
+    assert until(lambda: guard.results.get(asked), "the result of the queued stop").ok
     one, other = guard.registrations
     assert one.launcher_id == other.launcher_id
-    until(lambda: numbers_without_hole(bytes(guard.logs["stdout"])), "its output")
+    until(lambda: has_consecutive_numbers(bytes(guard.logs["stdout"])), "the worker's output")
 
 
-def test_second_agent_for_the_same_worker_is_rejected(guard: FakeManager, launch: Launch) -> None:
-    first = launch(guard, COUNTS)
+def test_second_agent_for_the_same_worker_is_rejected(guard: FakeGuard, launch: Launch) -> None:
+    first = launch(guard, COUNT_COMMAND)
     guard.event(EventKind.STARTED)
-    second = launch(guard, COUNTS)
-    _, said = second.communicate(timeout=20)
+    second = launch(guard, COUNT_COMMAND)
+    _, message = second.communicate(timeout=20)
     assert second.returncode == 2
-    assert f"(pid {first.pid})" in said
+    assert f"(pid {first.pid})" in message
 
 
 def test_agent_stops_its_worker_and_exits_if_its_worker_id_is_taken_over(launch: Launch) -> None:
-    guard = FakeManager(timeout_s=0.3)
+    guard = FakeGuard(timeout_s=0.3)
     try:
-        launcher = launch(guard, COUNTS)
+        launcher = launch(guard, COUNT_COMMAND)
         pid = guard.event(EventKind.STARTED).pid
         guard.refusal = 409, "worker_id = 'w0' is in use: its launcher runs on far (pid 7)"
         guard.restart()
-        _, said = launcher.communicate(timeout=30)
+        _, message = launcher.communicate(timeout=30)
     finally:
         guard.close()
     assert launcher.returncode == 2
-    assert "runs elsewhere" in said
+    assert "runs elsewhere" in message
     assert pid is not None and not lives(pid)
 
 
 def test_duplicate_worker_id_or_wrong_token_starts_no_worker(
-    guard: FakeManager, launch: Launch, tmp_path: Path
+    guard: FakeGuard, launch: Launch, tmp_path: Path
 ) -> None:
     guard.refusal = 409, "worker_id = 'w0' is in use: its launcher runs on far (pid 7)"
-    taken = launch(guard, COUNTS)
-    _, said = taken.communicate(timeout=20)
-    assert (taken.returncode, "its launcher runs on far" in said) == (2, True)
+    taken = launch(guard, COUNT_COMMAND)
+    _, message = taken.communicate(timeout=20)
+    assert (taken.returncode, "its launcher runs on far" in message) == (2, True)
     guard.refusal, guard.token = None, "right"
-    wrong = launch(guard, COUNTS, "--token", "wrong")
-    _, said = wrong.communicate(timeout=20)
-    assert (wrong.returncode, "PROCGUARD_TOKEN" in said) == (2, True)
+    wrong = launch(guard, COUNT_COMMAND, "--token", "wrong")
+    _, message = wrong.communicate(timeout=20)
+    assert (wrong.returncode, "PROCGUARD_TOKEN" in message) == (2, True)
     assert not list(tmp_path.glob("logs/w0.log"))
 
 
-def test_finished_worker_is_not_rerun_after_an_agent_crash(guard: FakeManager, launch: Launch) -> None:
+def test_finished_worker_is_not_rerun_after_an_agent_crash(guard: FakeGuard, launch: Launch) -> None:
     launcher = launch(guard, "true")
     ended = guard.event(EventKind.ENDED)
     assert ended.exit is not None and ended.exit.kind is ExitKind.CLEAN
     launcher.kill()
     launcher.wait()
     launch(guard, "true")
-    until(lambda: len(guard.registrations) == 2, "its return")
+    until(lambda: len(guard.registrations) == 2, "the second registration")
     assert guard.command(CommandVerb.START).ok
     assert guard.event(EventKind.ENDED, after=ended.seq)
     assert sum(event.kind is EventKind.STARTED for event in guard.events) == 2
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({}, "Missing option '--command'"),
         ({"COMMAND": "no-such-program"}, "starts with no-such-program, which is not found in PATH"),
@@ -171,7 +171,7 @@ def test_finished_worker_is_not_rerun_after_an_agent_crash(guard: FakeManager, l
     ],
 )
 def test_invalid_options_exit_with_2_and_a_message(
-    tmp_path: Path, options: dict[str, str], said: str
+    tmp_path: Path, options: dict[str, str], message: str
 ) -> None:
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "python3").symlink_to("/bin/true")
@@ -185,5 +185,5 @@ def test_invalid_options_exit_with_2_and_a_message(
         check=False,
     )
     assert (launcher.returncode, launcher.stdout) == (2, "")
-    assert said in launcher.stderr
+    assert message in launcher.stderr
     assert "Traceback" not in launcher.stderr

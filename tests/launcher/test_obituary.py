@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from procguard.launcher import obituary
-from procguard.launcher.obituary import Obituaries, cause_of
+from procguard.launcher.obituary import ExitReporter, cause_of
 from procguard.process.exits import Exit, ExitKind
 from procguard.system import proc
 from procguard.transport.base import Frame
@@ -38,29 +38,29 @@ def test_clean_or_requested_exit_is_reported_as_left(exit_: Exit, cause: Cause) 
 
 def test_exit_report_identifies_the_process() -> None:
     with closing(ZmqLighthouseTransport("127.0.0.1", 0)) as lighthouse:
-        obituaries = Obituaries({"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"})
-        obituaries.started(os.getpid())
-        obituaries.ended(KILLED)
+        exit_reporter = ExitReporter({"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"})
+        exit_reporter.started(os.getpid())
+        exit_reporter.ended(KILLED)
 
-        def heard() -> Frame | None:
+        def receive_frame() -> Frame | None:
             lighthouse.wait(0.1)
             return next((found for found in lighthouse.drain(10) if isinstance(found, Frame)), None)
 
-        frame = until(heard, "the obituary")
+        frame = until(receive_frame, "the exit report")
         stat = proc.read_stat(os.getpid())
         process = Process(
             socket.gethostname(), proc.boot_id(), os.getpid(), stat.start_ticks, proc.pid_namespace()
         )
         assert decode(frame.payload) == Obituary("default", b"", process, cause_of(KILLED))
         lighthouse.send(frame.peer, encode(Ack(KIND_OF[Obituary], b"")))
-        obituaries.close(10.0)
+        exit_reporter.close(10.0)
 
 
 def test_no_exit_report_is_sent_without_a_lighthouse(monkeypatch: pytest.MonkeyPatch) -> None:
-    said: list[object] = []
-    monkeypatch.setattr(obituary, "_report", lambda *what: said.append(what))
-    obituaries = Obituaries({})
-    obituaries.started(os.getpid())
-    obituaries.ended(KILLED)
-    obituaries.close(10.0)
-    assert said == []
+    results: list[object] = []
+    monkeypatch.setattr(obituary, "_report", lambda *what: results.append(what))
+    exit_reporter = ExitReporter({})
+    exit_reporter.started(os.getpid())
+    exit_reporter.ended(KILLED)
+    exit_reporter.close(10.0)
+    assert results == []

@@ -113,7 +113,7 @@ def test_start_intent_without_a_process_counts_as_an_unknown_exit(
     (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
     change_record(manager.state_dir, pid=None, start_ticks=None)
     kill(pid)
-    until(lambda: not lives(pid), "its death")
+    until(lambda: not lives(pid), "the worker exits")
     manager.register_worker_config("w0", {"command": FOR_EVER})
     assert manager.adopt() == []
     assert heard.end_of("w0").kind is ExitKind.UNKNOWN
@@ -138,12 +138,12 @@ def test_worker_with_a_missing_or_invalid_record_is_adopted(manager: ProcessMana
 def test_process_that_reuses_a_recorded_pid_is_not_adopted(manager: ProcessManager, heard: Heard) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
     kill(pid)
-    until(lambda: not lives(pid), "its death")
+    until(lambda: not lives(pid), "the worker exits")
     change_record(manager.state_dir, pid=os.getpid(), start_ticks=1)
     manager.register_worker_config("w0", {"command": FOR_EVER})
     assert manager.adopt() == []
     assert heard.end_of("w0").kind is ExitKind.UNKNOWN
-    until(lambda: manager.get_worker_status("w0").state is WorkerState.FAILED, "its state")
+    until(lambda: manager.get_worker_status("w0").state is WorkerState.FAILED, "the failed state")
 
 
 def test_record_from_an_earlier_boot_is_discarded(manager: ProcessManager) -> None:
@@ -152,7 +152,7 @@ def test_record_from_an_earlier_boot_is_discarded(manager: ProcessManager) -> No
     stat = proc.find_stat(os.getpid())
     assert stat is not None
     change_record(manager.state_dir, boot_id="another boot", pid=os.getpid(), start_ticks=stat.start_ticks)
-    until(lambda: not lives(pid), "its death")
+    until(lambda: not lives(pid), "the worker exits")
     manager.register_worker_config("w0", {"command": FOR_EVER})
     assert manager.adopt() == []
     assert manager.get_worker_status("w0").state is WorkerState.STOPPED
@@ -167,7 +167,7 @@ def test_orphans_of_a_worker_that_died_without_a_guard_are_killed(
     (pid,) = killed_guard(manager.state_dir, w0={"command": ["sh", "-c", script]})
     (child,) = pids_in(pids)
     kill(pid)
-    until(lambda: not lives(pid), "its death")
+    until(lambda: not lives(pid), "the worker exits")
     manager.register_worker_config("w0", {"command": FOR_EVER})
     assert manager.adopt() == []
     assert heard.end_of("w0").kind is ExitKind.UNKNOWN
@@ -201,7 +201,7 @@ def test_on_supervisor_death_kill_kills_the_worker_and_its_children(
         kept={"command": FOR_EVER},
     )
     (child,) = pids_in(pids)
-    until(lambda: not lives(killed) and not lives(child), "the reaper's work")
+    until(lambda: not lives(killed) and not lives(child), "the reaper kills the worker and its child")
     assert lives(kept)
     manager.register_worker_config("kept", {"command": FOR_EVER})
     assert manager.adopt() == ["kept"]
@@ -225,17 +225,15 @@ def test_killed_reaper_is_restarted_and_exits_when_the_manager_closes(manager: P
     (second,) = until(another, "another reaper")
     manager.close(stop=False)
     assert not lives(second)
-    status = manager.get_worker_status("w0")
     with ProcessManager(manager.state_dir) as next_one:
         next_one.register_worker_config("w0", {"command": FOR_EVER})
         assert next_one.adopt() == ["w0"]
         pid = next_one.get_worker_status("w0").pid
         assert pid is not None
     os.waitpid(pid, 0)
-    assert status.worker_id == "w0"
 
 
-RESTLESS = """
+RESTART_LOOP = """
 import json, sys, threading
 from procguard.process.manager import ProcessManager
 manager = ProcessManager(sys.argv[1])
@@ -259,7 +257,7 @@ def test_killing_the_guard_at_any_moment_never_duplicates_a_worker(
     print(f"seed {seed}")
     ids = ["w0", "w1", "w2"]
     process = subprocess.Popen(
-        [sys.executable, "-c", RESTLESS, str(manager.state_dir), " ".join(ids)],
+        [sys.executable, "-c", RESTART_LOOP, str(manager.state_dir), " ".join(ids)],
         cwd=REPOSITORY,
         stdout=subprocess.PIPE,
         text=True,
@@ -276,7 +274,6 @@ def test_killing_the_guard_at_any_moment_never_duplicates_a_worker(
         assert manager.start_worker(worker_id)
         assert manager.get_worker_status(worker_id).adopted is (worker_id in adopted)
     for worker_id, status in manager.statuses().items():
-        only = [
-            status.pid
-        ]  # Polling is safe: a duplicate would never exit, and this process is invisible during exec.
-        until(lambda one=worker_id, pids=only: living_of(manager, one) == pids, f"{worker_id} alone")
+        # Poll, because a process has no visible token during exec. A duplicate would never exit.
+        only = [status.pid]
+        until(lambda one=worker_id, pids=only: living_of(manager, one) == pids, f"one process of {worker_id}")

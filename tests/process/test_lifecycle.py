@@ -37,7 +37,7 @@ OPERATOR = Stop(StopReason.OPERATOR)
 SIGKILLED, SIGTERMED = 9, 15
 
 
-class Play:
+class Harness:
     """A Lifecycle with a virtual clock. ``step`` and ``advance`` return the effects."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Play:
         self.now += seconds
         return self.step(Tick())
 
-    def running(self) -> Play:
+    def running(self) -> Harness:
         self.step(StartRequested(1))
         self.step(Spawned())
         assert self.state is WorkerState.RUNNING
@@ -63,65 +63,65 @@ class Play:
 
 
 def test_worker_that_starts_and_exits_cleanly_is_finished() -> None:
-    stage = Play()
-    assert stage.state is WorkerState.STOPPED
-    assert stage.step(StartRequested(1)) == [Spawn()]
-    assert stage.state is WorkerState.STARTING
-    assert stage.step(Spawned()) == [PublishStarted(), CommandDone(1, True)]
-    assert stage.step(MainProcessExited(0)) == [
+    harness = Harness()
+    assert harness.state is WorkerState.STOPPED
+    assert harness.step(StartRequested(1)) == [Spawn()]
+    assert harness.state is WorkerState.STARTING
+    assert harness.step(Spawned()) == [PublishStarted(), CommandDone(1, True)]
+    assert harness.step(MainProcessExited(0)) == [
         PublishExit(Exit(ExitKind.CLEAN, 0, text="exit code 0")),
         EndOrphans(kill=True),
     ]
-    assert stage.state is WorkerState.FINISHED
-    assert stage.step(OrphansFound(0)) == [CleanUp()]
-    assert stage.lifecycle.next_deadline() == inf
+    assert harness.state is WorkerState.FINISHED
+    assert harness.step(OrphansFound(0)) == [CleanUp()]
+    assert harness.lifecycle.next_deadline() == inf
 
 
 def test_spawn_failure_is_returned_to_the_caller() -> None:
-    stage = Play()
-    stage.step(StartRequested(1))
-    assert stage.step(SpawnFailed("no such file")) == [CommandDone(1, False, "no such file")]
-    assert stage.state is WorkerState.FAILED
+    harness = Harness()
+    harness.step(StartRequested(1))
+    assert harness.step(SpawnFailed("no such file")) == [CommandDone(1, False, "no such file")]
+    assert harness.state is WorkerState.FAILED
 
 
 def test_failed_delayed_start_is_published_as_an_exit() -> None:
-    stage = Play()
-    assert stage.step(StartRequested(1, delay_s=2.0)) == [CommandDone(1, True)]
-    assert stage.state is WorkerState.WAITING
-    assert stage.advance(1.9) == []
-    assert stage.advance(0.2) == [Spawn()]
-    (told,) = stage.step(SpawnFailed("no such file"))
-    assert isinstance(told, PublishExit)
-    assert told.exit.kind is ExitKind.ERROR
+    harness = Harness()
+    assert harness.step(StartRequested(1, delay_s=2.0)) == [CommandDone(1, True)]
+    assert harness.state is WorkerState.WAITING
+    assert harness.advance(1.9) == []
+    assert harness.advance(0.2) == [Spawn()]
+    (published,) = harness.step(SpawnFailed("no such file"))
+    assert isinstance(published, PublishExit)
+    assert published.exit.kind is ExitKind.ERROR
 
 
 def test_starting_a_running_worker_succeeds_immediately() -> None:
-    assert Play().running().step(StartRequested(2)) == [CommandDone(2, True)]
+    assert Harness().running().step(StartRequested(2)) == [CommandDone(2, True)]
 
 
 def test_stopping_a_stopped_worker_succeeds_immediately() -> None:
-    assert Play().step(StopRequested(1, OPERATOR)) == [CommandDone(1, True)]
+    assert Harness().step(StopRequested(1, OPERATOR)) == [CommandDone(1, True)]
 
 
 def test_a_stop_signals_the_main_process_and_waits() -> None:
-    stage = Play().running()
-    assert stage.step(StopRequested(2, OPERATOR)) == [SendStopSignal()]
-    assert stage.state is WorkerState.STOPPING
-    exited, end_orphans = stage.step(MainProcessExited(SIGTERMED))
+    harness = Harness().running()
+    assert harness.step(StopRequested(2, OPERATOR)) == [SendStopSignal()]
+    assert harness.state is WorkerState.STOPPING
+    exited, end_orphans = harness.step(MainProcessExited(SIGTERMED))
     assert isinstance(exited, PublishExit)
     assert exited.exit.kind is ExitKind.OPERATOR
     assert end_orphans == EndOrphans(kill=False)
-    assert stage.state is WorkerState.STOPPING
-    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
-    assert stage.state is WorkerState.STOPPED
+    assert harness.state is WorkerState.STOPPING
+    assert harness.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
+    assert harness.state is WorkerState.STOPPED
 
 
 def test_worker_that_ignores_the_stop_signal_is_killed() -> None:
-    stage = Play().running()
-    stage.step(StopRequested(2, OPERATOR))
-    assert stage.advance(STOP_TIMEOUT_S - 0.1) == []
-    assert stage.advance(0.1) == [KillProcessGroup()]
-    exited, end_orphans = stage.step(MainProcessExited(SIGKILLED))
+    harness = Harness().running()
+    harness.step(StopRequested(2, OPERATOR))
+    assert harness.advance(STOP_TIMEOUT_S - 0.1) == []
+    assert harness.advance(0.1) == [KillProcessGroup()]
+    exited, end_orphans = harness.step(MainProcessExited(SIGKILLED))
     assert end_orphans == EndOrphans(kill=True)
     assert isinstance(exited, PublishExit)
     killed = "stopped by operator: killed because it did not exit within 10 s (stop_timeout)"
@@ -129,203 +129,205 @@ def test_worker_that_ignores_the_stop_signal_is_killed() -> None:
 
 
 def test_hung_worker_is_reported_as_hung_after_sigkill() -> None:
-    stage = Play().running()
-    stage.step(StopRequested(2, Stop(StopReason.WATCHDOG, "no heartbeat for 10 s")))
-    stage.advance(STOP_TIMEOUT_S)
-    stage.step(MainProcessExited(SIGKILLED))
-    last = stage.lifecycle.last_exit
+    harness = Harness().running()
+    harness.step(StopRequested(2, Stop(StopReason.WATCHDOG, "no heartbeat for 10 s")))
+    harness.advance(STOP_TIMEOUT_S)
+    harness.step(MainProcessExited(SIGKILLED))
+    last = harness.lifecycle.last_exit
     assert last is not None
     assert last.text.startswith("hung: no heartbeat for 10 s; killed because it did not exit within 10 s")
 
 
 def test_orphans_share_the_stop_timeout_of_the_worker() -> None:
-    stage = Play().running()
-    stage.step(StopRequested(2, OPERATOR))
-    stage.advance(4.0)
-    stage.step(MainProcessExited(0))
-    assert stage.step(OrphansFound(2)) == []
-    assert stage.advance(STOP_TIMEOUT_S - 4.1) == []
-    assert stage.advance(0.1) == [EndOrphans(kill=True)]
-    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
+    harness = Harness().running()
+    harness.step(StopRequested(2, OPERATOR))
+    harness.advance(4.0)
+    harness.step(MainProcessExited(0))
+    assert harness.step(OrphansFound(2)) == []
+    assert harness.advance(STOP_TIMEOUT_S - 4.1) == []
+    assert harness.advance(0.1) == [EndOrphans(kill=True)]
+    assert harness.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
 
 
 def test_forced_stop_kills_immediately() -> None:
-    stage = Play().running()
-    assert stage.step(StopRequested(2, OPERATOR, force=True)) == [KillProcessGroup()]
+    harness = Harness().running()
+    assert harness.step(StopRequested(2, OPERATOR, force=True)) == [KillProcessGroup()]
 
 
 def test_forced_stop_escalates_a_stop_in_progress() -> None:
-    stage = Play().running()
-    stage.step(StopRequested(2, OPERATOR))
-    assert stage.step(StopRequested(3, OPERATOR, force=True)) == [KillProcessGroup()]
-    stage.step(MainProcessExited(SIGKILLED))
-    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True), CommandDone(3, True)]
+    harness = Harness().running()
+    harness.step(StopRequested(2, OPERATOR))
+    assert harness.step(StopRequested(3, OPERATOR, force=True)) == [KillProcessGroup()]
+    harness.step(MainProcessExited(SIGKILLED))
+    assert harness.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True), CommandDone(3, True)]
 
 
 def test_forced_stop_escalates_even_when_queued_behind_a_start() -> None:
-    stage = Play().running()
-    stage.step(StopRequested(2, OPERATOR))
-    stage.step(StartRequested(3))
-    assert stage.step(StopRequested(4, OPERATOR, force=True)) == [KillProcessGroup()]
-    stage.step(MainProcessExited(SIGKILLED))
-    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True), Spawn()]
-    assert stage.step(Spawned()) == [PublishStarted(), CommandDone(3, True), KillProcessGroup()]
+    harness = Harness().running()
+    harness.step(StopRequested(2, OPERATOR))
+    harness.step(StartRequested(3))
+    assert harness.step(StopRequested(4, OPERATOR, force=True)) == [KillProcessGroup()]
+    harness.step(MainProcessExited(SIGKILLED))
+    assert harness.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True), Spawn()]
+    assert harness.step(Spawned()) == [PublishStarted(), CommandDone(3, True), KillProcessGroup()]
 
 
 def test_forced_stop_kills_orphans_immediately() -> None:
-    stage = Play().running()
-    stage.step(StopRequested(2, OPERATOR))
-    stage.step(MainProcessExited(0))
-    stage.step(OrphansFound(1))
-    assert stage.step(StopRequested(3, OPERATOR, force=True)) == [EndOrphans(kill=True)]
+    harness = Harness().running()
+    harness.step(StopRequested(2, OPERATOR))
+    harness.step(MainProcessExited(0))
+    harness.step(OrphansFound(1))
+    assert harness.step(StopRequested(3, OPERATOR, force=True)) == [EndOrphans(kill=True)]
 
 
 def test_start_after_a_crash_waits_until_orphans_are_killed() -> None:
-    stage = Play().running()
-    assert stage.step(MainProcessExited(SIGKILLED))[1] == EndOrphans(kill=True)
-    assert stage.state is WorkerState.FAILED
-    assert stage.step(OrphansFound(1)) == []
-    assert stage.step(StartRequested(2)) == []
-    assert stage.step(OrphansFound(0)) == [CleanUp(), Spawn()]
+    harness = Harness().running()
+    assert harness.step(MainProcessExited(SIGKILLED))[1] == EndOrphans(kill=True)
+    assert harness.state is WorkerState.FAILED
+    assert harness.step(OrphansFound(1)) == []
+    assert harness.step(StartRequested(2)) == []
+    assert harness.step(OrphansFound(0)) == [CleanUp(), Spawn()]
 
 
 def test_stop_after_a_crash_waits_for_orphans_and_keeps_the_exit_reason() -> None:
-    stage = Play().running()
-    stage.step(MainProcessExited(SIGKILLED))
-    assert stage.step(StopRequested(2, OPERATOR)) == []
-    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
-    assert stage.lifecycle.last_exit == Exit(ExitKind.SIGNAL, signal="SIGKILL", text="killed by SIGKILL")
-    assert stage.state is WorkerState.FAILED
+    harness = Harness().running()
+    harness.step(MainProcessExited(SIGKILLED))
+    assert harness.step(StopRequested(2, OPERATOR)) == []
+    assert harness.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
+    assert harness.lifecycle.last_exit == Exit(ExitKind.SIGNAL, signal="SIGKILL", text="killed by SIGKILL")
+    assert harness.state is WorkerState.FAILED
 
 
 def test_stop_cancels_a_delayed_start() -> None:
-    stage = Play()
-    stage.step(StartRequested(1, delay_s=5.0))
-    assert stage.step(StopRequested(2, OPERATOR)) == [CommandDone(2, True)]
-    assert stage.advance(10.0) == []
-    assert stage.state is WorkerState.STOPPED
+    harness = Harness()
+    harness.step(StartRequested(1, delay_s=5.0))
+    assert harness.step(StopRequested(2, OPERATOR)) == [CommandDone(2, True)]
+    assert harness.advance(10.0) == []
+    assert harness.state is WorkerState.STOPPED
 
 
 def test_immediate_start_replaces_a_delayed_start() -> None:
-    stage = Play()
-    stage.step(StartRequested(1, delay_s=5.0))
-    assert stage.step(StartRequested(2)) == [Spawn()]
-    stage.step(Spawned())
-    assert stage.advance(10.0) == []
+    harness = Harness()
+    harness.step(StartRequested(1, delay_s=5.0))
+    assert harness.step(StartRequested(2)) == [Spawn()]
+    harness.step(Spawned())
+    assert harness.advance(10.0) == []
 
 
 def test_stop_during_a_start_runs_after_the_spawn() -> None:
-    stage = Play()
-    stage.step(StartRequested(1))
-    assert stage.step(StopRequested(2, OPERATOR)) == []
-    assert stage.step(Spawned()) == [PublishStarted(), CommandDone(1, True), SendStopSignal()]
+    harness = Harness()
+    harness.step(StartRequested(1))
+    assert harness.step(StopRequested(2, OPERATOR)) == []
+    assert harness.step(Spawned()) == [PublishStarted(), CommandDone(1, True), SendStopSignal()]
 
 
 def test_unkillable_worker_is_reported_and_not_waited_for() -> None:
-    stage = Play().running()
-    stage.step(StopRequested(2, OPERATOR, force=True))
-    assert stage.advance(KILL_WAIT_S) == [PublishUnkillable(), CommandDone(2, False)]
-    assert stage.state is WorkerState.UNKILLABLE
-    assert stage.lifecycle.last_exit is not None
-    assert stage.lifecycle.last_exit.kind is ExitKind.UNKILLABLE
-    assert stage.step(StartRequested(3)) == [CommandDone(3, False)]
-    assert stage.step(StopRequested(4, OPERATOR)) == [CommandDone(4, False), KillProcessGroup()]
-    assert isinstance(stage.step(MainProcessExited(SIGKILLED))[0], PublishExit)
-    assert stage.step(OrphansFound(0)) == [CleanUp()]
-    assert stage.state is WorkerState.STOPPED
+    harness = Harness().running()
+    harness.step(StopRequested(2, OPERATOR, force=True))
+    assert harness.advance(KILL_WAIT_S) == [PublishUnkillable(), CommandDone(2, False)]
+    assert harness.state is WorkerState.UNKILLABLE
+    assert harness.lifecycle.last_exit is not None
+    assert harness.lifecycle.last_exit.kind is ExitKind.UNKILLABLE
+    assert harness.step(StartRequested(3)) == [CommandDone(3, False)]
+    assert harness.step(StopRequested(4, OPERATOR)) == [CommandDone(4, False), KillProcessGroup()]
+    assert isinstance(harness.step(MainProcessExited(SIGKILLED))[0], PublishExit)
+    assert harness.step(OrphansFound(0)) == [CleanUp()]
+    assert harness.state is WorkerState.STOPPED
 
 
 def test_unkillable_orphan_fails_starts_and_stops() -> None:
-    stage = Play().running()
-    stage.step(MainProcessExited(0))
-    stage.step(OrphansFound(1))
-    stage.step(StartRequested(2))
-    assert stage.advance(KILL_WAIT_S) == [PublishUnkillable(), CommandDone(2, False)]
-    assert stage.step(StopRequested(3, OPERATOR)) == [CommandDone(3, False), EndOrphans(kill=True)]
-    assert stage.step(OrphansFound(0)) == [CleanUp()]
-    assert stage.state is WorkerState.FINISHED
+    harness = Harness().running()
+    harness.step(MainProcessExited(0))
+    harness.step(OrphansFound(1))
+    harness.step(StartRequested(2))
+    assert harness.advance(KILL_WAIT_S) == [PublishUnkillable(), CommandDone(2, False)]
+    assert harness.step(StopRequested(3, OPERATOR)) == [CommandDone(3, False), EndOrphans(kill=True)]
+    assert harness.step(OrphansFound(0)) == [CleanUp()]
+    assert harness.state is WorkerState.FINISHED
 
 
 def test_adopted_process_becomes_running() -> None:
-    stage = Play()
-    assert stage.step(Spawned()) == [PublishStarted()]
-    assert stage.state is WorkerState.RUNNING
+    harness = Harness()
+    assert harness.step(Spawned()) == [PublishStarted()]
+    assert harness.state is WorkerState.RUNNING
 
 
 def test_late_tick_escalates_by_only_one_stage() -> None:
-    stage = Play().running()
-    stage.step(StopRequested(2, OPERATOR))
-    assert stage.advance(3600.0) == [KillProcessGroup()]
-    assert stage.lifecycle.next_deadline() == stage.now + KILL_WAIT_S
+    harness = Harness().running()
+    harness.step(StopRequested(2, OPERATOR))
+    assert harness.advance(3600.0) == [KillProcessGroup()]
+    assert harness.lifecycle.next_deadline() == harness.now + KILL_WAIT_S
 
 
-class World:
+class SimulatedWorker:
     """Simulates a worker process and its orphans, which respond randomly to the lifecycle's effects."""
 
     def __init__(self, seed: int) -> None:
-        self.chance, self.play = random.Random(seed), Play()
-        self.asked = 0
+        self.rng, self.harness = random.Random(seed), Harness()
+        self.commands_sent = 0
         self.answered: set[int] = set()
         self.main_pid = self.spawning = False
         self.orphans = 0
 
     def step(self, event: Event) -> None:
-        self.take(self.play.step(event))
+        self.take(self.harness.step(event))
 
     def take(self, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Spawn):
-                assert not self.main_pid and not self.orphans and not self.spawning, "a second copy"
+                assert not self.main_pid and not self.orphans and not self.spawning, (
+                    "a duplicate process was spawned"
+                )
                 self.spawning = True
             elif isinstance(effect, CommandDone):
                 assert effect.command not in self.answered
                 self.answered.add(effect.command)
 
-    def ask(self) -> None:
-        self.asked += 1
-        if self.chance.random() < 0.6:
-            self.step(StartRequested(self.asked, self.chance.choice([0.0, 0.0, 3.0])))
+    def send_command(self) -> None:
+        self.commands_sent += 1
+        if self.rng.random() < 0.6:
+            self.step(StartRequested(self.commands_sent, self.rng.choice([0.0, 0.0, 3.0])))
         else:
-            self.step(StopRequested(self.asked, OPERATOR, force=self.chance.random() < 0.3))
+            self.step(StopRequested(self.commands_sent, OPERATOR, force=self.rng.random() < 0.3))
 
     def spawn(self) -> None:
-        self.spawning, self.main_pid = False, self.chance.random() < 0.8
+        self.spawning, self.main_pid = False, self.rng.random() < 0.8
         self.step(Spawned() if self.main_pid else SpawnFailed("why"))
 
-    def end_something(self) -> None:
+    def exit_one_process(self) -> None:
         if self.main_pid:
-            self.main_pid, self.orphans = False, self.chance.randint(0, 2)
-            self.step(MainProcessExited(self.chance.choice([0, 9, 256, None])))
-        elif self.play.lifecycle.stage in (Stage.CLEANUP, Stage.UNKILLABLE):
+            self.main_pid, self.orphans = False, self.rng.randint(0, 2)
+            self.step(MainProcessExited(self.rng.choice([0, 9, 256, None])))
+        elif self.harness.lifecycle.stage in (Stage.CLEANUP, Stage.UNKILLABLE):
             self.orphans = max(0, self.orphans - 1)
             self.step(OrphansFound(self.orphans))
 
     def turn(self) -> None:
         if self.spawning:
             self.spawn()
-        choice = self.chance.random()
+        choice = self.rng.random()
         if choice < 0.5:
-            self.ask()
+            self.send_command()
         elif choice < 0.75:
-            self.end_something()
+            self.exit_one_process()
         else:
-            self.take(self.play.advance(self.chance.random() * 8))
+            self.take(self.harness.advance(self.rng.random() * 8))
 
-    def come_to_rest(self) -> None:
+    def settle(self) -> None:
         """Let all pending starts and stops complete."""
-        for _ in range(10 * self.asked + 10):
+        for _ in range(10 * self.commands_sent + 10):
             if self.spawning:
                 self.spawn()
-            elif self.play.lifecycle.stage is not Stage.RUNNING:
-                self.end_something()
-            self.take(self.play.advance(KILL_WAIT_S))
+            elif self.harness.lifecycle.stage is not Stage.RUNNING:
+                self.exit_one_process()
+            self.take(self.harness.advance(KILL_WAIT_S))
 
 
 @pytest.mark.parametrize("seed", range(200))
 def test_random_events_complete_every_command_without_duplicating_the_process(seed: int) -> None:
     print(f"seed {seed}")
-    world = World(seed)
+    worker = SimulatedWorker(seed)
     for _ in range(60):
-        world.turn()
-    world.come_to_rest()
-    assert world.answered == set(range(1, world.asked + 1))
+        worker.turn()
+    worker.settle()
+    assert worker.answered == set(range(1, worker.commands_sent + 1))

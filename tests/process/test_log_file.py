@@ -19,9 +19,10 @@ from procguard.process import log_file, log_position
 from procguard.process.log_file import LogFile
 from procguard.process.log_offsets import LogPart
 from procguard.process.manager import ProcessManager
+from tests.guard.processes import until
 
 ALL = 1 << 30
-CALLS_A_ROTATION = 60
+CALLS_PER_ROTATION = 60
 """Upper bound on the number of system calls in one rotation."""
 
 
@@ -138,11 +139,11 @@ def test_invalid_position_file_is_ignored(path: Path, content: bytes) -> None:
 
 @pytest.mark.parametrize("keep", [True, False])
 @pytest.mark.parametrize("collapse", [True, False])
-@pytest.mark.parametrize("repeated", [True, False], ids=["all lines alike", "each line another"])
+@pytest.mark.parametrize("repeated", [True, False], ids=["repeated content", "distinct lines"])
 def test_log_stays_consistent_if_a_rotation_is_killed_between_any_two_system_calls(
     tmp_path: Path, keep: bool, collapse: bool, repeated: bool
 ) -> None:
-    for calls in range(CALLS_A_ROTATION):
+    for calls in range(CALLS_PER_ROTATION):
         path = tmp_path / f"{calls}.log"
         written = b"x" * 50_000 if repeated else lines(0, 5000)
         append(path, written[:20_000])
@@ -162,15 +163,15 @@ def test_log_stays_consistent_if_a_rotation_is_killed_between_any_two_system_cal
 
 
 turns = st.lists(
-    st.tuples(st.integers(0, 30_000), st.integers(0, 2 * CALLS_A_ROTATION), st.booleans()), max_size=6
+    st.tuples(st.integers(0, 30_000), st.integers(0, 2 * CALLS_PER_ROTATION), st.booleans()), max_size=6
 )
 
 
 @settings(max_examples=40, deadline=None)
 @given(turns)
 def test_repeatedly_killed_rotations_lose_no_output(turns: list[tuple[int, int, bool]]) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "x.log")
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "x.log")
         written = b""
         for size, calls, collapse in turns:
             content = lines(len(written) // 10, size // 10)
@@ -191,8 +192,8 @@ def test_log_copy_has_no_gaps_or_duplicates_after_a_kill_at_any_point(
     turns: list[tuple[int, int, int]],
 ) -> None:
     source = lines(0, 20_000)
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "logs", "x.log")
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "logs", "x.log")
         kept_from = 0
         for shift, size, calls in turns:
             before = LogCopy(path, 4096, 100).end
@@ -219,8 +220,8 @@ def test_unwritable_log_copy_is_reported_once(path: Path, caplog: pytest.LogCapt
     path.parent.joinpath("file").touch()
     copy = LogCopy(path.parent / "file" / "x.log", 4096, 1)
     assert copy.append(0, b"text") == copy.append(0, b"text") == 0
-    (said,) = [record.getMessage() for record in caplog.records]
-    assert "(File exists)" in said or "(Not a directory)" in said
+    (message,) = [record.getMessage() for record in caplog.records]
+    assert "(File exists)" in message or "(Not a directory)" in message
 
 
 def test_output_of_several_runs_is_read_by_offset(manager: ProcessManager) -> None:
@@ -228,10 +229,7 @@ def test_output_of_several_runs_is_read_by_offset(manager: ProcessManager) -> No
     assert manager.read_log("w0", "stdout") == LogPart(0, b"", 0)
     for _ in range(2):
         manager.start_worker("w0")
-        manager.stop_worker("w0")
+        until(lambda: manager.get_worker_status("w0").pid is None, "the worker exits")
     manager.advance_log("w0", "stderr", 100)
     assert manager.read_log("w0", "stderr").end == 100
-    part = manager.read_log("w0", "stdout", 0)
-    # The worker may have been stopped before it printed.
-    assert part.content in (b"hello\n" * 2, b"hello\n", b"")
-    assert manager.read_log("w0", "stdout", 3).offset == min(3, part.end)
+    assert manager.read_log("w0", "stdout", 3) == LogPart(3, b"lo\nhello\n", 12)

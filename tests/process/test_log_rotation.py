@@ -39,8 +39,8 @@ def write(path: Path, content: bytes) -> None:
         file.write(content)
 
 
-def can_collapse(folder: Path) -> bool:
-    path = folder / "probe"
+def can_collapse(directory: Path) -> bool:
+    path = directory / "probe"
     write(path, bytes(8192))
     with path.open("r+b") as file:
         return log_file.collapse_front(file.fileno(), 4096)
@@ -142,8 +142,8 @@ def test_full_disk_drops_backups_and_still_enforces_the_size_limit(
     assert path.stat().st_size <= 4096
     assert not (tmp_path / "x.log.2").exists()
     assert not (tmp_path / "x.log.tmp").exists()
-    (said,) = [record.getMessage() for record in caplog.records]
-    assert "could not be rotated (No space left on device)" in said
+    (message,) = [record.getMessage() for record in caplog.records]
+    assert "could not be rotated (No space left on device)" in message
 
 
 def test_output_is_discarded_if_a_full_disk_prevents_creating_the_log(

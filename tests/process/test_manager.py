@@ -38,7 +38,7 @@ def pid_of(manager: ProcessManager, worker_id: str = "w0") -> int:
     return pid
 
 
-def printed(manager: ProcessManager, text: str, worker_id: str = "w0") -> None:
+def wait_for_output(manager: ProcessManager, text: str, worker_id: str = "w0") -> None:
     until(lambda: text.encode() in manager.tail(worker_id, stream="stdout"), f"{text!r} from {worker_id}")
 
 
@@ -52,9 +52,7 @@ def test_exit_includes_the_termination_message_of_its_own_run(manager: ProcessMa
     assert heard.end_of("w0").text == "exit code 1: ValueError: x"
     manager.register_worker_config("w0", {"command": program})
     manager.start_worker("w0")
-    assert heard.end_of("w0").text == "exit code 1", (
-        "what the run before has written is no reason of this one's"
-    )
+    assert heard.end_of("w0").text == "exit code 1", "the previous run's stderr must be ignored"
 
 
 def test_killed_worker_is_detected_and_restarts_as_a_new_process(
@@ -85,7 +83,7 @@ def test_exit_code_determines_the_worker_state(
     manager.register_worker_config("w0", {"command": command})
     manager.start_worker("w0")
     assert heard.end_of("w0").kind is kind
-    until(lambda: manager.get_worker_status("w0").state is state, "its state")
+    until(lambda: manager.get_worker_status("w0").state is state, "the final state")
     assert manager.get_worker_status("w0").pid is None
 
 
@@ -103,7 +101,7 @@ def test_stop_reason_is_recorded_in_the_exit(manager: ProcessManager, heard: Hea
 def test_worker_that_ignores_sigterm_is_killed(manager: ProcessManager, heard: Heard) -> None:
     manager.register_worker_config("w0", {"command": IGNORES_TERM, "stop_timeout": 0.2})
     manager.start_worker("w0")
-    printed(manager, "deaf")
+    wait_for_output(manager, "deaf")
     pid = pid_of(manager)
     assert manager.stop_worker("w0")
     assert not lives(pid)
@@ -114,7 +112,7 @@ def test_worker_that_ignores_sigterm_is_killed(manager: ProcessManager, heard: H
 def test_forced_stop_does_not_wait_for_stop_timeout(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": IGNORES_TERM, "stop_timeout": 1000})
     manager.start_worker("w0")
-    printed(manager, "deaf")
+    wait_for_output(manager, "deaf")
     waiting = threading.Thread(target=manager.stop_worker, args=("w0",))
     waiting.start()
     until(lambda: manager.get_worker_status("w0").state is WorkerState.STOPPING, "the first stop")
@@ -192,12 +190,12 @@ def test_concurrent_starts_and_stops_never_duplicate_a_worker(manager: ProcessMa
             seen.append((event.pid, living_of(manager, "w0")))
 
     def ask(number: int) -> None:
-        chance = random.Random(seed * 100 + number)
+        rng = random.Random(seed * 100 + number)
         for _ in range(8):
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 assert manager.start_worker("w0")
             else:
-                assert manager.stop_worker("w0", force=chance.random() < 0.5)
+                assert manager.stop_worker("w0", force=rng.random() < 0.5)
 
     manager.subscribe(look)
     threads = [threading.Thread(target=ask, args=(number,)) for number in range(4)]
@@ -216,9 +214,9 @@ def test_worker_that_survives_sigkill_is_reported_and_not_waited_for(
 ) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER})
     manager.start_worker("w0")
-    with monkeypatch.context() as hard:  # Simulates an uninterruptible system call.
-        hard.setattr(lifecycle, "KILL_WAIT_S", 0.05)
-        hard.setattr(MainProcess, "kill_group", lambda child: None)
+    with monkeypatch.context() as patch:  # Simulates an uninterruptible system call.
+        patch.setattr(lifecycle, "KILL_WAIT_S", 0.05)
+        patch.setattr(MainProcess, "kill_group", lambda child: None)
         assert not manager.stop_worker("w0", force=True)
         assert not manager.start_worker("w0")
     status = manager.get_worker_status("w0")
@@ -300,10 +298,10 @@ def test_descendant_that_holds_stdout_open_does_not_delay_the_exit_event(
 
 
 ESCAPES = {
-    "its own group": "set -m; sleep 1000 & echo $! >> {pids}",
-    "a session of its own": "setsid sleep 1000 & echo $! >> {pids}",
-    "twice removed": "setsid sh -c 'sleep 1000 & echo $! >> {pids}'",
-    "without its environment": "env -i sleep 1000 & echo $! >> {pids}",
+    "new process group": "set -m; sleep 1000 & echo $! >> {pids}",
+    "new session": "setsid sleep 1000 & echo $! >> {pids}",
+    "double fork": "setsid sh -c 'sleep 1000 & echo $! >> {pids}'",
+    "cleared environment": "env -i sleep 1000 & echo $! >> {pids}",
 }
 
 
@@ -315,7 +313,7 @@ def test_escaped_descendants_are_killed(
     script = ESCAPES[escape].format(pids=pids) + "; echo ready; sleep 1000"
     manager.register_worker_config("w0", {"command": ["sh", "-c", script]})
     manager.start_worker("w0")
-    printed(manager, "ready")
+    wait_for_output(manager, "ready")
     (child,) = pids_in(pids)
     os.kill(pid_of(manager), signal.SIGKILL)
     heard.end_of("w0")
@@ -328,21 +326,21 @@ def test_listener_outlives_its_trainer_and_close_waits_for_it(
     manager: ProcessManager, heard: Heard, tmp_path: Path, caplog: pytest.LogCaptureFixture, crash: bool
 ) -> None:
     caplog.set_level("INFO")
-    told = tmp_path / "told"
-    listener = f"echo ready; while kill -0 $0; do sleep 0.01; done; sleep 0.3; echo dead > {told}"
+    marker = tmp_path / "marker"
+    listener = f"echo ready; while kill -0 $0; do sleep 0.01; done; sleep 0.3; echo dead > {marker}"
     environment = f"PROCGUARD_START=$PROCGUARD_START:{LISTENER}"
     script = f"{environment} setsid sh -c '{listener}' $$ & exec sleep 1000"
     manager.register_worker_config("w0", {"command": ["sh", "-c", script]})
     manager.start_worker("w0")
-    printed(manager, "ready")
+    wait_for_output(manager, "ready")
     if crash:
         os.kill(pid_of(manager), signal.SIGKILL)
         heard.end_of("w0")
         assert manager.start_worker("w0")
-        assert not told.exists(), "nobody waits for it"
-        printed(manager, "ready")
+        assert not marker.exists(), "a restart must not wait for the listener"
+        wait_for_output(manager, "ready")
     manager.close()
-    assert told.exists(), "but when the guard ends, which may be a container's first process"
+    assert marker.exists(), "close must wait for the listener, because the guard may be a container's PID 1"
     assert "behind" not in caplog.text
 
 
@@ -363,7 +361,7 @@ def test_child_of_a_shell_wrapper_gets_the_stop_signal_and_time_to_exit(
     script = f'sh -c "{program}"; true'
     manager.register_worker_config("w0", {"command": ["sh", "-c", script]})
     manager.start_worker("w0")
-    printed(manager, "ready")
+    wait_for_output(manager, "ready")
     assert manager.stop_worker("w0")
     assert b"saved" in manager.tail("w0", stream="stdout")
 
@@ -486,7 +484,7 @@ def test_tail_returns_only_the_latest_run(manager: ProcessManager, heard: Heard)
 
 
 @pytest.mark.parametrize(
-    ("config", "said"),
+    ("config", "message"),
     [
         ({"command": "no-such-program"}, "w0: command: 'no-such-program': not found in PATH="),
         ({"command": "./no-such-program"}, "w0: command: './no-such-program': no such file"),
@@ -501,7 +499,7 @@ def test_tail_returns_only_the_latest_run(manager: ProcessManager, heard: Heard)
     ],
 )
 def test_failed_start_reports_its_cause(
-    manager: ProcessManager, heard: Heard, tmp_path: Path, config: dict[str, Any], said: str
+    manager: ProcessManager, heard: Heard, tmp_path: Path, config: dict[str, Any], message: str
 ) -> None:
     (tmp_path / "plain").write_text("#!/bin/sh\n")
     for name, content in [("no_interpreter", "#!/no/such/thing\n"), ("nothing", "")]:
@@ -511,7 +509,7 @@ def test_failed_start_reports_its_cause(
         key: value.format(tmp=tmp_path) if isinstance(value, str) else value for key, value in config.items()
     }
     manager.register_worker_config("w0", here)
-    with pytest.raises(UsageError, match=said):
+    with pytest.raises(UsageError, match=message):
         manager.start_worker("w0")
     assert manager.get_worker_status("w0").state is WorkerState.FAILED
     assert not list((tmp_path / "state/processes").iterdir())
@@ -537,7 +535,7 @@ def test_missing_interpreter_is_reported_wherever_the_script_is_found(
 
 
 @pytest.mark.parametrize(
-    ("config", "said"),
+    ("config", "message"),
     [
         ({}, "w0: command is missing"),
         ({"command": ["true", "a\0b"]}, "NUL"),
@@ -548,9 +546,9 @@ def test_missing_interpreter_is_reported_wherever_the_script_is_found(
     ],
 )
 def test_invalid_configuration_is_rejected(
-    manager: ProcessManager, config: dict[str, Any], said: str
+    manager: ProcessManager, config: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(UsageError, match=said):
+    with pytest.raises(UsageError, match=message):
         manager.register_worker_config("w0", config)
     assert manager.statuses() == {}
 
@@ -572,21 +570,21 @@ def test_running_worker_cannot_be_unregistered(manager: ProcessManager) -> None:
 
 
 def test_blocking_call_from_a_subscriber_raises(manager: ProcessManager, heard: Heard) -> None:
-    said: list[str] = []
+    message: list[str] = []
 
-    def too_bold(event: WorkerEvent) -> None:
+    def stop_from_callback(event: WorkerEvent) -> None:
         try:
             manager.stop_worker("w0")
         except UsageError as error:
-            said.append(str(error))
+            message.append(str(error))
             raise
 
-    manager.subscribe(too_bold)
+    manager.subscribe(stop_from_callback)
     manager.register_worker_config("w0", {"command": "true"})
     manager.start_worker("w0")
     heard.end_of("w0")
-    until(lambda: said, "the subscriber's error")
-    assert "another thread" in said[0]
+    until(lambda: message, "the subscriber's error")
+    assert "another thread" in message[0]
 
 
 def test_unusable_state_directory_is_rejected(tmp_path: Path) -> None:
@@ -598,16 +596,16 @@ def test_unusable_state_directory_is_rejected(tmp_path: Path) -> None:
 # --- close ---
 
 
-def test_close_stops_all_workers_and_is_idempotent(tmp_path: Path) -> None:
+def test_close_stops_all_workers_and_is_idempotent() -> None:
     manager = ProcessManager()
-    folder = manager.state_dir
+    directory = manager.state_dir
     manager.register_worker_config("w0", {"command": FOR_EVER})
     manager.start_worker("w0")
     pid = pid_of(manager)
     manager.close()
     manager.close()
     assert not lives(pid)
-    assert not folder.exists()
+    assert not directory.exists()
     with pytest.raises(UsageError, match="closed"):
         manager.start_worker("w0")
 

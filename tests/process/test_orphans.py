@@ -29,7 +29,7 @@ def finder() -> Iterator[OrphanFinder]:
     running.close()
 
 
-def found_of(pid: int) -> ProcessId:
+def process_id(pid: int) -> ProcessId:
     stat = proc.find_stat(pid)
     assert stat is not None
     return ProcessId(pid, stat.start_ticks)
@@ -51,12 +51,12 @@ def test_tokens_of_raises_when_out_of_descriptors() -> None:
 def test_process_is_found_by_one_of_several_nested_tokens(finder: OrphanFinder, adopted: bool) -> None:
     search = [OrphanSearch(KEY, pid=-1, start_ticks=0, adopted=adopted)]
     with (
-        process(FOR_EVER, f"above:{TOKEN}:below") as ours,
+        process(FOR_EVER, f"above:{TOKEN}:below") as matching,
         process(FOR_EVER, "f" * 32),
         process(FOR_EVER),
     ):
-        assert finder.find(search, excluded=[]) == {KEY: [found_of(ours.pid)]}
-        assert finder.find(search, excluded=[ours.pid]) == {KEY: []}
+        assert finder.find(search, excluded=[]) == {KEY: [process_id(matching.pid)]}
+        assert finder.find(search, excluded=[matching.pid]) == {KEY: []}
 
 
 @pytest.mark.parametrize("adopted", [False, True])
@@ -67,7 +67,7 @@ def test_process_without_a_token_is_found_by_session_or_parent(
     script = f"env -i sleep 1000 & echo $! >> {pids}; setsid env -i sleep 1000 & echo $! >> {pids}; wait"
     with ExitStack() as kill_later, process(["sh", "-c", script], TOKEN) as main:
         children = pids_in(pids, 2)
-        search = OrphanSearch(KEY, main.pid, found_of(main.pid).start_ticks, adopted)
+        search = OrphanSearch(KEY, main.pid, process_id(main.pid).start_ticks, adopted)
         for child in children:  # Without a token, the fixture's cleanup cannot find them.
             kill_later.callback(kill, child)
         for child in children:  # Wait until setsid and env have exec'd sleep.
@@ -107,7 +107,7 @@ def test_find_by_token_returns_the_oldest_process_first(tmp_path: Path) -> None:
         (child,) = pids_in(pids)
         carriers = find_by_token({KEY})[KEY]
         try:
-            assert carriers == [(TOKEN, found_of(main.pid)), (TOKEN, found_of(child))]
+            assert carriers == [(TOKEN, process_id(main.pid)), (TOKEN, process_id(child))]
         finally:
             kill(child)
 
@@ -115,7 +115,7 @@ def test_find_by_token_returns_the_oldest_process_first(tmp_path: Path) -> None:
 def test_zombies_of_the_host_program_are_not_reaped(finder: OrphanFinder) -> None:
     for own_session in (False, True):
         child = subprocess.Popen(["sh", "-c", "exit 7"], start_new_session=own_session)
-        until(lambda pid=child.pid: not lives(pid), "its end")  # type: ignore[misc]
+        until(lambda pid=child.pid: not lives(pid), "the child exits")  # type: ignore[misc]
         finder.reap([])
         finder.find([OrphanSearch(KEY, -1, 0)], [])
         assert child.wait(5) == 7
@@ -145,5 +145,5 @@ def test_closing_one_finder_keeps_the_process_a_subreaper() -> None:
     first = OrphanFinder()
     second = OrphanFinder()
     second.close()
-    assert OrphanFinder().subreaper
+    assert orphans._is_subreaper()
     first.close()

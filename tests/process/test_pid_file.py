@@ -29,7 +29,7 @@ def test_pid_file_of_another_process_is_kept(tmp_path: Path) -> None:
 
 
 def test_withdraw_removes_the_temporary_file_and_keeps_the_old_pid_file(tmp_path: Path) -> None:
-    (tmp_path / "pid").write_text("of somebody\n")
+    (tmp_path / "pid").write_text("1234\n")
     file = PidFile("w0", tmp_path / "pid")
     file.prepare()
     file.withdraw()

@@ -22,7 +22,7 @@ TIMEOUT_S = 20.0
 
 
 @contextmanager
-def keep(guard: int, ticks: int) -> Iterator[subprocess.Popen[bytes]]:
+def running_reaper(guard: int, ticks: int) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-I", "-S", str(PROGRAM), str(guard), str(ticks)]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as running:
         try:
@@ -46,7 +46,7 @@ def test_reaper_and_guard_agree_on_constants_and_start_ticks() -> None:
 
 
 def test_reaper_kills_workers_if_the_guard_is_already_dead() -> None:
-    with process(FOR_EVER, TOKEN) as worker, keep(os.getpid(), 1) as late:
+    with process(FOR_EVER, TOKEN) as worker, running_reaper(os.getpid(), 1) as late:
         assert late.stdin is not None
         late.stdin.write(f"{TOKEN}\n".encode())
         late.stdin.close()
@@ -72,13 +72,13 @@ def test_reaper_works_without_pythons_pidfd_functions() -> None:
 
 def test_reaper_spares_replaced_tokens_and_kills_nothing_after_quit() -> None:
     with process(FOR_EVER, TOKEN) as old, process(FOR_EVER) as guard:
-        with keep(guard.pid, ticks_of(guard.pid)) as first:
+        with running_reaper(guard.pid, ticks_of(guard.pid)) as first:
             assert first.stdin is not None
             first.stdin.write(f"{TOKEN}\n{NEWER}\n".encode())
             first.stdin.close()  # EOF alone does not trigger the reaper.
             guard.kill()
             assert first.wait(TIMEOUT_S) == 0
-        with keep(os.getpid(), ticks_of(os.getpid())) as second:
+        with running_reaper(os.getpid(), ticks_of(os.getpid())) as second:
             assert second.stdin is not None
             second.stdin.write(f"{TOKEN}\n{reaper.QUIT}\n".encode())
             second.stdin.flush()
@@ -88,7 +88,7 @@ def test_reaper_spares_replaced_tokens_and_kills_nothing_after_quit() -> None:
 
 def test_reaper_ignores_sigterm() -> None:
     with process(FOR_EVER, TOKEN) as worker, process(FOR_EVER) as guard:
-        with keep(guard.pid, ticks_of(guard.pid)) as running:
+        with running_reaper(guard.pid, ticks_of(guard.pid)) as running:
             assert running.stdin is not None
 
             def ignores() -> bool:
@@ -96,7 +96,7 @@ def test_reaper_ignores_sigterm() -> None:
                     line = next(line for line in status if line.startswith("SigIgn"))
                 return bool(int(line.split()[1], 16) & 1 << 14)  # SIGTERM
 
-            until(ignores, "its start")
+            until(ignores, "the reaper ignores SIGTERM")
             running.terminate()
             running.stdin.write(f"{TOKEN}\n".encode())
             running.stdin.flush()

@@ -21,31 +21,41 @@ def delays(policy: RestartPolicy, *failures_after_s: float, chance: float = 0.0)
     restarts, now, found = RestartHistory(), 0.0, []
     for uptime_s in failures_after_s:
         now += uptime_s
-        verdict = decide_restart(restarts, policy, now, chance)
-        restarts = verdict.restarts
-        found.append(verdict.delay_s)
+        decision = decide_restart(restarts, policy, now, chance)
+        restarts = decision.restarts
+        found.append(decision.delay_s)
         now += found[-1] or 0.0
     return found
 
 
-AT_ONCE = (1.0,) * 8
+SHORT_UPTIMES = (1.0,) * 8
 
 
 @pytest.mark.parametrize(
     ("policy", "uptimes", "expected"),
     [
-        pytest.param(RestartPolicy(), AT_ONCE, [0, 1, 2, 4, 8, None, None, None], id="doubles, then no more"),
         pytest.param(
-            RestartPolicy(100, 1e4), AT_ONCE, [0, 1, 2, 4, 8, 16, 32, 60], id="up to the greatest delay"
-        ),
-        pytest.param(RestartPolicy(0), (1.0,), [None], id="none at all"),
-        pytest.param(RestartPolicy(3, delay_s=0.0), AT_ONCE[:4], [0, 0, 0, None], id="without a delay"),
-        pytest.param(RestartPolicy(2, 10.0), (1, 1, 10, 1, 1), [0, 1, 0, 1, None], id="stable in between"),
-        pytest.param(
-            RestartPolicy(2, 10.0), (1, 1, 9, 9), [0, 1, 2, 4], id="slow enough for the window, not stable"
+            RestartPolicy(),
+            SHORT_UPTIMES,
+            [0, 1, 2, 4, 8, None, None, None],
+            id="doubles until the restart limit",
         ),
         pytest.param(
-            RestartPolicy(99, 10.0, 50.0, 50.0), (1, 1, 1), [0, 50, 50], id="a delay is no stability"
+            RestartPolicy(100, 1e4),
+            SHORT_UPTIMES,
+            [0, 1, 2, 4, 8, 16, 32, 60],
+            id="capped at the maximum delay",
+        ),
+        pytest.param(RestartPolicy(0), (1.0,), [None], id="restarts disabled"),
+        pytest.param(RestartPolicy(3, delay_s=0.0), SHORT_UPTIMES[:4], [0, 0, 0, None], id="without a delay"),
+        pytest.param(
+            RestartPolicy(2, 10.0), (1, 1, 10, 1, 1), [0, 1, 0, 1, None], id="a stable run resets the backoff"
+        ),
+        pytest.param(
+            RestartPolicy(2, 10.0), (1, 1, 9, 9), [0, 1, 2, 4], id="backs off below the restart limit"
+        ),
+        pytest.param(
+            RestartPolicy(99, 10.0, 50.0, 50.0), (1, 1, 1), [0, 50, 50], id="a delay does not count as uptime"
         ),
     ],
 )
@@ -80,11 +90,11 @@ def test_restarts_within_any_window_never_exceed_max_restarts(
     restarts, now, started = RestartHistory(), 0.0, []
     for uptime_s in uptimes:
         now += uptime_s
-        verdict = decide_restart(restarts, policy, now, chance)
-        restarts = verdict.restarts
-        if verdict.delay_s is not None:
-            assert 0.0 <= verdict.delay_s <= policy.delay_max_s
-            now += verdict.delay_s
+        decision = decide_restart(restarts, policy, now, chance)
+        restarts = decision.restarts
+        if decision.delay_s is not None:
+            assert 0.0 <= decision.delay_s <= policy.delay_max_s
+            now += decision.delay_s
             started.append(now)
     for last in started:
         assert sum(last - window_s < at <= last for at in started) <= max_restarts

@@ -6,15 +6,15 @@ from procguard.process.stop_signals import Terminal
 
 
 def test_sighup_is_a_hangup_only_if_the_terminal_has_just_disappeared() -> None:
-    there = True
-    terminal = Terminal(lambda: there)
-    assert not terminal.hung_up, "somebody else has sent it"
-    there = False
+    is_present = True
+    terminal = Terminal(lambda: is_present)
+    assert not terminal.hung_up, "the terminal is still present"
+    is_present = False
     assert terminal.hung_up
     terminal.look()
-    assert terminal.hung_up, "the look came between the end and its signal"
+    assert terminal.hung_up, "one check may happen between the hangup and its SIGHUP"
     terminal.look()
-    assert not terminal.hung_up, "it has been gone for long, and nobody said so then"
+    assert not terminal.hung_up, "the terminal disappeared long before this SIGHUP"
 
 
 def test_sighup_is_not_a_hangup_without_a_terminal() -> None:

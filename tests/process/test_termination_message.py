@@ -92,9 +92,9 @@ def test_nccl_errors_are_extracted() -> None:
 
 def test_long_message_is_truncated() -> None:
     traceback = b'Traceback (most recent call last):\n  File "train.py"\nValueError: ' + b"long " * 1000
-    words = termination_message(traceback)
-    assert len(words) <= LENGTH_MAX
-    assert words.endswith("…")
+    message = termination_message(traceback)
+    assert len(message) <= LENGTH_MAX
+    assert message.endswith("…")
 
 
 LINES = st.sampled_from(
@@ -115,6 +115,6 @@ LINES = st.sampled_from(
 
 @given(st.lists(LINES | st.binary(max_size=20), max_size=12))
 def test_any_input_yields_one_printable_line(lines: list[bytes]) -> None:
-    words = termination_message(b"\n".join(lines))
-    assert words.isprintable()
-    assert len(words) <= LENGTH_MAX
+    message = termination_message(b"\n".join(lines))
+    assert message.isprintable()
+    assert len(message) <= LENGTH_MAX

@@ -25,7 +25,7 @@ def loop() -> Iterator[EventLoop]:
     running.close()
 
 
-def on(loop: EventLoop, call: object = None) -> None:
+def run_on_loop(loop: EventLoop, call: object = None) -> None:
     """Run ``call`` on the loop's thread and wait for it to finish."""
 
     def run(future: Future[bool]) -> None:
@@ -40,19 +40,19 @@ def test_ready_descriptors_are_handled_before_queued_calls(loop: EventLoop) -> N
     read, write = os.pipe()
 
     def happened() -> None:
-        order.append("happened")
+        order.append("readable")
         loop.remove_reader(read)
 
     def both() -> None:
         loop.add_reader(read, happened)
         os.write(write, b"x")
-        loop.call_soon(lambda: order.append("asked"))
+        loop.call_soon(lambda: order.append("queued"))
         loop.call_at("due", 0.0, lambda: order.append("due"))
 
     loop.call_soon(both)
     until(lambda: len(order) == 3, "all three")
     # The deadline fires in the turn that set it. In the next turn, the descriptor precedes the call.
-    assert order == ["due", "happened", "asked"]
+    assert order == ["due", "readable", "queued"]
     os.close(read)
     os.close(write)
 
@@ -80,7 +80,7 @@ def test_an_exception_in_a_call_is_logged_and_the_loop_continues(
 
     with caplog.at_level(logging.ERROR), pytest.raises(RuntimeError, match="a bug"):
         loop.submit(fail).result(TURN_TIMEOUT_S)
-    on(loop)
+    run_on_loop(loop)
     assert "please report" in caplog.text
 
 
@@ -98,7 +98,7 @@ def test_calls_queued_before_close_still_run() -> None:
 
 def test_is_current_thread_is_true_only_on_the_loop_thread(loop: EventLoop) -> None:
     seen: list[bool] = []
-    on(loop, lambda: seen.append(loop.is_current_thread))
+    run_on_loop(loop, lambda: seen.append(loop.is_current_thread))
     assert seen == [True]
     assert not loop.is_current_thread
 

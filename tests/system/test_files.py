@@ -73,12 +73,12 @@ def test_a_symlinked_lock_is_rejected_and_its_target_is_untouched(tmp_path: Path
 
 
 def test_a_directory_lock_blocks_until_release_or_timeout(tmp_path: Path) -> None:
-    inside, go_on = threading.Event(), threading.Event()
+    inside, release = threading.Event(), threading.Event()
 
     def hold() -> None:
         with locked_folder(tmp_path):
             inside.set()
-            assert go_on.wait(DEADLINE_S)
+            assert release.wait(DEADLINE_S)
 
     holder = threading.Thread(target=hold)
     holder.start()
@@ -86,9 +86,9 @@ def test_a_directory_lock_blocks_until_release_or_timeout(tmp_path: Path) -> Non
     began_at = time.monotonic()
     with locked_folder(tmp_path, timeout_s=0.05):
         assert time.monotonic() - began_at >= 0.05
-    go_on.set()
+    release.set()
     with locked_folder(tmp_path):
-        assert go_on.is_set()
+        assert release.is_set()
     holder.join()
 
 

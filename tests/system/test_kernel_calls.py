@@ -12,9 +12,9 @@ import pytest
 from procguard.system.kernel_calls import P_PIDFD, memfd_create, pidfd_open, pidfd_send_signal
 
 
-@pytest.fixture(params=["a Python that has them", "a Python that has none"], autouse=True)
+@pytest.fixture(params=["os module", "libc fallback"], autouse=True)
 def build(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    if request.param == "a Python that has none":
+    if request.param == "libc fallback":
         monkeypatch.delattr(os, "memfd_create", raising=False)
         monkeypatch.delattr(os, "pidfd_open", raising=False)
         monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)

@@ -88,9 +88,9 @@ def test_a_traceback_follows_its_line(pipe: Pipe) -> None:
 def test_newlines_and_control_characters_in_a_message_are_escaped(pipe: Pipe) -> None:
     writer = LineWriter(pipe.writing)
     writer.setFormatter(TextLines())
-    said = {"levelname": "INFO", "msg": "Replica %s joined", "args": ("a\n\x1b[2J\ud800é",)}
+    fields = {"levelname": "INFO", "msg": "Replica %s joined", "args": ("a\n\x1b[2J\ud800é",)}
     # Bypass the loggers, because pytest's report cannot encode this name.
-    writer.handle(logging.makeLogRecord(said))
+    writer.handle(logging.makeLogRecord(fields))
     writer.close()
     (line,) = pipe.text().splitlines()
     assert line.endswith(r"Replica a\n\x1b[2J\ud800é joined")
@@ -112,8 +112,8 @@ def test_a_blocked_log_drops_lines_and_reports_how_many(pipe: Pipe, monkeypatch:
 
     for _ in range(100):
         writer.handle(line)
-    with monkeypatch.context() as impatient:
-        impatient.setattr(log_lines, "LAST_LINES_S", 0.01)
+    with monkeypatch.context() as patch:
+        patch.setattr(log_lines, "LAST_LINES_S", 0.01)
         writer.close()
     pipe.end_reading()
     writer.close()
@@ -123,7 +123,7 @@ def test_a_blocked_log_drops_lines_and_reports_how_many(pipe: Pipe, monkeypatch:
 def test_logging_to_a_closed_pipe_does_not_raise(pipe: Pipe) -> None:
     pipe.end_reading()
     with written_log("text", "info", pipe.writing):
-        LOGGER.info("nobody hears this")
+        LOGGER.info("discarded")
     os.close(pipe.writing)
 
 

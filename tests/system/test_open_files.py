@@ -24,5 +24,5 @@ restore_limit(child.pid)
 
 
 def test_the_raised_limit_is_not_passed_on_to_children() -> None:
-    said = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=REPOSITORY, text=True)
-    assert said == "300 400 400\n200 400\n"
+    output = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=REPOSITORY, text=True)
+    assert output == "300 400 400\n200 400\n"

@@ -55,7 +55,7 @@ def pidfd(child: subprocess.Popen[bytes]) -> Iterator[int]:
     os.close(fd)
 
 
-def await_end(child: subprocess.Popen[bytes]) -> None:
+def kill_without_reaping(child: subprocess.Popen[bytes]) -> None:
     """Kill the child and wait until it is a zombie, without reaping it."""
     child.kill()
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
@@ -107,7 +107,7 @@ def test_a_proc_entry_can_be_opened_from_a_pidfd(child: subprocess.Popen[bytes],
 
 def test_a_zombie_is_exiting_and_has_an_exit_status(child: subprocess.Popen[bytes], pidfd: int) -> None:
     entry = ProcEntry(pidfd)
-    await_end(child)
+    kill_without_reaping(child)
     assert entry.stat().letter == "Z"
     assert entry.stat().exiting
     assert entry.stat().exit_status == signal.SIGKILL
@@ -172,28 +172,28 @@ def test_find_stat_describes_the_current_process() -> None:
 def test_a_zombie_with_parentheses_in_its_name_is_parsed() -> None:
     script = "import ctypes, os; ctypes.CDLL(None).prctl(15, b'a) Z 1 (b', 0, 0, 0); os._exit(3)"
     with process(python(script)) as child:
-        stat = until(lambda: ended(child.pid), "its end")
+        stat = until(lambda: ended(child.pid), "the child exits")
         assert (stat.letter, stat.parent, stat.exit_status) == ("Z", os.getpid(), 3 << 8)
         assert proc.open_pidfd(child.pid, stat.start_ticks + 1) is None
     assert proc.find_stat(child.pid) is None
     assert proc.open_pidfd(child.pid, stat.start_ticks) is None
 
 
-EXIT_OF_A_THREAD = {"x86_64": 60, "aarch64": 93}
+THREAD_EXIT_SYSCALL = {"x86_64": 60, "aarch64": 93}
 """The number of the ``exit`` system call, which ends only one thread and has no libc wrapper."""
 
 
 @pytest.mark.skipif(
-    platform.machine() not in EXIT_OF_A_THREAD, reason="no system call number for this machine"
+    platform.machine() not in THREAD_EXIT_SYSCALL, reason="no system call number for this machine"
 )
 def test_a_process_with_a_zombie_leader_and_live_threads_has_not_exited() -> None:
     script = (
         "import threading, time, ctypes; threading.Thread(target=time.sleep, args=[1000]).start(); "
-        f"ctypes.CDLL(None).syscall({EXIT_OF_A_THREAD[platform.machine()]}, 0)"
+        f"ctypes.CDLL(None).syscall({THREAD_EXIT_SYSCALL[platform.machine()]}, 0)"
     )
     with process(python(script)) as child:
         pidfd = os.pidfd_open(child.pid)
-        stat = until(lambda: zombie(child.pid), "the leader's end")
+        stat = until(lambda: zombie(child.pid), "the main thread exits")
         assert stat.threads > 1
         assert not stat.ended
         assert not proc.has_ended(pidfd)
@@ -220,7 +220,7 @@ def test_running_out_of_descriptors_is_not_mistaken_for_an_exited_process() -> N
 def test_catches_is_true_only_for_handled_signals_of_a_running_process() -> None:
     program = "import signal; signal.signal(signal.SIGUSR2, lambda *_: None); signal.pause()"
     with process(python(program)) as worker:
-        until(lambda: proc.catches(worker.pid, signal.SIGUSR2), "its handler")
+        until(lambda: proc.catches(worker.pid, signal.SIGUSR2), "the handler is installed")
         assert not proc.catches(worker.pid, signal.SIGUSR1)
         worker.kill()
         worker.wait()

@@ -7,7 +7,7 @@ import pytest
 from procguard.system.progress import Pace, Signal, Watchdog
 
 
-def world(*states):
+def armed_watchdog(*states):
     """An armed watchdog whose ranks entered these states at time 0."""
     watchdog = Watchdog(0.0)
     watchdog.step(Signal.ARM, 0.0)
@@ -38,26 +38,26 @@ def test_progress_resets_the_idle_time_but_does_not_arm_the_watchdog():
     ],
 )
 def test_idle_time_accumulates_unless_one_rank_pauses_or_all_wait(states, idle_s):
-    assert world(*states).idle_s(100.0) == idle_s
+    assert armed_watchdog(*states).idle_s(100.0) == idle_s
 
 
 @pytest.mark.parametrize(
     ("other", "idle_s"), [(Signal.WAIT, 1.0), (Signal.PAUSE, 0.0), (Signal.RESUME, 51.0)]
 )
 def test_resuming_resets_the_idle_time_only_if_the_timer_was_suspended(other, idle_s):
-    watchdog = world(Signal.WAIT, other)
+    watchdog = armed_watchdog(Signal.WAIT, other)
     watchdog.step(Signal.RESUME, 50.0, 0)
     assert watchdog.idle_s(51.0) == idle_s
 
 
 def test_a_repeated_wait_signal_does_not_restart_the_wait_time():
-    watchdog = world(Signal.WAIT)
+    watchdog = armed_watchdog(Signal.WAIT)
     watchdog.step(Signal.WAIT, 9.0, 0)
     assert watchdog.waited_s(10.0) == 10.0
 
 
 def test_time_in_which_the_observer_was_suspended_is_excluded():
-    computing, waiting = world(Signal.RESUME), world(Signal.WAIT)
+    computing, waiting = armed_watchdog(Signal.RESUME), armed_watchdog(Signal.WAIT)
     for watchdog in computing, waiting:
         watchdog.skip(100.0, 103.0)
     assert (computing.idle_s(104.0), waiting.waited_s(104.0)) == (4.0, 4.0)

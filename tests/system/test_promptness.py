@@ -33,11 +33,11 @@ def slice_ns() -> int:
 
 def test_the_time_slice_is_shortened_and_the_priority_is_unchanged() -> None:
     def ask() -> tuple[bool, int, int, int]:
-        agreed = run_promptly()
-        return agreed, slice_ns(), os.getpriority(os.PRIO_PROCESS, 0), os.sched_getscheduler(0)
+        succeeded = run_promptly()
+        return succeeded, slice_ns(), os.getpriority(os.PRIO_PROCESS, 0), os.sched_getscheduler(0)
 
-    ((agreed, slice_now, nice, policy),) = in_a_thread(ask)
-    if not agreed:
+    ((succeeded, slice_now, nice, policy),) = in_a_thread(ask)
+    if not succeeded:
         pytest.skip("this kernel grants no short slices")
     assert slice_now in (0, SLICE_NS)  # 0 means that the kernel does not report slices.
     assert (nice, policy) == (os.getpriority(os.PRIO_PROCESS, 0), os.SCHED_OTHER)
@@ -58,7 +58,7 @@ def test_run_promptly_returns_false_without_permission(monkeypatch: pytest.Monke
 
 # --- memory
 
-ASK = """
+LOCK_MEMORY = """
 import json, os, resource, sys
 from pathlib import Path
 from procguard.system import promptness
@@ -67,27 +67,29 @@ if sys.argv[1] == "without permission":
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (1 << 16, 1 << 16))
     if os.getuid() == 0:
         os.setuid(65534)
-agreed = stay_in_memory()
+succeeded = stay_in_memory()
 later = bytearray(1 << 26)
 lines = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
-print(json.dumps([agreed, int(lines["VmLck"].split()[0])]))
+print(json.dumps([succeeded, int(lines["VmLck"].split()[0])]))
 """
 
 
-def asked(how: str) -> tuple[bool, int]:
+def lock_memory(how: str) -> tuple[bool, int]:
     """Call ``stay_in_memory`` in a subprocess, and return its result and the locked memory in KiB."""
-    told = subprocess.run([sys.executable, "-c", ASK, how], capture_output=True, text=True, check=True)
-    agreed, kept_kib = json.loads(told.stdout)
-    return agreed, kept_kib
+    result = subprocess.run(
+        [sys.executable, "-c", LOCK_MEMORY, how], capture_output=True, text=True, check=True
+    )
+    succeeded, kept_kib = json.loads(result.stdout)
+    return succeeded, kept_kib
 
 
 def test_memory_is_locked_exactly_if_stay_in_memory_succeeds() -> None:
-    agreed, kept_kib = asked("with what we have")
-    assert agreed == (kept_kib > 0)
+    succeeded, kept_kib = lock_memory("with the current limits")
+    assert succeeded == (kept_kib > 0)
 
 
 def test_without_permission_no_memory_is_locked_and_allocation_still_works() -> None:
-    assert asked("without permission") == (False, 0)
+    assert lock_memory("without permission") == (False, 0)
 
 
 def test_stay_in_memory_returns_false_outside_linux(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -35,7 +35,7 @@ def test_an_exception_in_a_job_is_raised_by_its_future(thread: JobThread) -> Non
 
     with pytest.raises(KeyError, match="mine"):
         thread.submit(broken).result(DEADLINE_S)
-    assert thread.submit(lambda: None).result(DEADLINE_S) is None, "and the next job is done"
+    assert thread.submit(lambda: None).result(DEADLINE_S) is None, "later jobs must still run"
     thread.close(DEADLINE_S)
 
 

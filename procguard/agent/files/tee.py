@@ -82,7 +82,7 @@ class Tee:
     def __init__(self) -> None:
         self._requests: SimpleQueue[_Source | threading.Event] = SimpleQueue()
         """Files to follow. An event means that all files before it are complete."""
-        self._ending = threading.Event()
+        self._closing = threading.Event()
         self._thread: threading.Thread | None = None
 
     def follow(self, path: Path, prefix: str, sinks: Sequence[Sink], *, from_end: bool = False) -> None:
@@ -109,13 +109,13 @@ class Tee:
 
     def close(self) -> None:
         """Stop the thread."""
-        self._ending.set()
+        self._closing.set()
         if self._thread is not None:
             self._thread.join(LAST_LINES_S)
 
     def _run(self) -> None:
         sources: list[_Source] = []
-        while not self._ending.is_set():
+        while not self._closing.is_set():
             with contextlib.suppress(Empty):
                 request = self._requests.get(timeout=INTERVAL_S)
                 if isinstance(request, _Source):

@@ -113,7 +113,7 @@ class UrlCheck:
         self._requested, self.stuck, self._deadline = False, False, None
         return self._count(event.ok, event.text, counts=counts) if counted else None
 
-    def give_up(self, *, counts: bool) -> bool:
+    def time_out(self, *, counts: bool) -> bool:
         """Count a timed-out request as failed. No new request starts until its thread returns."""
         self._deadline, self.stuck = None, True
         return self._count(False, f"no response within {self.rule.timeout_s:g} s", counts=counts)

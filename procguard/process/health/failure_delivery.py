@@ -139,15 +139,15 @@ class FailureDelivery:
 
     def _collect(self, failures: list[FailureDetails]) -> list[_ReportContent]:
         hung = [failure for failure in failures if failure.reason.hung and failure.pid is not None]
-        inside: dict[str, dict[str, Any]] = {}
+        stacks: dict[str, dict[str, Any]] = {}
         if hung:
             with ThreadPoolExecutor(STACKS_AT_ONCE_MAX) as pool:
                 seen = pool.map(_inspect, hung)
-                inside = {failure.worker_id: each for failure, each in zip(hung, seen, strict=True)}
+                stacks = {failure.worker_id: each for failure, each in zip(hung, seen, strict=True)}
         return [
             _ReportContent(
                 failure,
-                inside.get(failure.worker_id, {}),
+                stacks.get(failure.worker_id, {}),
                 self._stderr_tail(failure.worker_id, STDERR_BYTES_MAX),
             )
             for failure in failures
@@ -184,7 +184,7 @@ class _ReportContent:
     """The evidence collected for one report."""
 
     failure: FailureDetails
-    inside: dict[str, Any]
+    stacks: dict[str, Any]
     stderr: str
 
     def report(self) -> dict[str, Any]:
@@ -198,7 +198,7 @@ class _ReportContent:
             "exit": asdict(failure.exit) if failure.exit is not None else None,
             "history": list(failure.history),
             "machine": machine(),
-            **self.inside,
+            **self.stacks,
             "stderr": self.stderr,
         }
 

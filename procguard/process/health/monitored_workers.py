@@ -171,8 +171,8 @@ class MonitoredWorkers:
             worker = self._workers.get(worker_id)
             if worker is None:
                 return []
-            said = [f"says: {worker.status_text}"] if worker.status_text else []
-            return [*self._health[worker_id].reasons(), *said]
+            status = [f"says: {worker.status_text}"] if worker.status_text else []
+            return [*self._health[worker_id].reasons(), *status]
 
     def usage(self, worker_id: str) -> WorkerUsage | None:
         with self._lock:

@@ -63,23 +63,23 @@ class FailureReports:
     def add(self, worker_id: str, at: float, report: Mapping[str, Any]) -> Path | None:
         """Store a report, and return its path if it was saved to a file. ``at`` is in Unix seconds."""
         time = datetime.fromtimestamp(at, timezone.utc)
-        whole = {"version": VERSION, "worker_id": worker_id, "at": at, "time": time.isoformat(), **report}
+        stored = {"version": VERSION, "worker_id": worker_id, "at": at, "time": time.isoformat(), **report}
         if self._directory is None:
-            self._newest[worker_id] = whole
+            self._newest[worker_id] = stored
             return None
-        path = self._directory / f"{_id_of(whole)}{_SUFFIX}"
+        path = self._directory / f"{_id_of(stored)}{_SUFFIX}"
         try:
             if self._files is None:
                 self._directory.mkdir(parents=True, exist_ok=True)
                 self._files = deque(self._paths())
-            replace_file(path, json.dumps(whole).encode())  # owner-only, because stderr may hold secrets
+            replace_file(path, json.dumps(stored).encode())  # owner-only, because stderr may hold secrets
             self._files.append(path)
             self._newest.pop(worker_id, None)  # the file replaces the in-memory copy
             while len(self._files) > self._count_max:
                 self._files.popleft().unlink(missing_ok=True)
         except OSError as error:
             self._files = None  # the directory may have been deleted
-            self._newest[worker_id] = whole
+            self._newest[worker_id] = stored
             _log.warning("Could not save the failure report for %s: %s: %s", worker_id, path, error.strerror)
             return None
         return path
@@ -104,11 +104,11 @@ class FailureReports:
                 break
             summary = known.get(failure_id)
             if summary is None:
-                whole = kept.get(failure_id) or _read(files[failure_id])
-                if whole is None:
+                stored = kept.get(failure_id) or _read(files[failure_id])
+                if stored is None:
                     continue
-                summary = {"id": failure_id, **{name: whole.get(name) for name in _SHOWN}}
-                summary["exit_kind"] = (whole.get("exit") or {}).get("kind")
+                summary = {"id": failure_id, **{name: stored.get(name) for name in _SHOWN}}
+                summary["exit_kind"] = (stored.get("exit") or {}).get("kind")
             self._summaries[failure_id] = summary
             found.append(summary)
         return found
@@ -120,8 +120,8 @@ class FailureReports:
                 return {"id": failure_id, **report}
         for path in self._paths():
             if path.name.removesuffix(_SUFFIX) == failure_id:
-                whole = _read(path)
-                return None if whole is None else {"id": failure_id, **whole}
+                stored = _read(path)
+                return None if stored is None else {"id": failure_id, **stored}
         return None
 
     def forget(self, worker_id: str) -> None:

@@ -133,17 +133,17 @@ class WorkerHealth:
                 self._watchdog.step(report.state, now, pid)
                 if not report.is_state:
                     self._watchdog.step(Signal.PROGRESS, now)
-                return self._sign_of_life()
+                return self._record_activity()
         return self._step_alive(event, now) if self._alive else ()  # ignore late events after an exit
 
     def _step_alive(self, event: Event, now: float) -> tuple[Effect, ...]:
         match event:
             case Ready():
                 self._ready = True
-                return self._sign_of_life(Cause.NOT_READY)
+                return self._record_activity(Cause.NOT_READY)
             case Notified():
                 self._notifies = True
-                return self._sign_of_life()
+                return self._record_activity()
             case Stopping():
                 self._stopping_since = now
                 self._sample_due = None
@@ -153,7 +153,7 @@ class WorkerHealth:
                 self._heartbeat_timeout_s = event.timeout_s
                 return self._heartbeat(now)
             case TimeoutExtended():
-                self._notifies, self._start_over = True, False
+                self._notifies, self._start_period_handled = True, False
                 self._extended_until = max(self._extended_until, now + event.extra_s)
             case Sampled():
                 return self._sampled(event, now)
@@ -178,12 +178,12 @@ class WorkerHealth:
         self._watchdog = Watchdog(-math.inf)
         self._heartbeat_timeout_s = rules.heartbeat_timeout_s
         self._start_until = (now or 0.0) + rules.start_period_s
-        self._start_over = False
+        self._start_period_handled = False
         """Whether the end of the start period has already been handled."""
         self._extended_until = -math.inf
         self._idle = IdleCheck(rules)
-        asked = self._url.number if self._url is not None else 0
-        self._url = UrlCheck(rules.url, now, asked) if rules.url and now is not None else None
+        last_request = self._url.number if self._url is not None else 0
+        self._url = UrlCheck(rules.url, now, last_request) if rules.url and now is not None else None
         samples = rules.idle_fails and self._alive and self.pid is not None
         self._sample_due = self._next_sample(self._start_until) if samples else None
 
@@ -211,11 +211,11 @@ class WorkerHealth:
             self._begin(now)  # a remote worker, which has no start event
         self._watchdog.step(Signal.ARM, now)
         self._sample_due = None  # heartbeats now replace idle detection
-        return self._sign_of_life(Cause.NO_HEARTBEAT, Cause.IDLE)
+        return self._record_activity(Cause.NO_HEARTBEAT, Cause.IDLE)
 
-    def _sign_of_life(self, *cures: Cause) -> tuple[Effect, ...]:
+    def _record_activity(self, *cleared_causes: Cause) -> tuple[Effect, ...]:
         self._idle.restart()
-        if self.failure is None or self.failure.cause not in cures:
+        if self.failure is None or self.failure.cause not in cleared_causes:
             return ()
         self.failure = None
         return (Recovered(),)
@@ -230,7 +230,7 @@ class WorkerHealth:
         self._watchdog.step(Signal.PROGRESS, now)
         if self._stopping_since is not None:
             self._stopping_since = now
-        if not self._start_over and not self._ready:
+        if not self._start_period_handled and not self._ready:
             self._start_until = max(self._start_until, now + self.rules.start_period_s)
             if self._sample_due is not None:
                 self._sample_due = self._next_sample(self._start_until)
@@ -242,17 +242,17 @@ class WorkerHealth:
 
     def _tick(self, now: float) -> tuple[Effect, ...]:
         effects: tuple[Effect, ...] = ()
-        self._start_over |= now >= self._start_ends_at()
-        if _over(self._heartbeat_due(), now):
+        self._start_period_handled |= now >= self._start_ends_at()
+        if _is_due(self._heartbeat_due(), now):
             text = f"no heartbeat for {self._heartbeat_timeout_s:.1f} s"
             effects += self._fail(Cause.NO_HEARTBEAT, text)
-        if _over(self._ready_due(), now):
+        if _is_due(self._ready_due(), now):
             text = f"not ready within {self.rules.start_period_s:.1f} s (start_period)"
             effects += self._fail(Cause.NOT_READY, text)
-        if _over(self._stop_due(), now):
+        if _is_due(self._stop_due(), now):
             text = f"still running {self.rules.stop_timeout_s:.1f} s after sending STOPPING=1"
             effects += self._fail(Cause.NOT_STOPPING, text)
-        if _over(self._sample_due, now):
+        if _is_due(self._sample_due, now):
             self._sample_due = self._next_sample(now)
             effects += (Sample(),)
         if self._url is not None and self._url.due() <= now:
@@ -280,7 +280,9 @@ class WorkerHealth:
 
     def _start_due(self) -> float | None:
         """Return the end of the start period, if that can change the worker's status."""
-        if self._start_over or not (self.rules.ready_expected or self._notifies or self._url is not None):
+        if self._start_period_handled or not (
+            self.rules.ready_expected or self._notifies or self._url is not None
+        ):
             return None
         return self._start_ends_at()
 
@@ -305,9 +307,9 @@ class WorkerHealth:
         if self._sample_due is None:
             return ()
         if not event.whole_tree:
-            look_closer = self._idle.sample_root(event.usage, now)
-            recovered = self._sign_of_life(Cause.IDLE) if self._idle.busy else ()
-            return (Sample(whole_tree=True),) if look_closer else recovered
+            needs_tree_sample = self._idle.sample_root(event.usage, now)
+            recovered = self._record_activity(Cause.IDLE) if self._idle.busy else ()
+            return (Sample(whole_tree=True),) if needs_tree_sample else recovered
         idle_s = self._idle.sample_tree(event.usage, now)
         if idle_s is None or now < self._extended_until:
             return ()
@@ -330,11 +332,11 @@ class WorkerHealth:
     def _url_tick(self, url: UrlCheck, now: float) -> tuple[Effect, ...]:
         if url.overdue(now):
             url.skip(now)
-            return self._url_checked(url.give_up(counts=self._url_counts(now)))
+            return self._url_checked(url.time_out(counts=self._url_counts(now)))
         number = url.next(now)
         if number is not None:
             return (CheckUrl(number),)
-        return self._url_checked(url.give_up(counts=self._url_counts(now))) if url.stuck else ()
+        return self._url_checked(url.time_out(counts=self._url_counts(now))) if url.stuck else ()
 
     def _url_counts(self, now: float) -> bool:
         started = now >= self._start_ends_at()
@@ -344,7 +346,7 @@ class WorkerHealth:
         if ok is None or self._url is None or self._stopping_since is not None:
             return ()
         if ok:
-            return self._sign_of_life(Cause.URL_FAILS, Cause.IDLE)
+            return self._record_activity(Cause.URL_FAILS, Cause.IDLE)
         if self._url.failures < self._url.rule.failures_max:
             return ()
         text = f"{self._url.failures} consecutive health checks failed; last error: {self._url.text}"
@@ -410,5 +412,5 @@ class HealthTable:
             self.step(worker_id, MonitorStalled(), now)
 
 
-def _over(due: float | None, now: float) -> bool:
+def _is_due(due: float | None, now: float) -> bool:
     return due is not None and due <= now

@@ -54,7 +54,7 @@ def ask(url: str, timeout_s: float) -> tuple[bool, str]:
     try:
         parts = checked_url(url)
         with _connected(parts, deadline) as connection:
-            connection.settimeout(_left(deadline))
+            connection.settimeout(_remaining_s(deadline))
             connection.sendall(_request(parts))
             status = _status(connection, deadline)
     except UsageError as error:
@@ -71,13 +71,13 @@ def ask(url: str, timeout_s: float) -> tuple[bool, str]:
 def _connected(parts: SplitResult, deadline: float) -> socket.socket:
     assert parts.hostname is not None
     port = parts.port or _PORTS[parts.scheme]
-    connection = socket.create_connection((parts.hostname, port), _left(deadline))
+    connection = socket.create_connection((parts.hostname, port), _remaining_s(deadline))
     if parts.scheme == "http":
         return connection
     import ssl  # imported lazily, which saves 3 MiB without HTTPS
 
     try:
-        connection.settimeout(_left(deadline))
+        connection.settimeout(_remaining_s(deadline))
         return ssl.create_default_context().wrap_socket(connection, server_hostname=parts.hostname)
     except BaseException:
         connection.close()
@@ -97,7 +97,7 @@ def _status(connection: socket.socket, deadline: float) -> int:
     """Read the status code. Raises ``ValueError`` if the response is not HTTP."""
     received = b""
     while b"\n" not in received and len(received) < STATUS_LINE_BYTES_MAX:
-        connection.settimeout(_left(deadline))
+        connection.settimeout(_remaining_s(deadline))
         more = connection.recv(STATUS_LINE_BYTES_MAX)
         if not more:
             break
@@ -110,7 +110,7 @@ def _status(connection: socket.socket, deadline: float) -> int:
     return int(match[1])
 
 
-def _left(deadline: float) -> float:
+def _remaining_s(deadline: float) -> float:
     left = deadline - time.monotonic()
     if left <= 0:
         raise TimeoutError

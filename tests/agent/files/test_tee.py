@@ -75,13 +75,13 @@ def test_a_stalled_console_does_not_block_the_agent_or_lose_output(tee: Tee, tmp
     after.write_bytes(b"started again\n")
     reading, writing = os.pipe()
     tee.follow(before, "", [Sink(writing)])
-    assert select.select([reading], [], [], DEADLINE_S)[0], "its thread writes, and waits"
+    assert select.select([reading], [], [], DEADLINE_S)[0], "the tee thread must fill the pipe and block"
 
-    def start_again() -> None:
+    def restart() -> None:
         assert not tee.end_all(timeout_s=0.0)
         tee.follow(after, "", [Sink(writing)])
 
-    agent = threading.Thread(target=start_again, daemon=True)
+    agent = threading.Thread(target=restart, daemon=True)
     agent.start()
     agent.join(DEADLINE_S)
     assert not agent.is_alive()

@@ -70,7 +70,7 @@ def test_close_writes_pending_reports(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_unreadable_stderr_does_not_block_the_callback(caplog: pytest.LogCaptureFixture) -> None:
     def broken(*_: object) -> str:
-        raise RuntimeError("no such luck")
+        raise RuntimeError("injected error")
 
     got: list[list[FailureDetails]] = []
     delivery = FailureDelivery(FailureReports(None), broken, always)
@@ -87,12 +87,12 @@ def test_error_in_one_report_does_not_prevent_the_next_report(
     reports = FailureReports(None)
     add = reports.add
 
-    def stumbling(worker_id: str, at: float, report: dict[str, Any]) -> Path | None:
+    def failing_add(worker_id: str, at: float, report: dict[str, Any]) -> Path | None:
         if worker_id == "a":
-            raise RuntimeError("no such luck")
+            raise RuntimeError("injected error")
         return add(worker_id, at, report)
 
-    monkeypatch.setattr(reports, "add", stumbling)
+    monkeypatch.setattr(reports, "add", failing_add)
     delivery = FailureDelivery(reports, lambda *_: "", always)
     delivery.deliver([failure("a"), failure("b")])
     until(lambda: reports.newest("b"))

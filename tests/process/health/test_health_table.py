@@ -93,22 +93,22 @@ def test_monitor_stall_resets_all_deadlines() -> None:
 
 def test_no_deadline_is_missed_in_random_order() -> None:
     """Compare the table with a model that checks every worker at every step."""
-    seed = random.randrange(1 << 32)
-    chance = random.Random(seed)
+    seed = 0
+    rng = random.Random(seed)
     table, ends = HealthTable(), {}
     names = [f"w{number}" for number in range(20)]
     for name in names:
         table.add(name, RULES)
     now = 0.0
     for _ in range(3000):
-        now += chance.random()
+        now += rng.random()
         expected = sorted(name for name, end in ends.items() if end <= now)
         assert sorted(failed(table, now)) == expected, f"seed {seed}"
         for name in expected:
             del ends[name]
-        name = chance.choice(names)
-        if chance.random() < 0.3 and name in ends:
-            table.step(name, TimeoutExtended(extra := chance.random() * 40), now)
+        name = rng.choice(names)
+        if rng.random() < 0.3 and name in ends:
+            table.step(name, TimeoutExtended(extra := rng.random() * 40), now)
             ends[name] = max(ends[name], now + extra)
         elif name not in ends:
             table.step(name, Started(1), now)

@@ -27,10 +27,10 @@ from procguard.process.health import stacks
 from procguard.process.health.monitor import HealthStatus, ProcessMonitor
 from tests.guard.programs import DEADLINE_S, NOTIFY, WAIT, process, until
 
-FOR_EVER = 1000.0
+LONG_TIMEOUT_S = 1000.0
 
 
-class Watching:
+class MonitorRecorder:
     """A running monitor and the callbacks that it has made."""
 
     def __init__(self, monitor: ProcessMonitor) -> None:
@@ -52,13 +52,13 @@ class Watching:
 
 
 @contextlib.contextmanager
-def watching(*configs: WorkerConfig, **settings: Any) -> Iterator[Watching]:
-    settings = {"heartbeat_timeout": FOR_EVER, "zombie_detection": False, **settings}
+def running_monitor(*configs: WorkerConfig, **settings: Any) -> Iterator[MonitorRecorder]:
+    settings = {"heartbeat_timeout": LONG_TIMEOUT_S, "zombie_detection": False, **settings}
     monitor = ProcessMonitor(configs, **settings)
-    seen = Watching(monitor)
+    recorder = MonitorRecorder(monitor)
     monitor.start()
     try:
-        yield seen
+        yield recorder
     finally:
         monitor.stop()
 
@@ -95,7 +95,7 @@ class FakeProcesses:
             raise UsageError("unknown")
         return self.stderr[-bytes_max:]
 
-    def tell(self, event: WorkerEvent) -> None:
+    def emit(self, event: WorkerEvent) -> None:
         for subscriber in self.subscribers:
             subscriber(event)
 
@@ -108,31 +108,31 @@ def status(worker_id: str, pid: int | None, state: WorkerState = WorkerState.RUN
 
 
 def test_killed_process_registered_by_pid_is_reported_as_failed() -> None:
-    with watching() as seen, process(WAIT) as worker:
-        seen.monitor.register_worker("w", {"pid": worker.pid})
-        assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
+    with running_monitor() as recorder, process(WAIT) as worker:
+        recorder.monitor.register_worker("w", {"pid": worker.pid})
+        assert recorder.monitor.get_status("w") is HealthStatus.HEALTHY
         worker.kill()
-        seen.until_failed("w")
-        assert seen.monitor.get_status("w") is HealthStatus.ZOMBIE
-        assert seen.monitor.get_reasons("w") == ["killed by SIGKILL"]
+        recorder.until_failed("w")
+        assert recorder.monitor.get_status("w") is HealthStatus.ZOMBIE
+        assert recorder.monitor.get_reasons("w") == ["killed by SIGKILL"]
 
 
 def test_clean_exit_is_not_a_failure() -> None:
-    with watching() as seen, process(WAIT) as worker:
-        seen.monitor.register_worker("w", {"pid": worker.pid})
+    with running_monitor() as recorder, process(WAIT) as worker:
+        recorder.monitor.register_worker("w", {"pid": worker.pid})
         assert worker.stdin is not None
         worker.stdin.close()
-        seen.until_status("w", HealthStatus.STOPPED)
-        assert seen.failed == []
+        recorder.until_status("w", HealthStatus.STOPPED)
+        assert recorder.failed == []
 
 
 def test_process_that_exited_before_registration_is_reported_as_dead() -> None:
     with process(WAIT) as worker:
         worker.kill()
-    with watching() as seen:
-        seen.monitor.register_worker("w", {"pid": worker.pid})
-        seen.until_failed("w")
-        assert seen.monitor.get_status("w") is HealthStatus.DEAD
+    with running_monitor() as recorder:
+        recorder.monitor.register_worker("w", {"pid": worker.pid})
+        recorder.until_failed("w")
+        assert recorder.monitor.get_status("w") is HealthStatus.DEAD
 
 
 def test_pidfd_error_is_not_treated_as_an_exit(
@@ -142,15 +142,15 @@ def test_pidfd_error_is_not_treated_as_an_exit(
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(os, "pidfd_open", too_many)
-    with watching() as seen:
-        seen.monitor.register_worker("w", {"pid": os.getpid()})
+    with running_monitor() as recorder:
+        recorder.monitor.register_worker("w", {"pid": os.getpid()})
         assert "w: Too many open files" in caplog.text
-        assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
+        assert recorder.monitor.get_status("w") is HealthStatus.HEALTHY
 
 
 def test_workers_registered_before_start_are_monitored() -> None:
     monitor = ProcessMonitor([{"worker_id": "w"}], zombie_detection=False)
-    seen = Watching(monitor)
+    recorder = MonitorRecorder(monitor)
     with process(WAIT) as worker:
         monitor.register_worker("w", {"pid": worker.pid})
         for _ in range(2):  # The second iteration starts the monitor after a stop.
@@ -160,31 +160,31 @@ def test_workers_registered_before_start_are_monitored() -> None:
             monitor.stop()
         monitor.start()
         worker.kill()
-        seen.until_failed("w")
+        recorder.until_failed("w")
         monitor.stop()
 
 
 def test_process_is_still_monitored_after_its_settings_change() -> None:
-    with watching() as seen, process(WAIT) as worker:
-        seen.monitor.register_worker("w", {"pid": worker.pid})
-        seen.monitor.register_worker("w", {"start_period": 5, "worker_type": "notify"})
-        assert seen.monitor.get_status("w") is HealthStatus.STARTING
-        seen.monitor.register_worker("w", {})
-        assert seen.monitor.get_status("w") is HealthStatus.STARTING
+    with running_monitor() as recorder, process(WAIT) as worker:
+        recorder.monitor.register_worker("w", {"pid": worker.pid})
+        recorder.monitor.register_worker("w", {"start_period": 5, "worker_type": "notify"})
+        assert recorder.monitor.get_status("w") is HealthStatus.STARTING
+        recorder.monitor.register_worker("w", {})
+        assert recorder.monitor.get_status("w") is HealthStatus.STARTING
         worker.kill()
-        seen.until_failed("w")
+        recorder.until_failed("w")
 
 
 def test_unregistered_worker_is_not_reported_as_failed() -> None:
-    with watching() as seen, process(WAIT) as worker, process(WAIT) as other:
-        seen.monitor.register_worker("w", {"pid": worker.pid})
-        seen.monitor.register_worker("other", {"pid": other.pid})
-        assert seen.monitor.unregister_worker("w")
-        assert not seen.monitor.unregister_worker("w")
+    with running_monitor() as recorder, process(WAIT) as worker, process(WAIT) as other:
+        recorder.monitor.register_worker("w", {"pid": worker.pid})
+        recorder.monitor.register_worker("other", {"pid": other.pid})
+        assert recorder.monitor.unregister_worker("w")
+        assert not recorder.monitor.unregister_worker("w")
         worker.kill()
         worker.wait()
         other.kill()
-        seen.until_failed("other")
+        recorder.until_failed("other")
 
 
 def test_status_follows_process_manager_events() -> None:
@@ -194,63 +194,63 @@ def test_status_follows_process_manager_events() -> None:
             "idle": status("idle", None, WorkerState.STOPPED),
         }
     )
-    with watching(process_manager=processes) as seen:
+    with running_monitor(process_manager=processes) as recorder:
         for worker_id in ("adopted", "idle", "w"):
-            seen.monitor.register_worker(worker_id)
-        seen.until_status("adopted", HealthStatus.HEALTHY)
-        processes.tell(started("w", os.getpid()))
-        seen.until_status("w", HealthStatus.HEALTHY)
-        processes.tell(ended("w", 3))
-        seen.until_failed("w")
-        assert seen.monitor.get_status("w") is HealthStatus.DEAD
-        processes.tell(started("w", os.getppid()))
-        seen.until_status("w", HealthStatus.HEALTHY)
-        processes.tell(stopped("w"))
-        seen.until_status("w", HealthStatus.STOPPED)
-        processes.tell(ended("stranger", 3))
-        assert seen.monitor.get_status("idle") is HealthStatus.UNKNOWN
-        assert seen.failed == ["w"]
-        until(lambda: ("w", HealthStatus.STOPPED) in seen.changes)
-        assert [status.value for worker_id, status in seen.changes if worker_id == "w"] == [
+            recorder.monitor.register_worker(worker_id)
+        recorder.until_status("adopted", HealthStatus.HEALTHY)
+        processes.emit(started("w", os.getpid()))
+        recorder.until_status("w", HealthStatus.HEALTHY)
+        processes.emit(ended("w", 3))
+        recorder.until_failed("w")
+        assert recorder.monitor.get_status("w") is HealthStatus.DEAD
+        processes.emit(started("w", os.getppid()))
+        recorder.until_status("w", HealthStatus.HEALTHY)
+        processes.emit(stopped("w"))
+        recorder.until_status("w", HealthStatus.STOPPED)
+        processes.emit(ended("unregistered", 3))
+        assert recorder.monitor.get_status("idle") is HealthStatus.UNKNOWN
+        assert recorder.failed == ["w"]
+        until(lambda: ("w", HealthStatus.STOPPED) in recorder.changes)
+        assert [status.value for worker_id, status in recorder.changes if worker_id == "w"] == [
             *("healthy", "dead", "healthy", "stopped")
         ]
 
 
 def test_late_registration_picks_up_earlier_starts_and_exits() -> None:
     processes = FakeProcesses()
-    with watching(process_manager=processes) as seen:
-        seen.monitor.register_worker("first")
-        processes.tell(started("w", os.getpid()))
-        processes.tell(started("gone", os.getpid()))
-        processes.tell(ended("gone"))
-        processes.tell(started("first", os.getppid()))
+    with running_monitor(process_manager=processes) as recorder:
+        recorder.monitor.register_worker("first")
+        processes.emit(started("w", os.getpid()))
+        processes.emit(started("gone", os.getpid()))
+        processes.emit(ended("gone"))
+        processes.emit(started("first", os.getppid()))
         # Events are handled in order, so the earlier ones are done too.
-        seen.until_status("first", HealthStatus.HEALTHY)
-        seen.monitor.register_worker("w")
-        assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
-        seen.monitor.register_worker("gone")
-        seen.until_failed("gone")
+        recorder.until_status("first", HealthStatus.HEALTHY)
+        recorder.monitor.register_worker("w")
+        assert recorder.monitor.get_status("w") is HealthStatus.HEALTHY
+        recorder.monitor.register_worker("gone")
+        recorder.until_failed("gone")
 
 
 def test_event_overrides_an_older_status_snapshot() -> None:
     class Racing(FakeProcesses):
         def statuses(self) -> dict[str, WorkerStatus]:
-            self.tell(ended("w", 3))
+            self.emit(ended("w", 3))
             return {"w": status("w", os.getpid())}
 
-    with watching(WorkerConfig(worker_id="w", command="x"), process_manager=Racing()) as seen:
-        seen.until_failed("w")
-        assert seen.monitor.get_status("w") is HealthStatus.DEAD
+    with running_monitor(WorkerConfig(worker_id="w", command="x"), process_manager=Racing()) as recorder:
+        recorder.until_failed("w")
+        assert recorder.monitor.get_status("w") is HealthStatus.DEAD
 
 
 def test_failures_in_one_wakeup_share_one_callback_call() -> None:
     processes = FakeProcesses()
-    with watching(process_manager=processes) as seen:
+    with running_monitor(process_manager=processes) as recorder:
         names = [f"w{number}" for number in range(20)]
         for worker_id in names:
-            seen.monitor.register_worker(worker_id)
-        with seen.monitor._inbox._lock:  # Queue all events together, as if the loop were busy.
-            seen.monitor._inbox._messages += [
+            recorder.monitor.register_worker(worker_id)
+        with recorder.monitor._inbox._lock:  # Queue all events together, as if the loop were busy.
+            recorder.monitor._inbox._messages += [
                 (
                     0.0,
                     each,
@@ -258,18 +258,18 @@ def test_failures_in_one_wakeup_share_one_callback_call() -> None:
                 )
                 for each in names
             ]
-        seen.monitor._wake()
-        seen.until_failed(*names)
-        assert len(seen.calls) == 1
+        recorder.monitor._wake()
+        recorder.until_failed(*names)
+        assert len(recorder.calls) == 1
 
 
 def test_details_callback_receives_the_pid_reason_and_exit() -> None:
     processes, failures = FakeProcesses(), []
-    with watching(process_manager=processes) as seen:
-        seen.monitor.set_failure_details_callback(failures.extend)
-        seen.monitor.register_worker("w")
-        processes.tell(started("w", os.getpid()))
-        processes.tell(ended("w", 3))
+    with running_monitor(process_manager=processes) as recorder:
+        recorder.monitor.set_failure_details_callback(failures.extend)
+        recorder.monitor.register_worker("w")
+        processes.emit(started("w", os.getpid()))
+        processes.emit(ended("w", 3))
         until(lambda: failures)
         [failure] = failures
         assert (failure.worker_id, failure.pid, failure.reason.text) == ("w", os.getpid(), "exit code 3")
@@ -284,15 +284,15 @@ def test_slow_failure_callback_does_not_block_monitoring() -> None:
         calls.append(worker_ids)
         recovering.wait(DEADLINE_S)
 
-    with watching(process_manager=processes) as seen:
-        seen.monitor.set_failure_callback(recover)
+    with running_monitor(process_manager=processes) as recorder:
+        recorder.monitor.set_failure_callback(recover)
         for worker_id in "abc":
-            seen.monitor.register_worker(worker_id)
-        processes.tell(ended("a"))
+            recorder.monitor.register_worker(worker_id)
+        processes.emit(ended("a"))
         until(lambda: calls == [["a"]])
         for worker_id in "bc":
-            processes.tell(ended(worker_id))
-            seen.until_status(worker_id, HealthStatus.DEAD)
+            processes.emit(ended(worker_id))
+            recorder.until_status(worker_id, HealthStatus.DEAD)
         assert calls == [["a"]]
         recovering.set()
         until(lambda: calls == [["a"], ["b", "c"]])
@@ -306,74 +306,74 @@ def test_failure_already_recovered_is_not_delivered() -> None:
         calls.append(worker_ids)
         recovering.wait(DEADLINE_S)
 
-    with watching(process_manager=processes) as seen:
-        seen.monitor.set_failure_callback(recover)
+    with running_monitor(process_manager=processes) as recorder:
+        recorder.monitor.set_failure_callback(recover)
         for worker_id in "abc":
-            seen.monitor.register_worker(worker_id)
-            processes.tell(started(worker_id, os.getpid()))
-        processes.tell(ended("a"))
+            recorder.monitor.register_worker(worker_id)
+            processes.emit(started(worker_id, os.getpid()))
+        processes.emit(ended("a"))
         until(lambda: calls == [["a"]])
         for worker_id in "bc":
-            processes.tell(ended(worker_id))
-            seen.until_status(worker_id, HealthStatus.DEAD)
-        processes.tell(started("b", os.getppid()))
-        seen.until_status("b", HealthStatus.HEALTHY)
+            processes.emit(ended(worker_id))
+            recorder.until_status(worker_id, HealthStatus.DEAD)
+        processes.emit(started("b", os.getppid()))
+        recorder.until_status("b", HealthStatus.HEALTHY)
         recovering.set()
         until(lambda: calls == [["a"], ["c"]])
-        until(lambda: seen.monitor.report("b"))
+        until(lambda: recorder.monitor.report("b"))
 
 
 def test_stopping_worker_may_miss_heartbeats() -> None:
     processes = FakeProcesses()
-    with watching(process_manager=processes, heartbeat_timeout=0.3) as seen:
+    with running_monitor(process_manager=processes, heartbeat_timeout=0.3) as recorder:
         for worker_id in ("stopping", "hung"):
             processes.running[worker_id] = status(worker_id, os.getpid())
-            seen.monitor.register_worker(worker_id)
-            seen.monitor.heartbeat(worker_id)
+            recorder.monitor.register_worker(worker_id)
+            recorder.monitor.heartbeat(worker_id)
         processes.running["stopping"] = status("stopping", os.getpid(), WorkerState.STOPPING)
-        seen.until_status("stopping", HealthStatus.UNRESPONSIVE)
-        seen.until_failed("hung")
-        processes.tell(stopped("stopping"))
-        seen.until_status("stopping", HealthStatus.STOPPED)
-        assert seen.calls == [["hung"]]
+        recorder.until_status("stopping", HealthStatus.UNRESPONSIVE)
+        recorder.until_failed("hung")
+        processes.emit(stopped("stopping"))
+        recorder.until_status("stopping", HealthStatus.STOPPED)
+        assert recorder.calls == [["hung"]]
 
 
 def test_callback_exception_is_logged_and_monitoring_continues(caplog: pytest.LogCaptureFixture) -> None:
     processes = FakeProcesses()
 
-    def stumble(*_: object) -> None:
-        raise RuntimeError("theirs")
+    def failing_callback(*_: object) -> None:
+        raise RuntimeError("injected error")
 
-    with watching(process_manager=processes) as seen:
-        seen.monitor.set_failure_callback(stumble)
-        seen.monitor.set_status_callback(stumble)
-        seen.monitor.register_worker("w")
-        processes.tell(ended("w"))
+    with running_monitor(process_manager=processes) as recorder:
+        recorder.monitor.set_failure_callback(failing_callback)
+        recorder.monitor.set_status_callback(failing_callback)
+        recorder.monitor.register_worker("w")
+        processes.emit(ended("w"))
         until(
             lambda: (
                 "The failure callback raised" in caplog.text and "The status callback raised" in caplog.text
             )
         )
-        seen.monitor.set_failure_callback(seen.calls.append)
-        processes.tell(started("w", os.getpid()))
-        processes.tell(ended("w"))
-        seen.until_failed("w")
+        recorder.monitor.set_failure_callback(recorder.calls.append)
+        processes.emit(started("w", os.getpid()))
+        processes.emit(ended("w"))
+        recorder.until_failed("w")
 
 
 # --- heartbeats and idle detection ---
 
 
 def test_worker_fails_when_its_heartbeats_stop() -> None:
-    with watching(heartbeat_timeout=0.3) as seen:
-        seen.monitor.register_worker("w")
-        seen.monitor.register_worker("never")
-        assert seen.monitor.heartbeat("w")
-        assert not seen.monitor.heartbeat("stranger")
-        seen.until_failed("w")
-        assert seen.monitor.get_status("w") is HealthStatus.UNRESPONSIVE
-        assert seen.monitor.get_status("never") is HealthStatus.UNKNOWN
-        seen.monitor.heartbeat("w")
-        seen.until_status("w", HealthStatus.HEALTHY)
+    with running_monitor(heartbeat_timeout=0.3) as recorder:
+        recorder.monitor.register_worker("w")
+        recorder.monitor.register_worker("never")
+        assert recorder.monitor.heartbeat("w")
+        assert not recorder.monitor.heartbeat("unregistered")
+        recorder.until_failed("w")
+        assert recorder.monitor.get_status("w") is HealthStatus.UNRESPONSIVE
+        assert recorder.monitor.get_status("never") is HealthStatus.UNKNOWN
+        recorder.monitor.heartbeat("w")
+        recorder.until_status("w", HealthStatus.HEALTHY)
 
 
 def test_idle_worker_fails_and_busy_worker_stays_healthy(tmp_path: Path) -> None:
@@ -384,89 +384,92 @@ def test_idle_worker_fails_and_busy_worker_stays_healthy(tmp_path: Path) -> None
         "zombie_detection": True,
     }
     with (
-        watching(**settings) as seen,
+        running_monitor(**settings) as recorder,
         process(WAIT, output=tmp_path / "idle") as idle,
         process(busy, output=tmp_path / "busy") as writing,
     ):
-        seen.monitor.register_worker("idle", {"pid": idle.pid, "start_period": 0})
-        seen.monitor.register_worker("busy", {"pid": writing.pid, "start_period": 0})
-        seen.monitor.register_worker("starting", {"pid": os.getpid(), "start_period": 600})
-        seen.until_failed("idle")
-        assert seen.monitor.get_status("busy") is HealthStatus.HEALTHY
-        usage = seen.monitor.get_usage("idle")
+        recorder.monitor.register_worker("idle", {"pid": idle.pid, "start_period": 0})
+        recorder.monitor.register_worker("busy", {"pid": writing.pid, "start_period": 0})
+        recorder.monitor.register_worker("starting", {"pid": os.getpid(), "start_period": 600})
+        recorder.until_failed("idle")
+        assert recorder.monitor.get_status("busy") is HealthStatus.HEALTHY
+        usage = recorder.monitor.get_usage("idle")
         assert usage is not None
         assert usage.rss_bytes > 1 << 20
-        assert seen.monitor.get_usage("stranger") is None
+        assert recorder.monitor.get_usage("unregistered") is None
 
 
 def test_first_usage_query_includes_cpu_percent() -> None:
     jump = [0.0]
-    with watching(clock=lambda: time.monotonic() + jump[0]) as seen:
-        seen.monitor.register_worker("w", {"pid": os.getpid()})
+    with running_monitor(clock=lambda: time.monotonic() + jump[0]) as recorder:
+        recorder.monitor.register_worker("w", {"pid": os.getpid()})
         jump[0] = 5.0
-        usage = seen.monitor.get_usage("w")
+        usage = recorder.monitor.get_usage("w")
         assert usage is not None
         assert usage.cpu_percent is not None
 
 
 def test_monitor_stall_does_not_fail_workers(caplog: pytest.LogCaptureFixture) -> None:
     jump = [0.0]
-    with watching(heartbeat_timeout=1.5, clock=lambda: time.monotonic() + jump[0]) as seen:
-        seen.monitor.register_worker("w")
-        seen.monitor.heartbeat("w")
-        seen.until_status("w", HealthStatus.HEALTHY)
+    with running_monitor(heartbeat_timeout=1.5, clock=lambda: time.monotonic() + jump[0]) as recorder:
+        recorder.monitor.register_worker("w")
+        recorder.monitor.heartbeat("w")
+        recorder.until_status("w", HealthStatus.HEALTHY)
         jump[0] = 500.0
         until(lambda: "stalled for" in caplog.text)
-        assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
-        assert seen.failed == []
-        seen.until_failed("w")
+        assert recorder.monitor.get_status("w") is HealthStatus.HEALTHY
+        assert recorder.failed == []
+        recorder.until_failed("w")
 
 
 def test_time_while_the_monitor_is_stopped_is_not_a_stall(caplog: pytest.LogCaptureFixture) -> None:
     jump = [0.0]
-    with watching(heartbeat_timeout=1.5, clock=lambda: time.monotonic() + jump[0]) as seen:
-        seen.monitor.register_worker("w")
-        seen.monitor.heartbeat("w")
-        seen.until_status("w", HealthStatus.HEALTHY)
-        seen.monitor.stop()
+    with running_monitor(heartbeat_timeout=1.5, clock=lambda: time.monotonic() + jump[0]) as recorder:
+        recorder.monitor.register_worker("w")
+        recorder.monitor.heartbeat("w")
+        recorder.until_status("w", HealthStatus.HEALTHY)
+        recorder.monitor.stop()
         jump[0] = 500.0
-        seen.monitor.start()
-        seen.until_failed("w")
+        recorder.monitor.start()
+        recorder.until_failed("w")
         assert "stalled for" not in caplog.text
 
 
 # --- sd_notify messages ---
 
 
-def telling(seen: Watching, program: str, log: Path | None = None) -> Any:
-    return process(f"{NOTIFY}\n{program}", env=seen.monitor.environment("w"), output=log)
+def notifying_process(recorder: MonitorRecorder, program: str, log: Path | None = None) -> Any:
+    return process(f"{NOTIFY}\n{program}", env=recorder.monitor.environment("w"), output=log)
 
 
 def test_notify_worker_is_starting_until_it_sends_ready(tmp_path: Path) -> None:
-    with watching(state_dir=tmp_path) as seen:
+    with running_monitor(state_dir=tmp_path) as recorder:
         program = "sys.stdin.readline(); say('READY=1\\nSTATUS=step 7'); sys.stdin.read()"
-        with telling(seen, program) as worker:
-            seen.monitor.register_worker("w", {"pid": worker.pid, "worker_type": "notify"})
-            assert seen.monitor.get_status("w") is HealthStatus.STARTING
+        with notifying_process(recorder, program) as worker:
+            recorder.monitor.register_worker("w", {"pid": worker.pid, "worker_type": "notify"})
+            assert recorder.monitor.get_status("w") is HealthStatus.STARTING
             worker.stdin.write(b"\n")
             worker.stdin.flush()
-            seen.until_status("w", HealthStatus.HEALTHY)
-            assert seen.monitor.get_reasons("w") == ["says: step 7"]
+            recorder.until_status("w", HealthStatus.HEALTHY)
+            assert recorder.monitor.get_reasons("w") == ["says: step 7"]
 
 
 def test_heartbeats_count_from_a_workers_child_but_not_from_unrelated_processes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with watching(heartbeat_timeout=0.3) as seen:
+    with running_monitor(heartbeat_timeout=0.3) as recorder:
         child = "import os\nsys.stdin.readline()\nif os.fork() == 0: say('WATCHDOG=1')\nsys.stdin.read()"
-        with telling(seen, child) as worker, telling(seen, "say('WATCHDOG=trigger')") as stranger:
-            seen.monitor.register_worker("w", {"pid": worker.pid})
+        with (
+            notifying_process(recorder, child) as worker,
+            notifying_process(recorder, "say('WATCHDOG=trigger')") as unrelated,
+        ):
+            recorder.monitor.register_worker("w", {"pid": worker.pid})
             # Send only after registration: the log names just the first unknown sender.
             worker.stdin.write(b"\n")
             worker.stdin.flush()
-            until(lambda: f"process {stranger.pid} belongs to no worker" in caplog.text)
-            seen.until_failed("w")
-            assert seen.monitor.get_reasons("w") == ["no heartbeat for 0.3 s"]
+            until(lambda: f"process {unrelated.pid} belongs to no worker" in caplog.text)
+            recorder.until_failed("w")
+            assert recorder.monitor.get_reasons("w") == ["no heartbeat for 0.3 s"]
 
 
 def test_environment_has_the_systemd_notify_variables(tmp_path: Path) -> None:
@@ -489,15 +492,15 @@ def test_environment_has_the_systemd_notify_variables(tmp_path: Path) -> None:
 def test_unsupported_notify_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     program = "sys.stdin.readline(); [say('MAINPID=1') for _ in range(5)]; say('READY=1'); sys.stdin.read()"
-    with watching() as seen, telling(seen, program) as worker:
-        seen.monitor.register_worker("w", {"pid": worker.pid, "worker_type": "notify"})
+    with running_monitor() as recorder, notifying_process(recorder, program) as worker:
+        recorder.monitor.register_worker("w", {"pid": worker.pid, "worker_type": "notify"})
         worker.stdin.write(b"\n")
         worker.stdin.flush()
-        seen.until_status("w", HealthStatus.HEALTHY)
+        recorder.until_status("w", HealthStatus.HEALTHY)
         assert caplog.text.count("MAINPID") == 1
 
 
-SPEAKS_THROUGH_A_CHILD = """
+CHILD_SENDS_READY = """
 reading, writing = os.pipe()
 if os.fork() == 0:
     say('READY=1')
@@ -514,32 +517,36 @@ sys.stdin.read()
 def test_ready_sent_before_registration_is_applied(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The worker's child sends READY=1 and exits before the worker is registered."""
     log = tmp_path / "log"
-    with watching() as seen, telling(seen, SPEAKS_THROUGH_A_CHILD, log) as worker, process(WAIT) as other:
+    with (
+        running_monitor() as recorder,
+        notifying_process(recorder, CHILD_SENDS_READY, log) as worker,
+        process(WAIT) as other,
+    ):
         until(lambda: "belongs to no worker" in caplog.text)
         worker.stdin.write(b"\n")
         worker.stdin.flush()
         until(lambda: log.read_text() == "gone\n")
-        seen.monitor.register_worker("other", {"pid": other.pid, "worker_type": "notify"})
-        seen.monitor.register_worker("w", {"pid": worker.pid, "worker_type": "notify"})
-        seen.until_status("w", HealthStatus.HEALTHY)
-        assert seen.monitor.get_status("other") is HealthStatus.STARTING
+        recorder.monitor.register_worker("other", {"pid": other.pid, "worker_type": "notify"})
+        recorder.monitor.register_worker("w", {"pid": worker.pid, "worker_type": "notify"})
+        recorder.until_status("w", HealthStatus.HEALTHY)
+        assert recorder.monitor.get_status("other") is HealthStatus.STARTING
 
 
 def test_reused_pidfd_number_does_not_fail_a_worker() -> None:
-    with watching() as seen, process(WAIT) as worker:
-        seen.monitor.register_worker("w", {"pid": worker.pid})
-        pidfd = seen.monitor._workers._workers["w"].pidfd
+    with running_monitor() as recorder, process(WAIT) as worker:
+        recorder.monitor.register_worker("w", {"pid": worker.pid})
+        pidfd = recorder.monitor._workers._workers["w"].pidfd
         assert pidfd is not None
-        with seen.monitor._workers._lock:
-            seen.monitor._workers._pidfd_ended(pidfd)
-        assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
+        with recorder.monitor._workers._lock:
+            recorder.monitor._workers._pidfd_ended(pidfd)
+        assert recorder.monitor.get_status("w") is HealthStatus.HEALTHY
 
 
 # --- the health URL ---
 
 
 def test_worker_whose_health_url_stops_responding_is_unhealthy() -> None:
-    with watching() as seen, socket.create_server(("127.0.0.1", 0)) as listener:
+    with running_monitor() as recorder, socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
         config = {
             "pid": os.getpid(),
@@ -548,14 +555,14 @@ def test_worker_whose_health_url_stops_responding_is_unhealthy() -> None:
             "health_check_timeout": 0.1,
             "health_check_failures": 2,
         }
-        seen.monitor.register_worker("w", config)
-        assert seen.monitor.get_status("w") is HealthStatus.STARTING
+        recorder.monitor.register_worker("w", config)
+        assert recorder.monitor.get_status("w") is HealthStatus.STARTING
         with listener.accept()[0] as connection:
             connection.recv(4096)
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-        seen.until_failed("w")  # The server still listens but accepts no more connections.
-        assert seen.monitor.get_status("w") is HealthStatus.UNHEALTHY
-        assert "no response within 0.1 s" in seen.monitor.get_reasons("w")[0]
+        recorder.until_failed("w")  # The server still listens but accepts no more connections.
+        assert recorder.monitor.get_status("w") is HealthStatus.UNHEALTHY
+        assert "no response within 0.1 s" in recorder.monitor.get_reasons("w")[0]
 
 
 # --- reports ---
@@ -563,18 +570,18 @@ def test_worker_whose_health_url_stops_responding_is_unhealthy() -> None:
 
 def test_crash_report_includes_the_exit_stderr_and_history(tmp_path: Path) -> None:
     processes = FakeProcesses(stderr=b"x" * 100_000 + b"\xffTraceback: the end")
-    with watching(process_manager=processes, state_dir=tmp_path) as seen:
+    with running_monitor(process_manager=processes, state_dir=tmp_path) as recorder:
         for worker_id in ("w", "unknown"):
-            seen.monitor.register_worker(worker_id)
-            for life in range(25):
-                processes.tell(started(worker_id, 10_000_000 + life))
-                processes.tell(ended(worker_id, life))
+            recorder.monitor.register_worker(worker_id)
+            for attempt in range(25):
+                processes.emit(started(worker_id, 10_000_000 + attempt))
+                processes.emit(ended(worker_id, attempt))
             until(
                 lambda worker_id=worker_id: (
-                    (seen.monitor.report(worker_id) or {}).get("text") == "exit code 24"
+                    (recorder.monitor.report(worker_id) or {}).get("text") == "exit code 24"
                 )
             )
-        report = seen.monitor.report("w")
+        report = recorder.monitor.report("w")
         assert report is not None
         assert (report["status"], report["cause"], report["pid"]) == ("dead", "died", 10_000_024)
         assert report["exit"] == {
@@ -585,7 +592,7 @@ def test_crash_report_includes_the_exit_stderr_and_history(tmp_path: Path) -> No
         assert report["history"][-1]["text"] == "exit code 24"
         assert report["stderr"].endswith("Traceback: the end")
         assert len(report["stderr"]) <= 64 << 10
-        assert (seen.monitor.report("unknown") or {})["stderr"] == "(cannot be read: unknown)"
+        assert (recorder.monitor.report("unknown") or {})["stderr"] == "(cannot be read: unknown)"
         files = list((tmp_path / "failures").glob("*-w.json"))
         assert report in [json.loads(file.read_text()) for file in files]
 
@@ -598,13 +605,13 @@ def test_a_hang_is_reported_with_its_stacks(tmp_path: Path, monkeypatch: pytest.
         "def the_place_where_it_hangs(): time.sleep(1000)\nthe_place_where_it_hangs()"
     )
     with (
-        watching(heartbeat_timeout=0.5, state_dir=tmp_path) as seen,
-        telling(seen, program, tmp_path / "err") as worker,
+        running_monitor(heartbeat_timeout=0.5, state_dir=tmp_path) as recorder,
+        notifying_process(recorder, program, tmp_path / "err") as worker,
     ):
-        seen.monitor.register_worker("w", {"pid": worker.pid})
-        seen.until_failed("w")
-        until(lambda: seen.monitor.report("w"))
-        report = seen.monitor.report("w") or {}
+        recorder.monitor.register_worker("w", {"pid": worker.pid})
+        recorder.until_failed("w")
+        until(lambda: recorder.monitor.report("w"))
+        report = recorder.monitor.report("w") or {}
         assert (report["cause"], report["stacks_by"]) == ("no_heartbeat", "faulthandler")
         assert "the_place_where_it_hangs" in report["stacks"]
         assert report["threads"][0]["thread"] == worker.pid
@@ -624,7 +631,7 @@ def test_worker_configs_may_be_a_list_or_a_mapping() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "said"),
+    ("settings", "expected"),
     [
         ({"monitoring_interval": 0}, "monitoring_interval: 0"),
         ({"heartbeat_timeout": float("nan")}, "heartbeat_timeout: nan"),
@@ -641,10 +648,10 @@ def test_worker_configs_may_be_a_list_or_a_mapping() -> None:
         ),
     ],
 )
-def test_invalid_settings_are_named_in_the_error(settings: dict[str, Any], said: str) -> None:
+def test_invalid_settings_are_named_in_the_error(settings: dict[str, Any], expected: str) -> None:
     with pytest.raises(UsageError) as raised:
         ProcessMonitor(**settings)
-    assert said in str(raised.value)
+    assert expected in str(raised.value)
 
 
 @pytest.mark.parametrize("pid", [0, -1, "7", True])
@@ -667,13 +674,13 @@ def test_internal_error_does_not_stop_monitoring(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(monitor_module, "PAUSE_AFTER_BUG_S", 0.0)
-    with watching() as seen, process(WAIT) as worker:
-        seen.monitor.register_worker("w", {"pid": worker.pid})
-        seen.monitor._inbox._messages.append((0.0, "w", "no event"))  # type: ignore[arg-type]
+    with running_monitor() as recorder, process(WAIT) as worker:
+        recorder.monitor.register_worker("w", {"pid": worker.pid})
+        recorder.monitor._inbox._messages.append((0.0, "w", "no event"))  # type: ignore[arg-type]
         with monkeypatch.context() as patch:
-            patch.setattr(type(seen.monitor._workers), "_read_inbox", lambda _: 1 / 0)
-            seen.monitor._wake()
+            patch.setattr(type(recorder.monitor._workers), "_read_inbox", lambda _: 1 / 0)
+            recorder.monitor._wake()
             until(lambda: "Internal error" in caplog.text)
-        seen.monitor._inbox._messages.clear()
+        recorder.monitor._inbox._messages.clear()
         worker.kill()
-        seen.until_failed("w")
+        recorder.until_failed("w")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import socket
 import stat
 from collections.abc import Iterator
@@ -73,7 +74,7 @@ def sender(notify: NotifySocket) -> Iterator[socket.socket]:
         # str.isdigit() accepts this character, but int() does not.
         (b"WATCHDOG_USEC=\xc2\xb2", (Notified(),)),
         (b"EXTEND_TIMEOUT_USEC=" + b"9" * 5000, (TimeoutExtended(86_400.0),)),
-        (os.urandom(4096).replace(b"=", b"-"), (Notified(),)),
+        (random.Random(0).randbytes(4096).replace(b"=", b"-"), (Notified(),)),
     ],
 )
 def test_datagram_is_parsed_into_events(content: bytes, events: tuple[Event, ...]) -> None:
@@ -86,11 +87,11 @@ def test_status_stack_signal_and_unsupported_keys_are_parsed() -> None:
 
 
 def test_status_is_sanitized_and_truncated() -> None:
-    said = parse(b"STATUS=\x1b[2J\x07step\x0b7 \xff" + b"x" * 1000, 7).status
-    assert said is not None
-    assert said.startswith("?[2J?step")
-    assert said.isprintable()
-    assert len(said) <= STATUS_CHARACTERS_MAX
+    parsed = parse(b"STATUS=\x1b[2J\x07step\x0b7 \xff" + b"x" * 1000, 7).status
+    assert parsed is not None
+    assert parsed.startswith("?[2J?step")
+    assert parsed.isprintable()
+    assert len(parsed) <= STATUS_CHARACTERS_MAX
 
 
 LINES = st.sampled_from(
@@ -104,23 +105,23 @@ LINES = st.sampled_from(
 
 @given(st.one_of(st.binary(max_size=200), st.lists(LINES, max_size=20).map(b"".join)))
 def test_any_datagram_parses_to_bounded_values(content: bytes) -> None:
-    said = parse(content, 7)
-    for event in said.events:
+    parsed = parse(content, 7)
+    for event in parsed.events:
         if isinstance(event, TimeoutExtended):
             assert 0 <= event.extra_s <= 86_400
         if isinstance(event, HeartbeatTimeoutSet):
             assert 0 < event.timeout_s <= 86_400
-    assert said.status is None or said.status.isprintable()
-    assert said.stack_signal is None or said.stack_signal >= 0
+    assert parsed.status is None or parsed.status.isprintable()
+    assert parsed.stack_signal is None or parsed.stack_signal >= 0
 
 
 def test_datagram_carries_the_sender_pid(notify: NotifySocket) -> None:
     with process(
         f"{NOTIFY}\nsay('READY=1')\nsys.stdin.read()", env={"NOTIFY_SOCKET": str(notify.path)}
     ) as worker:
-        heard: list[Datagram] = []
-        until(lambda: heard.extend(notify.receive()) or heard)
-        assert heard == [Datagram(worker.pid, (Ready(),))]
+        datagrams: list[Datagram] = []
+        until(lambda: datagrams.extend(notify.receive()) or datagrams)
+        assert datagrams == [Datagram(worker.pid, (Ready(),))]
 
 
 def test_empty_socket_yields_no_datagrams(notify: NotifySocket) -> None:
@@ -132,8 +133,8 @@ def test_descriptors_sent_with_a_barrier_are_closed(notify: NotifySocket, sender
     before = len(os.listdir("/proc/self/fd"))
     socket.send_fds(sender, [b"BARRIER=1"], [writing] * 200)
     os.close(writing)
-    (heard,) = notify.receive()
-    assert heard.unsupported == ("BARRIER",)
+    (datagrams,) = notify.receive()
+    assert datagrams.unsupported == ("BARRIER",)
     assert os.read(reading, 1) == b""  # EOF means that all copies of the write end are closed.
     assert len(os.listdir("/proc/self/fd")) == before - 1
     os.close(reading)

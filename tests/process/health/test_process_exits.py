@@ -17,10 +17,10 @@ from tests.guard.programs import WAIT, letter_of, no_descriptor_left, process, u
 
 @pytest.mark.parametrize("kind", ExitKind)
 def test_clean_and_guard_initiated_exits_are_not_failures(kind: ExitKind) -> None:
-    exit_ = Exit(kind, 3, text="so it ended")
+    exit_ = Exit(kind, 3, text="exit reason")
     ending = from_worker_event(WorkerEnded("w", exit_, 1.5))
     no_fault = kind in (ExitKind.CLEAN, ExitKind.OPERATOR, ExitKind.WATCHDOG, ExitKind.UNKILLABLE)
-    assert ending == ProcessExit(Ended(not no_fault, "so it ended"), exit_)
+    assert ending == ProcessExit(Ended(not no_fault, "exit reason"), exit_)
 
 
 def test_failed_delayed_start_is_marked_as_never_started() -> None:

@@ -97,12 +97,12 @@ def test_writes_to_a_pipe_or_device_count_as_output() -> None:
 
 
 def test_a_process_belongs_to_the_worker_among_its_ancestors() -> None:
-    with process("sleep 1000 & wait", python=False) as shell, process(WAIT) as stranger:
+    with process("sleep 1000 & wait", python=False) as shell, process(WAIT) as unrelated:
         until(lambda: len(descendants(shell.pid)) == 1)
         child = descendants(shell.pid)[0]
         workers = {shell.pid: "w"}
         assert owner_of(child, workers) == owner_of(shell.pid, workers) == "w"
-        assert owner_of(stranger.pid, workers) is None
+        assert owner_of(unrelated.pid, workers) is None
         assert owner_of(os.getpid(), workers) is None
         assert owner_of(1, workers) is None
         assert owner_of(shell.pid, {}) is None

@@ -39,20 +39,20 @@ from procguard.process.health.rules import WorkerHealth
 STEPS = 400
 STARTS_AND_ENDS: list[Callable[[random.Random], Event]] = [
     lambda _: Started(7),
-    lambda chance: Ended(chance.random() < 0.5, "exit code 3", chance.random() < 0.2),
+    lambda rng: Ended(rng.random() < 0.5, "exit code 3", rng.random() < 0.2),
 ]
-WORDS: list[Callable[[random.Random], Event]] = [
+OTHER_EVENTS: list[Callable[[random.Random], Event]] = [
     lambda _: Heartbeat(),
     lambda _: Ready(),
     lambda _: Notified(),
     lambda _: Stopping(),
     lambda _: WatchdogTriggered(),
     lambda _: MonitorStalled(),
-    lambda chance: HeartbeatTimeoutSet(chance.choice([0.001, 1.0, 60.0])),
-    lambda chance: TimeoutExtended(chance.choice([0.0, 1.0, 60.0])),
-    lambda chance: Sampled(chance.choice([None, Usage(chance.random(), 5)]), chance.random() < 0.5),
-    lambda chance: UrlCheckStarted(chance.randrange(5)),
-    lambda chance: UrlCheckDone(chance.randrange(5), chance.random() < 0.5, "HTTP status 500"),
+    lambda rng: HeartbeatTimeoutSet(rng.choice([0.001, 1.0, 60.0])),
+    lambda rng: TimeoutExtended(rng.choice([0.0, 1.0, 60.0])),
+    lambda rng: Sampled(rng.choice([None, Usage(rng.random(), 5)]), rng.random() < 0.5),
+    lambda rng: UrlCheckStarted(rng.randrange(5)),
+    lambda rng: UrlCheckDone(rng.randrange(5), rng.random() < 0.5, "HTTP status 500"),
 ]
 
 
@@ -60,42 +60,44 @@ class Walk:
     """Feeds random events to one WorkerHealth."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = chance = random.Random(seed)
-        self.now = chance.choice([0.0, 1e6])
+        self.rng = rng = random.Random(seed)
+        self.now = rng.choice([0.0, 1e6])
         self.rules = Rules(
-            heartbeat_timeout_s=chance.choice([0.1, 3.0, 10.0]),
-            start_period_s=chance.choice([0.0, 0.3, 30.0]),
-            ready_expected=chance.random() < 0.3,
-            idle_fails=chance.random() < 0.5,
+            heartbeat_timeout_s=rng.choice([0.1, 3.0, 10.0]),
+            start_period_s=rng.choice([0.0, 0.3, 30.0]),
+            ready_expected=rng.random() < 0.3,
+            idle_fails=rng.random() < 0.5,
             memory_threshold_bytes=10.0,
-            sample_interval_s=chance.choice([0.1, 1.0]),
-            url=UrlCheckRule(chance.choice([0.1, 5.0]), 2.0, 2) if chance.random() < 0.5 else None,
+            sample_interval_s=rng.choice([0.1, 1.0]),
+            url=UrlCheckRule(rng.choice([0.1, 5.0]), 2.0, 2) if rng.random() < 0.5 else None,
         )
         self.health = WorkerHealth(self.rules)
-        self.standing: Failed | None = None
+        self.active_failure: Failed | None = None
         self.causes: set[Cause] = set()
-        self.asked = 0
+        self.last_url_check = 0
 
     def go(self) -> None:
         for _ in range(STEPS):
-            kind = self.chance.random()
+            kind = self.rng.random()
             if kind < 0.5:
                 self._pass_time()
             else:
-                self.tell(self.chance.choice(STARTS_AND_ENDS if kind < 0.55 else WORDS)(self.chance))
+                self.send(self.rng.choice(STARTS_AND_ENDS if kind < 0.55 else OTHER_EVENTS)(self.rng))
 
     def _pass_time(self) -> None:
         due = self.health.due()
-        self.now += self.chance.random() if due is None else max(due - self.now, 0.0)
-        self.tell(Tick())
+        self.now += self.rng.random() if due is None else max(due - self.now, 0.0)
+        self.send(Tick())
         after = self.health.due()
-        assert after is None or after > self.now, "due again at once: the loop would spin"
+        assert after is None or after > self.now, (
+            "a deadline that is due again immediately would make the monitor spin"
+        )
 
-    def tell(self, event: Event) -> None:
+    def send(self, event: Event) -> None:
         if isinstance(event, Started):
-            self.standing = None
-        if isinstance(event, (UrlCheckStarted, UrlCheckDone)) and self.chance.random() < 0.8:
-            event = replace(event, number=self.asked)
+            self.active_failure = None
+        if isinstance(event, (UrlCheckStarted, UrlCheckDone)) and self.rng.random() < 0.8:
+            event = replace(event, number=self.last_url_check)
         for effect in self.health.step(event, self.now):
             self._check(effect)
         self.health.status(self.now)
@@ -104,19 +106,19 @@ class Walk:
     def _check(self, effect: Effect) -> None:
         match effect:
             case Failed():
-                assert self.standing is None, "failed twice, and not recovered between"
-                self.standing = effect
+                assert self.active_failure is None, "failed twice without recovering in between"
+                self.active_failure = effect
                 self.causes.add(effect.cause)
             case Recovered():
-                assert self.standing is not None
-                self.standing = None
+                assert self.active_failure is not None
+                self.active_failure = None
             case Sample():
                 assert self.rules.idle_fails
-                self.tell(Sampled(Usage(0.0, 1), effect.whole_tree))
+                self.send(Sampled(Usage(0.0, 1), effect.whole_tree))
             case CheckUrl():
                 assert self.rules.url is not None
-                assert effect.number > self.asked
-                self.asked = effect.number
+                assert effect.number > self.last_url_check
+                self.last_url_check = effect.number
 
 
 @pytest.mark.parametrize("first", range(0, 200, 50))
@@ -135,4 +137,4 @@ def test_invariants_hold_under_random_events(first: int) -> None:
         if walk.rules.url is None:
             assert Cause.URL_FAILS not in walk.causes
         seen |= walk.causes
-    assert seen == set(Cause), "the walks go everywhere"
+    assert seen == set(Cause), "the random events must trigger every failure cause"

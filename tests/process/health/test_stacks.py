@@ -85,8 +85,8 @@ def test_command_line_is_removed_from_py_spy_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     stacks = 'Python v3.11.2 (/usr/bin/python3)\n\nThread 7 (idle): "MainThread"\n    train (train.py:3)\n'
-    (tmp_path / "said").write_text(f"Process 7: python {command}\n{stacks}")
-    fake_py_spy(tmp_path, monkeypatch, f"cat {tmp_path}/said")
+    (tmp_path / "output").write_text(f"Process 7: python {command}\n{stacks}")
+    fake_py_spy(tmp_path, monkeypatch, f"cat {tmp_path}/output")
     with process(WAIT) as worker:
         assert take_stacks(worker.pid).text == f"Process 7\n{stacks}"
 

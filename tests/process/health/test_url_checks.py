@@ -26,10 +26,10 @@ def server(answer: Callable[[socket.socket, bytes], None]) -> Iterator[str]:
 
     def serve(connection: socket.socket) -> None:
         with connection, contextlib.suppress(OSError):
-            asked = b""
-            while b"\r\n\r\n" not in asked and (more := connection.recv(4096)):
-                asked += more
-            answer(connection, asked)
+            received = b""
+            while b"\r\n\r\n" not in received and (more := connection.recv(4096)):
+                received += more
+            answer(connection, received)
 
     def accept(listener: socket.socket) -> None:
         while not ending.is_set():
@@ -50,17 +50,17 @@ def server(answer: Callable[[socket.socket, bytes], None]) -> Iterator[str]:
                 thread.join()
 
 
-def asking() -> list[threading.Thread]:
+def pool_threads() -> list[threading.Thread]:
     """Return the threads of the URL check pool."""
     return [thread for thread in threading.enumerate() if thread.name == "procguard-url"]
 
 
-def saying(text: bytes) -> Callable[[socket.socket, bytes], None]:
+def respond_with(text: bytes) -> Callable[[socket.socket, bytes], None]:
     return lambda connection, _: connection.sendall(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "good", "said"),
+    ("text", "good", "message"),
     [
         (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", True, "HTTP status 200"),
         (b"HTTP/1.0 204\r\n\r\n", True, "HTTP status 204"),
@@ -72,24 +72,24 @@ def saying(text: bytes) -> Callable[[socket.socket, bytes], None]:
         (b"", False, "the connection was closed without a response"),
     ],
 )
-def test_response_determines_the_check_result(text: bytes, good: bool, said: str) -> None:
-    with server(saying(text)) as url:
-        assert ask(url, 5.0) == (good, said)
+def test_response_determines_the_check_result(text: bytes, good: bool, message: str) -> None:
+    with server(respond_with(text)) as url:
+        assert ask(url, 5.0) == (good, message)
 
 
 def test_request_has_the_path_query_and_host() -> None:
-    asked = []
+    received = []
 
     def note(connection: socket.socket, request: bytes) -> None:
-        asked.append(request)
+        received.append(request)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
     with server(note) as url:
         ask(f"{url}?deep=1#part", 5.0)
         ask(url.removesuffix("/health"), 5.0)
     host = url.split("/")[2].encode()
-    assert asked[0].startswith(b"GET /health?deep=1 HTTP/1.1\r\nHost: " + host + b"\r\n")
-    assert asked[1].startswith(b"GET / HTTP/1.1\r\n")
+    assert received[0].startswith(b"GET /health?deep=1 HTTP/1.1\r\nHost: " + host + b"\r\n")
+    assert received[1].startswith(b"GET / HTTP/1.1\r\n")
 
 
 def drip(connection: socket.socket, _: bytes) -> None:
@@ -119,8 +119,8 @@ def test_stalled_tls_handshake_times_out() -> None:
 
 def test_refused_connection_fails_the_check() -> None:
     with closed_port() as port:
-        good, said = ask(f"http://127.0.0.1:{port}/", 1.0)
-    assert (good, said) == (False, "Connection refused")
+        good, message = ask(f"http://127.0.0.1:{port}/", 1.0)
+    assert (good, message) == (False, "Connection refused")
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_invalid_url_is_rejected(url: str) -> None:
     assert not ask(url, 1.0)[0]
 
 
-class Answers:
+class CheckEvents:
     """Records the events of the URL check pool."""
 
     def __init__(self) -> None:
@@ -151,59 +151,59 @@ class Answers:
 
 
 def test_checks_run_concurrently_up_to_the_thread_limit() -> None:
-    answers, free = Answers(), threading.Event()
+    events, free = CheckEvents(), threading.Event()
 
     def wait(connection: socket.socket, _: bytes) -> None:
         free.wait(30)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
-    checks = UrlChecks(answers, threads_max=3)
+    checks = UrlChecks(events, threads_max=3)
     with server(wait) as url:
         for number in range(8):
             checks.start(f"w{number}", number, url, 30.0)
-        until(lambda: len(answers.begun) == 3)
-        assert answers.answered == {}
+        until(lambda: len(events.begun) == 3)
+        assert events.answered == {}
         free.set()
-        until(lambda: len(answers.answered) == 8)
-        assert sorted(answers.begun) == [f"w{number}" for number in range(8)]
-        assert all(event.ok for event in answers.answered.values())
-        assert len(asking()) == 3
+        until(lambda: len(events.answered) == 8)
+        assert sorted(events.begun) == [f"w{number}" for number in range(8)]
+        assert all(event.ok for event in events.answered.values())
+        assert len(pool_threads()) == 3
     checks.close()
-    until(lambda: not asking())
+    until(lambda: not pool_threads())
 
 
 def test_queued_check_is_replaced_by_the_next_check_of_the_same_worker() -> None:
-    answers, free = Answers(), threading.Event()
+    events, free = CheckEvents(), threading.Event()
 
     def wait(connection: socket.socket, _: bytes) -> None:
         free.wait(30)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
-    checks = UrlChecks(answers, threads_max=1)
+    checks = UrlChecks(events, threads_max=1)
     with server(wait) as url:
         checks.start("a", 1, url, 30.0)
-        until(lambda: answers.begun == ["a"])
+        until(lambda: events.begun == ["a"])
         for number in range(100):
             checks.start("b", number, url, 30.0)
         free.set()
-        until(lambda: len(answers.answered) == 2)
-        assert answers.begun == ["a", "b"]
-        assert answers.answered["b"].number == 99
+        until(lambda: len(events.answered) == 2)
+        assert events.begun == ["a", "b"]
+        assert events.answered["b"].number == 99
     checks.close()
-    until(lambda: not asking())
+    until(lambda: not pool_threads())
 
 
 def test_sequential_checks_reuse_one_thread() -> None:
-    answers = Answers()
-    checks = UrlChecks(answers)
-    with server(saying(b"HTTP/1.1 200 OK\r\n\r\n")) as url:
+    events = CheckEvents()
+    checks = UrlChecks(events)
+    with server(respond_with(b"HTTP/1.1 200 OK\r\n\r\n")) as url:
         for number in range(5):
             checks.start("w", number, url, 30.0)
-            until(lambda number=number: "w" in answers.answered and answers.answered["w"].number == number)
+            until(lambda number=number: "w" in events.answered and events.answered["w"].number == number)
             until(lambda: checks._idle == 1)
         assert checks._threads == 1
     checks.close()
-    until(lambda: not asking())
+    until(lambda: not pool_threads())
 
 
 class NoThread(threading.Thread):
@@ -214,47 +214,47 @@ class NoThread(threading.Thread):
 def test_check_that_gets_no_thread_completes_without_counting_as_a_failure(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    answers = Answers()
-    checks = UrlChecks(answers)
+    events = CheckEvents()
+    checks = UrlChecks(events)
     check = UrlCheck(UrlCheckRule(interval_s=5.0, timeout_s=2.0, failures_max=1), now=0.0)
-    with server(saying(b"HTTP/1.1 200 OK\r\n\r\n")) as url:
+    with server(respond_with(b"HTTP/1.1 200 OK\r\n\r\n")) as url:
         first = check.next(0.0)
         assert first is not None
         with monkeypatch.context() as patched:
             patched.setattr("procguard.process.health.url_checks.threading.Thread", NoThread)
             checks.start("w", first, url, 30.0)
-        assert answers.answered["w"] == UrlCheckDone(first, False, "could not start a health check thread")
-        assert check.done(answers.answered["w"], counts=True) is None
+        assert events.answered["w"] == UrlCheckDone(first, False, "could not start a health check thread")
+        assert check.done(events.answered["w"], counts=True) is None
         assert check.failures == 0
         second = check.next(5.0)
         assert second is not None
         checks.start("w", second, url, 30.0)
-        until(lambda: answers.answered["w"].number == second)
-        assert answers.answered["w"].ok
-        assert answers.begun == ["w"]
+        until(lambda: events.answered["w"].number == second)
+        assert events.answered["w"].ok
+        assert events.begun == ["w"]
     checks.close()
-    until(lambda: not asking())
+    until(lambda: not pool_threads())
 
 
 def test_check_waits_for_an_existing_thread_if_no_new_thread_can_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    answers, free = Answers(), threading.Event()
+    events, free = CheckEvents(), threading.Event()
 
     def wait(connection: socket.socket, _: bytes) -> None:
         free.wait(30)
         connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
 
-    checks = UrlChecks(answers)
+    checks = UrlChecks(events)
     with server(wait) as url:
         checks.start("a", 1, url, 30.0)
-        until(lambda: answers.begun == ["a"])
+        until(lambda: events.begun == ["a"])
         with monkeypatch.context() as patched:
             patched.setattr("procguard.process.health.url_checks.threading.Thread", NoThread)
             checks.start("b", 2, url, 30.0)
-        assert answers.answered == {}
+        assert events.answered == {}
         free.set()
-        until(lambda: len(answers.answered) == 2)
-        assert answers.answered["b"].ok
+        until(lambda: len(events.answered) == 2)
+        assert events.answered["b"].ok
     checks.close()
-    until(lambda: not asking())
+    until(lambda: not pool_threads())

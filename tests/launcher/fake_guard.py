@@ -25,7 +25,7 @@ from procguard.process.remote_messages import (
 from tests.guard.processes import until
 
 
-class FakeManager:
+class FakeGuard:
     """The guard as a remote agent sees it. ``restart`` simulates a guard crash and restart."""
 
     def __init__(self, *, timeout_s: float = 2.0, recovers: bool = False, token: str = "") -> None:
@@ -128,7 +128,7 @@ class FakeManager:
     def append(self, stream: str, offset: int, content: bytes) -> LogEnd:
         with self.changed:
             log = self.logs[stream]
-            assert offset <= len(log), "a hole"
+            assert offset <= len(log), "the upload left a gap in the log"
             log += content[len(log) - offset :]
             return LogEnd(end=len(log))
 
@@ -141,7 +141,7 @@ class _Server(ThreadingHTTPServer):
     block_on_close = False
     allow_reuse_address = True
 
-    def __init__(self, manager: FakeManager, port: int) -> None:
+    def __init__(self, manager: FakeGuard, port: int) -> None:
         self.manager = manager
         self.open: set[socket.socket] = set()
         super().__init__(("127.0.0.1", port), _Requests)

@@ -24,7 +24,7 @@ PAGE = REPOSITORY / "docs" / "guides" / "remote-workers.md"
 DEADLINE_S = 60
 TRAIN = """
 import os, sys, time
-print("epochs", *sys.argv[1:], os.environ.get("COLOUR", ""), os.getcwd(), flush=True)
+print("epochs", *sys.argv[1:], os.environ.get("COLOR", ""), os.getcwd(), flush=True)
 time.sleep(1000)
 """
 
@@ -34,54 +34,55 @@ pytestmark = pytest.mark.skipif(shutil.which("curl") is None, reason="the page u
 class Clone:
     """A copy of the scripts and configuration files, changed to use a free port."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.begun: list[subprocess.Popen[bytes]] = []
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.background: list[subprocess.Popen[bytes]] = []
         self.port = free_ports()
         for name in ("start_manager.sh", "start_worker.sh", "scripts", "configs"):
             copy = shutil.copytree if (REPOSITORY / name).is_dir() else shutil.copy
-            copy(REPOSITORY / name, folder / name)
-        (folder / ".venv").symlink_to(sys.prefix)
-        (folder / "train.py").write_text(TRAIN)
-        config = folder / "configs" / "manager.yaml"
-        config.write_text(self.here(config.read_text()))
+            copy(REPOSITORY / name, directory / name)
+        (directory / ".venv").symlink_to(sys.prefix)
+        (directory / "train.py").write_text(TRAIN)
+        config = directory / "configs" / "manager.yaml"
+        config.write_text(self.with_port(config.read_text()))
         self.environ = {
             **os.environ,
-            MARK: str(folder),
+            MARK: str(directory),
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": str(REPOSITORY),
         }
 
-    def here(self, text: str) -> str:
+    def with_port(self, text: str) -> str:
         return re.sub(r"\b5000\b", str(self.port), text)
 
     def shell(self, line: str, **variables: str) -> str:
         """Run a shell command that must succeed, and return its stdout."""
         done = subprocess.run(
-            ["sh", "-c", self.here(line)], cwd=self.folder, env={**self.environ, **variables},
+            ["sh", "-c", self.with_port(line)], cwd=self.directory, env={**self.environ, **variables},
             capture_output=True, text=True, timeout=DEADLINE_S, check=False,
         )  # fmt: skip
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
         return done.stdout
 
-    def begin(self, line: str, **variables: str) -> subprocess.Popen[bytes]:
+    def start_background(self, line: str, **variables: str) -> subprocess.Popen[bytes]:
         """Start a long-running shell command in the background."""
-        with (self.folder / "said").open("ab") as said:
-            begun = subprocess.Popen(
-                ["sh", "-c", f"exec {self.here(line)}"], cwd=self.folder, env={**self.environ, **variables},
-                stdin=subprocess.DEVNULL, stdout=said, stderr=said,
+        with (self.directory / "output").open("ab") as output:
+            background = subprocess.Popen(
+                ["sh", "-c", f"exec {self.with_port(line)}"], cwd=self.directory,
+                env={**self.environ, **variables},
+                stdin=subprocess.DEVNULL, stdout=output, stderr=output,
             )  # fmt: skip
-        self.begun.append(begun)
-        return begun
+        self.background.append(background)
+        return background
 
     def close(self) -> None:
         """Stop the remote agents and then the guards gracefully."""
-        for begun in self.begun:
-            begun.send_signal(signal.SIGTERM)
-            assert begun.wait(DEADLINE_S) in (0, 2), (self.folder / "said").read_text()
-        for pid in carriers_of(str(self.folder)):
+        for background in self.background:
+            background.send_signal(signal.SIGTERM)
+            assert background.wait(DEADLINE_S) in (0, 2), (self.directory / "output").read_text()
+        for pid in carriers_of(str(self.directory)):
             os.kill(pid, signal.SIGTERM)
-        until(lambda: not carriers_of(str(self.folder)), "all have ended")
+        until(lambda: not carriers_of(str(self.directory)), "all processes exit")
 
     def start_manager(self, line: str, **variables: str) -> None:
         """Run a command that starts the guard as a daemon."""
@@ -118,7 +119,7 @@ def lines_of(page: str) -> dict[str, list[str]]:
 
 
 def test_scripts_check_for_every_guard_dependency() -> None:
-    """Otherwise they would accept a partial installation and never install the rest."""
+    """A script that misses a dependency would accept a partial installation and never complete it."""
     project = (REPOSITORY / "pyproject.toml").read_text()
     found = re.findall(r"^(?:dependencies|web) = \[\n(.*?)^\]", project, re.DOTALL | re.MULTILINE)
     packages = {name.lower() for name in re.findall(r'^ *"([\w-]+)', "".join(found), re.MULTILINE)}
@@ -129,17 +130,17 @@ def test_scripts_check_for_every_guard_dependency() -> None:
 
 
 def test_documented_commands_work_on_one_machine(clone: Clone) -> None:
-    start_manager, start_worker, *asks = lines_of(PAGE.read_text())["On one machine"]
+    start_manager, start_worker, *requests = lines_of(PAGE.read_text())["On one machine"]
     clone.start_manager(start_manager)
-    launcher = clone.begin(start_worker)
+    launcher = clone.start_background(start_worker)
     first = until(lambda: clone.pid_of("worker1"), "the worker runs")
 
-    look, restart, logs = asks
-    assert json.loads(clone.shell(look))["workers"][0]["command"][:2] == ["python", "train.py"]
+    list_workers, restart, logs = requests
+    assert json.loads(clone.shell(list_workers))["workers"][0]["command"][:2] == ["python", "train.py"]
     assert json.loads(clone.shell(restart))["changed"]
     second = clone.pid_of("worker1")
     assert second not in (None, first)
-    until(lambda: clone.shell(logs).count("epochs --epochs 100") == 2, "its output")
+    until(lambda: clone.shell(logs).count("epochs --epochs 100") == 2, "the worker's output")
 
     # Send commands without a Content-Type header, as users often do.
     command = 'curl -s -X POST http://localhost:5000/api/workers/worker1/command -d \'{"command": "%s"}\''
@@ -152,7 +153,7 @@ def test_documented_commands_work_on_one_machine(clone: Clone) -> None:
     third = clone.pid_of("worker1")
     assert third is not None
     assert json.loads(clone.shell(command % "kill"))["ok"]
-    until(lambda: clone.pid_of("worker1") not in (None, third), "it is restarted")
+    until(lambda: clone.pid_of("worker1") not in (None, third), "the worker restarts")
 
     status = "./.venv/bin/python -m procguard.main %s --config configs/manager.yaml"
     assert "worker1" in clone.shell(status % "status")
@@ -165,49 +166,53 @@ def test_documented_commands_work_on_one_machine(clone: Clone) -> None:
 
 
 def test_documented_commands_for_two_machines_require_the_token(clone: Clone) -> None:
-    config = (clone.folder / "configs" / "manager.yaml").read_text()
+    config = (clone.directory / "configs" / "manager.yaml").read_text()
     guarded = config.replace("host: 127.0.0.1", "host: 0.0.0.0\n  trust_loopback: false")
-    (clone.folder / "my_manager.yaml").write_text(guarded.replace("../run", "run"))
+    (clone.directory / "my_manager.yaml").write_text(guarded.replace("../run", "run"))
     page = PAGE.read_text()
     (start,) = re.findall(r"`(\./start_manager\.sh --config .*?)`", page)
-    said = clone.shell(f"{start} --daemon")
-    token = re.search(r"PROCGUARD_TOKEN=(\S+) procguard-worker --worker-id NAME --manager-url http://", said)
-    assert token, said
-    assert not (clone.folder / "logs" / "manager.log").stat().st_mode & 0o077
+    output = clone.shell(f"{start} --daemon")
+    token = re.search(
+        r"PROCGUARD_TOKEN=(\S+) procguard-worker --worker-id NAME --manager-url http://", output
+    )
+    assert token, output
+    assert not (clone.directory / "logs" / "manager.log").stat().st_mode & 0o077
 
     export, start_worker = lines_of(page)["On two machines"]
     start_worker = start_worker.replace("manager-host", "localhost")
-    refused = clone.begin(start_worker, PROCGUARD_TOKEN="a-wrong-one")
+    refused = clone.start_background(start_worker, PROCGUARD_TOKEN="a-wrong-one")
     assert refused.wait(DEADLINE_S) == 2
-    assert "set PROCGUARD_TOKEN" in (clone.folder / "said").read_text()
-    clone.begin(f"sh -c '{export.replace('the-token', token[1])}; exec \"$@\"' - {start_worker}")
+    assert "set PROCGUARD_TOKEN" in (clone.directory / "output").read_text()
+    clone.start_background(f"sh -c '{export.replace('the-token', token[1])}; exec \"$@\"' - {start_worker}")
     ask = f"curl -s -H 'Authorization: Bearer {token[1]}' localhost:5000/api/remote-workers"
     until(lambda: '"state":"running"' in clone.shell(ask).replace(" ", ""), "the worker runs")
 
 
 def test_agent_is_configured_by_environment_variables_or_options(clone: Clone) -> None:
     clone.start_manager("./start_manager.sh --config configs/manager.yaml --daemon")
-    elsewhere = clone.folder / "elsewhere"
+    elsewhere = clone.directory / "elsewhere"
     elsewhere.mkdir()
-    shutil.copy(clone.folder / "train.py", elsewhere)
+    shutil.copy(clone.directory / "train.py", elsewhere)
     variables = {
         "WORKER_ID": "worker2",
-        "MANAGER_URL": clone.here("http://localhost:5000"),
+        "MANAGER_URL": clone.with_port("http://localhost:5000"),
         "COMMAND": "python train.py by-variables",
         "WORKING_DIR": str(elsewhere),
         "PROCGUARD_TOKEN": "needless here",
     }
-    clone.begin("./start_worker.sh", **variables)
-    clone.begin(
+    clone.start_background("./start_worker.sh", **variables)
+    clone.start_background(
         "./.venv/bin/python -m procguard.worker_launcher --worker-id worker3 --manager-url "
         'http://localhost:5000 --command "python train.py by-options" --working-dir elsewhere '
-        "--env COLOUR=blue --max-restarts 3 --restart-delay 0.5 --no-autostart --token needless"
+        "--env COLOR=blue --max-restarts 3 --restart-delay 0.5 --no-autostart --token needless"
     )
-    until(lambda: clone.pid_of("worker2"), "the first one runs")
-    until(lambda: "worker3" in clone.shell("curl -s localhost:5000/api/remote-workers"), "the other is known")
+    until(lambda: clone.pid_of("worker2"), "worker2 runs")
+    until(lambda: "worker3" in clone.shell("curl -s localhost:5000/api/remote-workers"), "worker3 registers")
     assert clone.pid_of("worker3") is None
     clone.shell('curl -sf localhost:5000/api/command -d \'{"command": "start", "workers": ["worker3"]}\'')
-    until(lambda: clone.pid_of("worker3"), "it runs by command")
+    until(lambda: clone.pid_of("worker3"), "worker3 starts")
     logs = "curl -s localhost:5000/api/remote-workers/%s/logs"
-    until(lambda: f"epochs by-variables  {elsewhere}" in clone.shell(logs % "worker2"), "its output")
-    until(lambda: f"epochs by-options blue {elsewhere}" in clone.shell(logs % "worker3"), "its output")
+    until(lambda: f"epochs by-variables  {elsewhere}" in clone.shell(logs % "worker2"), "the worker's output")
+    until(
+        lambda: f"epochs by-options blue {elsewhere}" in clone.shell(logs % "worker3"), "the worker's output"
+    )
