@@ -9,18 +9,13 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Container, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from procguard.system.text import display_width, printable, span, table
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
-if TYPE_CHECKING:
-    from rich.table import Table
-
 HEADINGS = ("When", "Replica", "Cause", "Notified", "Next step after", "Lost", "Rejoined")
 UNLABELED_CELLS = 3
 """The number of leading cells that are understandable without a heading."""
-GAP = 2
 NUMBERS = (3, 4)
 """Columns that are aligned to the right."""
 DEPARTURE_COST_S_MIN = 0.1
@@ -59,12 +54,6 @@ def table_lines(
     return [line for cells in rows for line in as_lines(headings, [*map(printable, cells)], width)]
 
 
-def table_width(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
-    """Return the terminal width that the table needs without wrapping."""
-    widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
-    return sum(widths) + GAP * (len(widths) - 1)
-
-
 def as_lines(headings: Sequence[str], cells: Sequence[str], width: int) -> list[str]:
     """Format a row for a narrow terminal: the leading cells, and below them the rest with headings."""
     first = textwrap.wrap("  ".join(cells[:UNLABELED_CELLS]), width, subsequent_indent="    ")
@@ -74,19 +63,6 @@ def as_lines(headings: Sequence[str], cells: Sequence[str], width: int) -> list[
     ]  # NUL keeps each heading and its cell on one line
     wrapped = textwrap.wrap("; ".join(fields), width, initial_indent="    ", subsequent_indent="    ")
     return [*first, *(line.replace("\0", " ") for line in wrapped)]
-
-
-def rich_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: Container[int] = ()) -> Table:
-    """Return a table that adapts to the terminal width. Columns in ``right`` are right-aligned."""
-    from rich.table import Table  # imported lazily, because most output does not need it
-    from rich.text import Text
-
-    table = Table(box=None, pad_edge=False, padding=(0, GAP, 0, 0), header_style="dim")
-    for number, heading in enumerate(headings):
-        table.add_column(heading, justify="right" if number in right else "left")
-    for cells in rows:
-        table.add_row(*[Text(cell) for cell in cells])
-    return table
 
 
 def rejoined(incident: IncidentView) -> str:
