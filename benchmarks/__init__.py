@@ -1,1 +1,4 @@
-"""Measures what ProcGuard promises, beside the floor, in one run: ``python -m benchmarks.NAME``."""
+"""Benchmarks, each run as ``python -m benchmarks.NAME``.
+
+A case labeled "floor" is a baseline from the same run: the same work without ProcGuard.
+"""

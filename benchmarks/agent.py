@@ -56,7 +56,7 @@ START_S = 120.0
 
 
 class Scenario(NamedTuple):
-    """One cell of the comparison."""
+    """One combination of fault, launcher and timeout settings."""
 
     fault: str
     launcher: str

@@ -1,8 +1,8 @@
-"""Cost of snapshots next to PyTorch's ways of saving, and the time that five kills cost an FSDP2 job.
+"""Cost of snapshots compared with PyTorch's save methods, and the time that five kills cost an FSDP2 job.
 
-Each way of saving runs in its own process, on the same AdamW state. The kills hit one world of two ranks:
-under ``procguard-run --warm-restart`` with snapshots, and under torchrun with ``async_save`` at several
-intervals. A job without kills and checkpoints is the baseline for the lost time and the weights.
+Each save method runs in its own process, on the same AdamW state. The kills hit one world of two ranks: under
+``procguard-run --warm-restart`` with snapshots, and under torchrun with ``async_save`` at several intervals.
+A job without kills and checkpoints is the baseline for the lost time and the weights.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def run_job(launcher: list[str], method: str, steps: int, kills: list[int]) -> t
         ran = subprocess.run(
             [sys.executable, "-m", *launcher, *options, *script],
             cwd=name,
-            env=os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"},  # or restarts find stale addresses
+            env=os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"},  # avoids stale store addresses
             capture_output=True,
             text=True,
             check=False,

@@ -1,8 +1,8 @@
-"""One way of saving in a training loop, for ``benchmarks.checkpoint``: ``METHOD MEGABYTES SAVES``.
+"""Measures one save method in a training loop, for ``benchmarks.checkpoint``: ``METHOD MEGABYTES SAVES``.
 
-Blocked time is what the loop spends in the save call and in waiting before ``optimizer.step()``. CPU time is
-that of the whole process, less the training thread's forward and backward pass. For PyTorch's methods it
-includes the write to disk, without which their copy does not survive a crash.
+Blocked time is the time in the save call plus the wait before ``optimizer.step()``. CPU time covers the whole
+process, except the training thread's forward and backward pass. For PyTorch's methods it includes the write
+to disk, without which their copy does not survive a crash.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Loop:
         return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
 
     def measure(self, saves: int, save: Callable[[], tuple[Wait, Wait]]) -> dict[str, list[float]]:
-        """``save`` returns functions that wait until the tensors may change, and until it has finished."""
+        """Time ``save``, which returns two wait functions: for the tensor copy, and for the whole save."""
         blocked, cpu = [], []
         for _ in range(WARM_UP + saves):
             began_cpu, began = time.process_time(), time.perf_counter()
@@ -109,7 +109,7 @@ def with_pytorch(method: str, loop: Loop, saves: int) -> dict[str, list[float]]:
 
 
 def tuned_stager() -> Any:
-    """Copy on a thread, into buffers that are reused."""
+    """Return a stager that copies tensors on a thread, into reused buffers."""
     from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions  # since PyTorch 2.9
 
     return DefaultStager(
@@ -143,7 +143,7 @@ def with_snapshots(loop: Loop, saves: int) -> dict[str, list[float]]:
                 began = time.perf_counter()
                 checkpointer = resume()
                 samples.setdefault(name, []).append(1000 * (time.perf_counter() - began))
-                if end is crash:  # or the snapshot would be suspected of causing the crashes
+                if end is crash:  # otherwise the snapshot would be suspected of causing the crashes
                     checkpointer.end_step()
         checkpointer.close()
     return samples

@@ -26,7 +26,7 @@ WIDTH, LAYERS, DEVICE_S = 512, 4, 0.15
 
 
 class AsyncSaves:
-    """What a script does without ProcGuard."""
+    """Periodic checkpoints with ``dcp.async_save``, as a script without ProcGuard would write them."""
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer, every: int) -> None:
         self._model, self._optimizer, self._every = model, optimizer, every

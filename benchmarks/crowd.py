@@ -1,7 +1,7 @@
-"""Many members in one process, without trainers: what a lighthouse sees of a large job.
+"""Simulates many members in one process, to give a lighthouse the load of a large job.
 
-Each has a connection of its own and, where it listens, a second one for notices, as a real listener has. All
-share one ZeroMQ context, because a process for each of two thousand would measure the machine's scheduler.
+Each member has its own connection and, optionally, a second one for failure notifications, like a real
+listener. All share one ZeroMQ context, because 2,000 processes would mostly measure the OS scheduler.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from procguard.wire.snapshot_messages import SnapshotRequest
 
 JOB_ID = "default"
 INTERVAL_S = 0.1
-"""Between two heartbeats of one member."""
+"""The heartbeat interval of one member."""
 STEPS_A_BEAT = 10
-"""Each takes 100 a second."""
+"""Each member simulates 100 steps per second."""
 ANSWER_TIMEOUT_S = 60.0
 JOIN_AT_ONCE = 100
 NAP_S_MAX = 0.01
@@ -52,7 +52,7 @@ QUEUE_ENDLESS = 0
 
 
 class CrowdMember:
-    """One connection that speaks for a member; after ``listen`` two."""
+    """A simulated member with a request connection and, after ``listen``, a notification connection."""
 
     def __init__(
         self, context: Context, address: str, replica_id: str, keys: MemberKeys | None = None
@@ -67,12 +67,12 @@ class CrowdMember:
         self.renew()
 
     def renew(self) -> None:
-        """Be another process from now on, as the replacement of one that died is."""
+        """Take a new process identity, as the replacement of a failed member would."""
         self.token = secrets.token_bytes(16)
         self._topic = b""
         self.welcome: Welcome | None = None
         self.beat = b""
-        """Its heartbeat; empty for one that does not beat."""
+        """The encoded heartbeat, or empty if this member sends none."""
 
     def hello(self) -> None:
         process = Process(host="crowd", boot_id="", pid=1, start_time=0)
@@ -95,7 +95,7 @@ class CrowdMember:
         )
 
     def listen(self) -> None:
-        """Hear notices too; the Hello that follows is answered once the subscription stands."""
+        """Subscribe to notifications. The lighthouse answers the next Hello once the subscription is active."""
         assert self.welcome is not None
         if self.sub is not None:
             self.sub.close(linger=0)
@@ -105,7 +105,7 @@ class CrowdMember:
             self.sub.send(b"\1" + topic)
 
     def welcomed(self) -> None:
-        """Take in the Welcome that answers a Hello."""
+        """Receive the Welcome that answers a Hello."""
         answer = self.answer()
         assert isinstance(answer, Welcome), answer
         self.welcome = answer
@@ -113,7 +113,7 @@ class CrowdMember:
         self._take_steps()
 
     def _take_steps(self) -> None:
-        """Train on in a standing quorum: the lighthouse hears of it by heartbeats alone."""
+        """Advance the step in the heartbeat. In a standing quorum, only heartbeats report progress."""
         assert self.welcome is not None
         self._step += STEPS_A_BEAT
         self.beat = encode(
@@ -132,25 +132,25 @@ class CrowdMember:
         self.dealer.send(encode(message))
 
     def send_beat(self) -> None:
-        """By each of its connections in turn, as a listener does."""
+        """Send a heartbeat, alternating between the two connections as a listener does."""
         self._take_steps()
         self._aside = not self._aside and self.sub is not None
         (self.sub if self._aside and self.sub else self.dealer).send(self.beat)
 
     def answer(self) -> Message:
-        """The next answer of the lighthouse."""
+        """Return the lighthouse's next reply."""
         if not self.dealer.poll(int(ANSWER_TIMEOUT_S * 1000)):
             raise TimeoutError(f"{self.replica_id}: no answer for {ANSWER_TIMEOUT_S} s")
         return decode(self.dealer.recv())
 
     def fall_silent(self) -> None:
-        """Lose the connection that hears notices, by which the lighthouse knows that a listener lives."""
+        """Close the notification connection, which the lighthouse treats as the loss of the listener."""
         assert self.sub is not None
         self.sub.close(linger=0)
         self.sub = None
 
     def hear_beacons(self) -> Socket:
-        """On a connection that hears nothing else."""
+        """Return a separate connection on which to receive the lighthouse's beacons."""
         assert self.welcome is not None
         beacons = self._connect(zmq.XSUB, f"{self._host}:{self.welcome.notice_port}")
         beacons.send(b"\1" + notice_topic(JOB_ID))
@@ -163,7 +163,7 @@ class CrowdMember:
 
 
 def crowd_context() -> Context:
-    """Room for thousands of sockets."""
+    """Return a ZeroMQ context that allows thousands of sockets."""
     raise_limit(OPEN_FILES_MAX)
     context: Context = zmq.Context()
     context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
@@ -171,7 +171,7 @@ def crowd_context() -> Context:
 
 
 def join(members: Sequence[CrowdMember], listening: bool) -> None:
-    """Become members, some at a time, and with ``listening`` hear notices before this returns."""
+    """Register the members in batches. With ``listening``, also subscribe them to notifications."""
     for start in range(0, len(members), JOIN_AT_ONCE):
         some = members[start : start + JOIN_AT_ONCE]
         for member in some:
@@ -189,9 +189,9 @@ def join(members: Sequence[CrowdMember], listening: bool) -> None:
 
 
 class Beats:
-    """Beats of all members: one after the other, from each beacon on, as listeners send them.
+    """Sends the heartbeats of all members, in phase with the lighthouse's beacons, as listeners do.
 
-    The beacon reaches the members of a real job in the time that this process takes to send their beats.
+    Sending them one after another simulates the time that a beacon takes to reach all members of a real job.
     """
 
     def __init__(self, members: Sequence[CrowdMember], interval_s: float = INTERVAL_S) -> None:
@@ -201,7 +201,7 @@ class Beats:
         self._beacons = members[0].hear_beacons() if members else None
         self.rounds = 0
         self.latest_s = 0.0
-        """How late the most belated beat was sent: beyond an interval, the load was not the one wanted."""
+        """The longest delay of a heartbeat. If it exceeds the interval, the load was lower than intended."""
 
     def send_due(self) -> None:
         now = time.monotonic()
@@ -234,18 +234,18 @@ class Beats:
 
 
 def season(members: Sequence[CrowdMember]) -> None:
-    """Beat as often as it takes until memory grows no more, in a fifth of the time.
+    """Send heartbeats at five times the normal rate until the lighthouse's memory stops growing.
 
-    libzmq keeps the messages of a connection in chunks of 256, and one chunk to spare.
+    libzmq stores each connection's messages in chunks of 256, and keeps one spare chunk.
     """
     beats = Beats(members, INTERVAL_S / SEASON_SPEED)
     beats.go_on(until=lambda: beats.rounds >= SEASON_BEATS)
 
 
 def flood(members: Sequence[CrowdMember], beats: int) -> tuple[float, float]:
-    """Send so many beats of each member as fast as they go; start, and when all had been taken in.
+    """Send ``beats`` heartbeats per member at full speed. Return the start and end times.
 
-    A connection keeps its order, so the answer to what is sent last says that all before it was read.
+    A connection preserves order, so the reply to a final request proves that all heartbeats were processed.
     """
     started_at = time.monotonic()
     lines = [(member.dealer.send, member.beat) for member in members]
@@ -260,7 +260,7 @@ def flood(members: Sequence[CrowdMember], beats: int) -> tuple[float, float]:
 
 
 def knock(context: Context, address: str, count: int, keys: MemberKeys | None) -> tuple[float, float]:
-    """Connect so many times at once; start, and when each connection had got an answer."""
+    """Open ``count`` connections concurrently and await a reply on each. Return the start and end times."""
     started_at = time.monotonic()
     strangers = [CrowdMember(context, address, "stranger", keys) for _ in range(count)]
     for stranger in strangers:
@@ -297,7 +297,7 @@ def main(
     knocking: bool,
     key_file: Path | None,
 ) -> None:
-    """Be COUNT members, called NAMES and a number: beat at 10 Hz until stdin ends, or flood at each line."""
+    """Simulate COUNT members, whose IDs begin with NAMES. By default they send heartbeats until stdin closes."""
     context = crowd_context()
     keys = read_member(key_file) if key_file else None
     if knocking:

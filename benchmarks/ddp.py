@@ -1,7 +1,7 @@
-"""A step of data-parallel training, in time and memory: ProcGuard's beside torch's own and torchft's.
+"""Step time and memory of data-parallel training with ProcGuard, PyTorch's DDP and torchft.
 
-Two ranks over Gloo, one thread and one core each. All contenders are there at once and train in turn, some
-steps each, so that whatever else the machine does strikes all alike. What counts is the ratio.
+Two ranks run over Gloo, each with one thread and one core. The libraries take turns of a few steps, so
+background load affects them equally. The time targets are ratios between libraries.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ GRADIENTS_ON_TOP = 1.1
 
 
 class Pair:
-    """The two ranks of one contender, each a process: ``python -m module arguments 0``, and ``1``."""
+    """The two rank processes of one library, each started as ``python -m module arguments RANK``."""
 
     def __init__(self, hands: Hands, kind: str, module: str, *arguments: str) -> None:
         self.kind = kind
@@ -35,7 +35,7 @@ class Pair:
         self.rss_mib: list[float] = []
 
     def train(self, steps: int) -> dict[str, Any]:
-        """Both at once; rank 0 tells how it went."""
+        """Train on both ranks, and return rank 0's measurements."""
         for rank in self._ranks:
             rank.say(f'{{"steps": {steps}}}')
         told, _ = [rank.hear() for rank in self._ranks]
@@ -45,7 +45,7 @@ class Pair:
 
 
 def contenders(stack: ExitStack, kinds: Sequence[str], mib: int) -> list[Pair]:
-    """All of them, started."""
+    """Start two ranks for each library."""
     hands = stack.enter_context(Hands())
     addresses = {"torch": f"{stack.enter_context(tempfile.TemporaryDirectory())}/store"}
     if "torchft" in kinds:
@@ -55,7 +55,7 @@ def contenders(stack: ExitStack, kinds: Sequence[str], mib: int) -> list[Pair]:
 
 
 def measure(report: Report, kinds: Sequence[str], mib: int, turns: int) -> None:
-    """Gradients of one size."""
+    """Measure all libraries with one gradient size."""
     with ExitStack() as stack:
         pairs = contenders(stack, kinds, mib)
         for pair in pairs:
@@ -80,10 +80,10 @@ def measure(report: Report, kinds: Sequence[str], mib: int, turns: int) -> None:
 
 
 def soak(report: Report, steps: int, mib: int) -> None:
-    """Whether memory stays what it was after a quarter of the steps, when the allocator's pools are full.
+    """Check that memory stays flat after the first quarter of the steps, which fills the allocator's pools.
 
-    It may differ by the gradients' size once: autograd makes each anew, and the heap keeps room for one or
-    for several of them.
+    It may grow once by the size of the gradients, because autograd allocates new ones in each step and the
+    heap may keep room for more than one copy.
     """
     with ExitStack() as stack:
         (ours,) = contenders(stack, ["procguard"], mib)
@@ -110,7 +110,7 @@ def soak(report: Report, steps: int, mib: int) -> None:
 def main(
     *, as_json: bool, sizes_mib: Sequence[int], turns: int, peers: Sequence[str], soak_steps: int
 ) -> None:
-    """A step of data-parallel training beside torch's own and torchft's."""
+    """Compare the time and memory of a data-parallel step with PyTorch's DDP and torchft."""
     report = new_report("ddp")
     kinds = [*(peer for peer in peers if importlib.util.find_spec(peer)), "procguard"]
     for mib in sizes_mib:

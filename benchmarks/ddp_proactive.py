@@ -1,10 +1,9 @@
-"""The proactive example, run as its README says: how soon the survivor trains on when replica 0 ends.
+"""Recovery time in the proactive example, run as its README describes, when replica 0 fails or leaves.
 
-Two replicas under torchrun, with proactive recovery and without, for each way to end. Times count from the
-moment at which replica 0 is about to end, in the middle of a step, with the survivor in its all-reduce or on
-the way to it: ``told`` until the survivor's ``on_failure``, ``resumed`` until its next committed step, whose
-own length, some milliseconds more than ``STEP_TIME_MS``, is in it. ``benchmarks.vs_torchft`` measures the
-same beside torchft.
+Two replicas run under torchrun, with and without proactive recovery. The fault occurs mid-step, while the
+survivor is in or near its all-reduce. ``told`` is the time from the fault to the survivor's ``on_failure``.
+``resumed`` is the time to its next committed step, and includes that step (about ``STEP_TIME_MS``).
+``benchmarks.vs_torchft`` compares recovery times with torchft.
 """
 
 from __future__ import annotations
@@ -33,20 +32,20 @@ STEPS = 12
 STEP_TIME_MS = 50
 HEARTBEAT_TIMEOUT_MS = 1000
 PROGRESS_TIMEOUT_S = 2.0
-"""The bound that the trainers declare for a step without progress."""
+"""The trainers' progress timeout."""
 SLACK_MS = 500
 TOLD_MS = 10
 START_S = 30.0
-"""For two trainers to import torch and to come to the step at which one ends."""
+"""The time allowed for two trainers to import torch and reach the step of the fault."""
 PATIENCE_S = 30.0
-"""Who has not trained on by then is taken never to."""
+"""A survivor that has not resumed after this time counts as not recovered."""
 
 Event = dict[str, Any]
 
 
 PROGRAM = "examples/ddp_proactive/train_ddp_proactive.py"
 CONTENDERS = {"proactive": True, "waiting": False}
-"""Whether notices are heard."""
+"""Maps each mode to whether proactive recovery is enabled."""
 
 
 class Replica:
@@ -82,8 +81,7 @@ class Replica:
         return [event for line in lines if (event := json.loads(line))["event"] == kind]
 
     def wait(self) -> None:
-        """Until it has ended, or does not train on. Raises ``RuntimeError`` with what it said when it ended
-        badly."""
+        """Wait for the replica to exit, up to a timeout. Raises ``RuntimeError`` with its log if it failed."""
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(START_S + PATIENCE_S)
         if self._process.returncode not in (0, None):
@@ -91,7 +89,7 @@ class Replica:
             raise RuntimeError(f"a survivor ended with {self._process.returncode}:\n{self._log.read()}")
 
     def end(self) -> None:
-        """Whatever was done to it, let nothing of it remain."""
+        """Kill torchrun and all its descendants."""
         with suppress(psutil.NoSuchProcess):
             torchrun = psutil.Process(self._process.pid)
             for process in [*torchrun.children(recursive=True), torchrun]:
@@ -108,8 +106,7 @@ def _free_port() -> int:
 
 
 def run(how: str, timeout_s: float, *, proactive: bool) -> tuple[float | None, float | None]:
-    """Milliseconds until the survivor was told (None: it was not), and until it trained on (None: it did
-    not)."""
+    """Return the milliseconds until the survivor was notified and until it resumed, or None if it did not."""
     options = [f"--how={how}", f"--steps={STEPS}", f"--step-time-ms={STEP_TIME_MS}", f"--timeout={timeout_s}"]
     options.append(f"--progress-timeout={PROGRESS_TIMEOUT_S}")
     with tempfile.TemporaryDirectory() as name, lighthouse() as address:
@@ -133,7 +130,7 @@ def _times(victim: Replica, survivor: Replica) -> tuple[float | None, float | No
 
 
 def measure(report: Report, how: str, contender: str, rounds: int, timeout_s: float) -> None:
-    """Run it so many times, and report it."""
+    """Run one scenario ``rounds`` times, and add the results to the report."""
     times = [run(how, timeout_s, proactive=CONTENDERS[contender]) for _ in range(rounds)]
     told = [ms for ms, _ in times if ms is not None]
     name = f"{how}, {contender}"
@@ -149,7 +146,7 @@ def measure(report: Report, how: str, contender: str, rounds: int, timeout_s: fl
 
 
 def targets_of(how: str, told: Sequence[float], resumed: Sequence[float]) -> list[Target]:
-    """What is wanted with proactive recovery."""
+    """Return the targets for a fault with proactive recovery."""
     if how == "kill":
         return [Target.at_most("kill: told, max ms", TOLD_MS, max(told))]
     if how == "stop":
@@ -165,7 +162,7 @@ def targets_of(how: str, told: Sequence[float], resumed: Sequence[float]) -> lis
 @click.option("--how", "hows", type=click.Choice(HOWS), multiple=True, help="Only this one; may be repeated.")
 @click.option("--timeout", default=10.0, show_default=True, help="Seconds a collective may take.")
 def main(*, as_json: bool, rounds: int, hows: Sequence[str], timeout: float) -> None:
-    """How soon the survivor trains on, for each way in which replica 0 can end."""
+    """Measure how quickly the survivor resumes after each kind of fault in replica 0."""
     report = new_report("ddp_proactive")
     for how in hows or HOWS:
         for contender in CONTENDERS:

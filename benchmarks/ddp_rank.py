@@ -1,8 +1,8 @@
-"""One of two ranks that train with data parallelism: torch's own, torchft's, or ProcGuard's.
+"""One of two data-parallel ranks, using PyTorch's DDP, torchft or ProcGuard.
 
-The model is layers of 4 MiB and the batch is small, so that nearly all of a step is the gradients: made,
-averaged, applied. Told ``{"steps": N}`` it trains so many steps and says how long each took, and what memory
-it holds.
+The model has 4 MiB layers and the batch is small, so computing, averaging and applying the gradients
+dominates a step. For each line ``{"steps": N}`` on stdin, it trains N steps and prints their times and its
+memory use.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Trainer = tuple[Any, Any]
 
 
 def plain(model: Any, rank: int, address: str) -> Trainer:
-    """``address`` is a file: a TCPStore would look each peer's name up, which can take seconds."""
+    """Use PyTorch's DDP. ``address`` is a FileStore path, because a TCPStore's name lookups can be slow."""
     import torch
     import torch.distributed as dist
 
@@ -44,7 +44,7 @@ def torchft(model: Any, rank: int, address: str) -> Trainer:
     import torch
     from torchft import DistributedDataParallel, Optimizer, ProcessGroupGloo
 
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # it logs some ten lines a step
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # torchft logs about ten lines per step
     group = ProcessGroupGloo(timeout=PATIENCE)
     manager = new_manager(TORCHFT, group, address, f"rank{rank}", 2, model.load_state_dict, model.state_dict)
     wrapped = DistributedDataParallel(manager, model, gradient_as_bucket_view=True)
@@ -71,7 +71,7 @@ KINDS: dict[str, Callable[[Any, int, str], Trainer]] = {
 
 
 def keep_to_a_core(rank: int) -> None:
-    """As launchers for CPUs have it. Where the system moves them about, steps differ by a half."""
+    """Pin this rank to one core, as CPU launchers do. Otherwise step times vary by about 50%."""
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, {cores[rank % len(cores)]})
 
@@ -87,7 +87,7 @@ def configure_allocator() -> None:
 
 
 def memory_mib(field: str) -> float:
-    """``VmRSS`` or another line of this process's status."""
+    """Return a field of ``/proc/self/status``, such as ``VmRSS``, in MiB."""
     with open("/proc/self/status") as status:
         return next(int(line.split()[1]) / 1024 for line in status if line.startswith(field))
 
@@ -98,7 +98,7 @@ def memory_mib(field: str) -> float:
 @click.argument("mib", type=int)
 @click.argument("rank", type=int)
 def main(kind: str, address: str, mib: int, rank: int) -> None:
-    """Train as told on standard input."""
+    """Train the number of steps that each line on stdin requests."""
     keep_to_a_core(rank)
     import torch
 

@@ -1,10 +1,11 @@
-"""How soon the survivors know: from the call of ``kill`` to each survivor's ``on_failure``.
+"""Failure detection latency, from the fault to each survivor's ``on_failure`` callback.
 
-Every member is a real process with its real listener process, blocked in a collective (or spinning in
-Python). A victim is ended, all survivors' times are taken, a replacement joins, and so on. The floors are
-measured between the kills, so that whatever else the machine does strikes both: a bare robust mutex that
-wakes its waiter, one bare ZeroMQ hop, and a bare PUB socket that tells as many processes, each through
-another one. Beside them stands the end of a killed process's TCP connection, by which others notice it.
+Every member is a real process with a listener, and is blocked in a collective or spins in Python. Each round
+injects a fault into one member, records when the survivors are notified, and starts a replacement.
+
+Baselines are measured between the faults, so background load affects them equally: the wake-up of a robust
+mutex, one ZeroMQ hop, and a PUB socket that reaches the same number of processes through relays. For
+comparison, the benchmark also measures how long a killed process's TCP connection takes to close.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ BIG_MIB = 2048
 YOUNG_S = 2.0
 CHILDREN = ("--children", "4")
 HELLO_S = 0.1
-"""A lighthouse that has not heard of a member so long after its death will not."""
+"""A member that the lighthouse does not list this long after its kill never registered."""
 SETTLE_S = 0.5
-"""Between the quorum and the blow: the listeners have taken over, the members rest in their collective."""
+"""The delay from the quorum to the fault, in which listeners start and members block in a collective."""
 HOPS_A_PAIR = 20
-"""Of processes: a hop takes half as long again where the two share a core."""
+"""Samples per pair of processes. A hop takes about 50% longer if the pair shares a core."""
 RELAYS_A_KILL = 3
 
 Hurt = Callable[[Fleet, str], float]
@@ -52,7 +53,7 @@ def stop(fleet: Fleet, victim: str) -> float:
 
 
 def silence(fleet: Fleet, victim: str) -> float:
-    """As of a lost host: trainer and listener both, the listener first, lest it tell of the trainer."""
+    """Simulate a lost host. Suspend the listener first, so that it cannot report the suspended trainer."""
     listeners = [child.pid for child in psutil.Process(fleet.trainers[victim].pid).children()]
     at = time.monotonic()
     for pid in [*listeners, fleet.trainers[victim].pid]:
@@ -61,13 +62,13 @@ def silence(fleet: Fleet, victim: str) -> float:
 
 
 def leave(fleet: Fleet, victim: str) -> float:
-    """The victim itself says when it called ``shutdown``."""
+    """Make the victim call ``shutdown``. Returns 0, because the victim reports the time of that call."""
     fleet.trainers[victim].say("leave")
     return 0.0
 
 
 class Floor:
-    """What the kernel and ZeroMQ need by themselves to tell one survivor."""
+    """Baseline samples of the time that the kernel and ZeroMQ need to notify one survivor."""
 
     def __init__(self) -> None:
         self.wakes_ms: list[float] = []
@@ -85,10 +86,10 @@ def measure(
     before: Callable[[], object] = lambda: None,
     victim_memory_mib: int = 0,
 ) -> tuple[list[float], list[float]]:
-    """Times of each survivor, and of the last survivor of each round, in milliseconds.
+    """Inject ``count`` faults. Return the latencies in ms of all survivors, and of the slowest per fault.
 
     Args:
-        before: is called before each blow.
+        before: Called before each fault.
     """
     each: list[float] = []
     last: list[float] = []
@@ -109,10 +110,10 @@ def measure(
 
 
 def measure_young(running: Lighthouse, fleet: Fleet, count: int, random: Random) -> list[float]:
-    """Times of the slowest survivor, where a member dies at any moment of its first two seconds.
+    """Kill members during their first two seconds, and return the slowest survivor's latency for each.
 
-    Its forked children live on. The two seconds begin when it is about to make its Manager. One that the
-    lighthouse has not heard of by its end is nobody's loss, and another is taken.
+    The two seconds begin just before the member creates its Manager, and its forked children survive. A kill
+    does not count if the member had not registered with the lighthouse yet.
     """
     each: list[float] = []
     fleet.fill()
@@ -132,14 +133,14 @@ def measure_young(running: Lighthouse, fleet: Fleet, count: int, random: Random)
 
 
 def relay_into(times_ms: list[float], tell: Callable[[], float]) -> None:
-    """Some messages, each after a rest, as a death comes."""
+    """Sample the relay baseline. Each message follows an idle period, as a failure notification does."""
     for _ in range(RELAYS_A_KILL):
         time.sleep(SETTLE_S / RELAYS_A_KILL)
         times_ms.append(tell())
 
 
 def end(fleet: Fleet, victim: str) -> None:
-    """Whatever was done to it, let nothing of the victim remain."""
+    """Resume the victim's listener if it is suspended, and kill the victim."""
     process = psutil.Process(fleet.trainers[victim].pid)
     children = process.children() if process.is_running() else []
     for child in children:
@@ -148,7 +149,7 @@ def end(fleet: Fleet, victim: str) -> None:
 
 
 class Bench:
-    """Runs cases and keeps what comes of them."""
+    """Runs cases, and collects their results in a report."""
 
     def __init__(self, report: Report) -> None:
         self.report = report
@@ -193,7 +194,7 @@ class Bench:
 @click.option("--seed", default=1, show_default=True, help="Of the moments at which the young die.")
 @click.option("--young", is_flag=True, help="That case alone.")
 def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young: bool) -> None:
-    """Time from a member's death to each survivor's on_failure."""
+    """Measure the time from a member's failure to each survivor's on_failure callback."""
     bench = Bench(new_report("detection"))
     report = bench.report
     early = bench.run_young(members - 1, kills, seed)

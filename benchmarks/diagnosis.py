@@ -1,8 +1,8 @@
 """How often procguard-run's diagnosis names the rank and line of a seeded fault.
 
-The seed picks each fault's job size, rank and step. A verdict is right if every node blames exactly that rank
-and the first line in its headline is the marked one. To avoid importing PyTorch for each fault, the faults of
-one job size run as the attempts of one job with --warm-restart.
+The seed picks each fault's job size, rank and step. A diagnosis is correct if every node blames exactly that
+rank and the first source line in its headline is the marked one. To avoid importing PyTorch for each fault,
+the faults of one job size run as the attempts of one job with --warm-restart.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class Result(NamedTuple):
 
 
 def plan(names: Sequence[str], seed: int, layouts: Sequence[tuple[int, ...]] = LAYOUTS) -> list[Trial]:
-    """A fault's trial depends only on the seed, so that it can be repeated alone."""
+    """Choose each fault's layout, rank and step from the seed and its name, so that it can be rerun alone."""
     trials = []
     for name in names:
         rng = random.Random(f"{seed} {name}")
@@ -139,7 +139,7 @@ def run_job(trials: Sequence[Trial], directory: Path, timeout_s: float) -> list[
 
 
 def _supervise(agents: Sequence[subprocess.Popen[bytes]], trials: Sequence[Trial], directory: Path) -> None:
-    """Start the faults once the standbys are ready, and end the attempts that procguard-run does not end."""
+    """Start the faults once the standbys are ready, and kill attempts that procguard-run leaves hanging."""
     attempt, deadline = 0, time.monotonic() + WARM_UP_LIMIT_S
     while all(agent.poll() is None for agent in agents):
         time.sleep(0.2)
@@ -168,7 +168,7 @@ def _supervise(agents: Sequence[subprocess.Popen[bytes]], trials: Sequence[Trial
 
 
 def _is_warm(directory: Path, node: int, events: Sequence[Event]) -> bool:
-    """The standby polls the workers each second, so it knows all imports a few seconds after the last."""
+    """Return whether a node's standby is ready. It learns of a worker's imports within a few seconds."""
     imported = directory / f"imported-{node}"
     states = [event["name"] for event in events if event["name"].startswith("standby")]
     return (

@@ -138,7 +138,7 @@ def _prefetcher(line: str) -> Fault:
 
 
 def _background(line: str) -> Fault:
-    """An idle thread runs too, which must not be taken for the cause."""
+    """Run ``line`` in a background thread, next to an idle thread that must not be blamed."""
     return Fault(
         "threading.Thread(target=work, daemon=True).start(); time.sleep(0.2)",
         top=f"{_function(line)}\n{_function('time.sleep(1000)', 'idle')}",

@@ -1,4 +1,4 @@
-"""Starts a lighthouse and other real processes, and hears what they say."""
+"""Starts lighthouses, members and helper processes for benchmarks, and reads their JSON output."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from procguard.wire.snapshot_messages import MemberState
 
 DEADLINE_S = 120.0
 QUIET_S = 0.3
-"""When nobody has said anything for so long, all who can be in a quorum are in one."""
+"""After this long without an event, the members have finished forming their quorum."""
 START_AT_ONCE = 8
 
 
@@ -63,7 +63,7 @@ class Trainer:
 
 
 class Heard:
-    """Everything that members said, in the order of its arrival."""
+    """A queue of the events that members have printed, in order of arrival."""
 
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[tuple[str, dict[str, Any]]] = queue.SimpleQueue()
@@ -72,7 +72,7 @@ class Heard:
         self._queue.put((replica_id, event))
 
     def next(self, timeout_s: float) -> tuple[str, dict[str, Any]] | None:
-        """What was said next; None when nobody says anything for so long."""
+        """Return the next replica ID and event, or None after the timeout."""
         try:
             return self._queue.get(timeout=timeout_s)
         except queue.Empty:
@@ -80,11 +80,11 @@ class Heard:
 
 
 class Fleet:
-    """``size`` members in one quorum, again and again.
+    """Keeps ``size`` member processes in one quorum, replacing those that are removed.
 
     Args:
-        lighthouse: its address.
-        arguments: of every member; those of newcomers can be given to ``fill``.
+        lighthouse: The lighthouse's address.
+        arguments: The command-line arguments of each member. ``fill`` can override them.
     """
 
     def __init__(self, lighthouse: str, size: int, arguments: Sequence[str] = ()) -> None:
@@ -93,17 +93,17 @@ class Fleet:
         self.false_notices = 0
         self.left_at = 0.0
         self.hurt: set[str] = set()
-        """Members that were ended on purpose; a notice about any other is false."""
+        """The members that received a fault. A notification about any other member is a false positive."""
         self._size = size
         self._lighthouse = lighthouse
         self._arguments = arguments
         self._heard = Heard()
         self._sizes: dict[str, int] = {}
-        """Of the last quorum that each member reported."""
+        """The size of the last quorum that each member reported."""
         self._started = 0
 
     def fill(self, arguments: Sequence[str] | None = None) -> str:
-        """Start members until all are there, and wait for the quorum of all; returns the last one's id."""
+        """Start the missing members and wait for a full quorum. Return the ID of the last one started."""
         chosen = self._arguments if arguments is None else arguments
         while len(self.trainers) < self._size:
             count = min(START_AT_ONCE, self._size - len(self.trainers))
@@ -116,7 +116,7 @@ class Fleet:
         return name
 
     def begin(self, arguments: Sequence[str]) -> str:
-        """Start one more member; its id, when it is about to join."""
+        """Start one more member, and return its ID just before it creates its Manager."""
         self._started += 1
         name = f"m{self._started:05d}"
         self.trainers[name] = Trainer(name, self._lighthouse, arguments, self._heard)
@@ -124,7 +124,7 @@ class Fleet:
         return name
 
     def told(self, victim: str) -> dict[str, float]:
-        """When each survivor heard of the victim's end."""
+        """Wait until all survivors are notified about the victim, and return the times by replica ID."""
         times: dict[str, float] = {}
         while len(times) < len(self.trainers) - 1:
             replica_id, event = self._next()
@@ -133,7 +133,7 @@ class Fleet:
         return times
 
     def remove(self, victim: str) -> None:
-        """Reap a member that is dead, or make it so."""
+        """Kill a member if it is still running, and reap it."""
         self.trainers.pop(victim).end()
 
     def close(self) -> None:
@@ -141,21 +141,21 @@ class Fleet:
             self.remove(name)
 
     def regroup(self) -> None:
-        """Shake all members out of their collectives, and wait for one more quorum of all."""
+        """Complete every member's collective, and wait for the next full quorum."""
         self._sizes.clear()
         for trainer in self.trainers.values():
             trainer.say("regroup")
         self._regroup()
 
     def _regroup(self) -> None:
-        """Shake members out of their collectives until all are in one quorum."""
+        """Wait for a full quorum, completing the members' collectives whenever no event arrives."""
         started = time.monotonic()
         quiet_s = QUIET_S
         while {self._sizes.get(name) for name in self.trainers} != {self._size}:
             if time.monotonic() > started + DEADLINE_S:
                 raise TimeoutError(f"no quorum of {self._size} within {DEADLINE_S} s: {self._sizes}")
             if self._hear(quiet_s) is None:
-                quiet_s *= 2  # a crowded machine needs longer to form a quorum
+                quiet_s *= 2  # a loaded machine needs longer to form a quorum
                 self._sizes.clear()
                 for trainer in self.trainers.values():
                     trainer.say("regroup")
@@ -172,7 +172,7 @@ class Fleet:
         return said
 
     def _hear(self, timeout_s: float) -> tuple[str, dict[str, Any]] | None:
-        """Keep account of what every member says, whatever one is waiting for."""
+        """Return the next event, after recording any quorum size, departure or false positive in it."""
         said = self._heard.next(timeout_s)
         if said is None:
             return None
@@ -188,18 +188,18 @@ class Fleet:
 
 
 class Lighthouse(NamedTuple):
-    """A running one."""
+    """A running lighthouse process."""
 
     address: str
     process: psutil.Process
 
     def members(self) -> dict[str, MemberState]:
-        """Those that it knows."""
+        """Return the state of each member, by replica ID."""
         snapshot = status.ask(status.Target(parse_address(self.address), "started here"), "", DEADLINE_S)
         return {member.replica_id: member.state for job in snapshot.jobs for member in job.members}
 
     def expect_alive(self, members: int) -> None:
-        """Raises ``RuntimeError`` unless so many are alive, by its own account."""
+        """Raise ``RuntimeError`` unless the lighthouse lists exactly this many members as alive."""
         alive = sum(state is MemberState.ALIVE for state in self.members().values())
         if alive != members:
             raise RuntimeError(f"{alive} of {members} members are alive: the load could not keep up")
@@ -207,14 +207,14 @@ class Lighthouse(NamedTuple):
 
 @contextmanager
 def lighthouse(*flags: str) -> Iterator[str]:
-    """A running lighthouse's address."""
+    """Run a lighthouse, and yield its address."""
     with lighthouse_process(*flags) as running:
         yield running.address
 
 
 @contextmanager
 def lighthouse_process(*flags: str) -> Iterator[Lighthouse]:
-    """A running lighthouse; stopped at the end."""
+    """Run a lighthouse, and yield its address and process."""
     with tempfile.TemporaryDirectory() as state_dir:
         command = [sys.executable, "-m", "procguard.lighthouse.cli", "--port", "0", "--state-dir", state_dir]
         process = subprocess.Popen(
@@ -236,7 +236,7 @@ def lighthouse_process(*flags: str) -> Iterator[Lighthouse]:
 
 
 class Hand:
-    """A process that does a part of a benchmark: it is told a line, and says JSON objects, one a line."""
+    """A subprocess that reads command lines on stdin and prints one JSON object per line."""
 
     def __init__(self, module: str, *arguments: str) -> None:
         self._process = subprocess.Popen(
@@ -256,10 +256,10 @@ class Hand:
         self._process.stdin.flush()
 
     def hear(self) -> dict[str, Any]:
-        """What it says next.
+        """Return the next JSON object that the process prints.
 
         Raises:
-            RuntimeError: it ended instead; its own error stands on stderr.
+            RuntimeError: The process exited instead. Its own error is on stderr.
         """
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
@@ -269,12 +269,12 @@ class Hand:
         return heard
 
     def order(self, **order: Any) -> dict[str, Any]:
-        """Tell it as a JSON object; what it says when that is done."""
+        """Send the arguments as a JSON object, and return the reply."""
         self.say(json.dumps(order))
         return self.hear()
 
     def over(self) -> dict[str, Any]:
-        """End its standard input; what it says next."""
+        """Close the process's stdin, and return its final reply."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         return self.hear()
@@ -289,13 +289,13 @@ class Hand:
 
 
 class Hands:
-    """Those that are hired, until the end of a ``with``, whatever happens."""
+    """A context manager that starts helper processes and kills them on exit."""
 
     def __init__(self) -> None:
         self._hired: list[Hand] = []
 
     def hire(self, module: str, *arguments: str) -> Hand:
-        """Start one: ``python -m module arguments``."""
+        """Start ``python -m module arguments``."""
         hand = Hand(module, *arguments)
         self._hired.append(hand)
         return hand

@@ -1,4 +1,4 @@
-"""The floor under detection: what the kernel and ZeroMQ need by themselves on this machine, now."""
+"""Baselines: the time that the kernel, TCP and ZeroMQ need for the same work without ProcGuard."""
 
 from __future__ import annotations
 
@@ -106,13 +106,13 @@ while True:
 
 
 _REST_S = 0.1
-"""Between two messages, so that each finds its way cold, as a death does."""
+"""The idle time between messages, so that each one meets sleeping processes, as a failure does."""
 _PIECE_BYTES = 1 << 20
-"""Received in one go; of 64 KiB to 1 GiB the fastest (measured)."""
+"""The size of each receive call. It was the fastest of the sizes from 64 KiB to 1 GiB."""
 
 
 def mutex_wakes_ms(count: int) -> list[float]:
-    """From ``kill`` of a process that holds a robust mutex to the wake of the one that waits for it."""
+    """Time the wake-up of a robust mutex's waiter after its holder is killed."""
     times = []
     for _ in range(count):
         with _python(_HOLDER) as holder:
@@ -127,9 +127,9 @@ def mutex_wakes_ms(count: int) -> list[float]:
 
 
 def zmq_hops_ms(count: int, *, rested: bool = False) -> list[float]:
-    """One message from a DEALER in one process to a ROUTER in another, waited for with ``poll``.
+    """Time one message from a DEALER to a polling ROUTER in another process.
 
-    Again and again, or each after both have slept for a while, as before a death.
+    Messages are sent back to back or, with ``rested``, after both processes have been idle.
     """
     times = []
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
@@ -145,7 +145,7 @@ def zmq_hops_ms(count: int, *, rested: bool = False) -> list[float]:
 
 
 def connection_ends_ms(memory_mib: int, count: int) -> list[float]:
-    """From ``kill`` of a process with so much memory to the end of its TCP connection."""
+    """Time the closing of a TCP connection after its process, holding ``memory_mib``, is killed."""
     times = []
     with socket.create_server(("127.0.0.1", 0)) as server:
         for _ in range(count):
@@ -161,12 +161,12 @@ def connection_ends_ms(memory_mib: int, count: int) -> list[float]:
 
 @contextmanager
 def relays(survivors: int) -> Iterator[Callable[[], float]]:
-    """A PUB socket, and so many processes, each behind one that hands the message on to it.
+    """Start a PUB socket and ``survivors`` receivers, each behind its own relay process.
 
-    Yields what sends one message, and returns the milliseconds until the last of them has it.
+    Yields a function that publishes one message and returns the milliseconds until all receivers have it.
     """
     with zmq.Context() as context, context.socket(zmq.XPUB) as publisher, ExitStack() as stack:
-        publisher.setsockopt(zmq.XPUB_VERBOSE, 1)  # tells of each subscriber, not only of the first
+        publisher.setsockopt(zmq.XPUB_VERBOSE, 1)  # report every subscriber, not only the first
         address = f"tcp://127.0.0.1:{publisher.bind_to_random_port('tcp://127.0.0.1')}"
         told = [stack.enter_context(_python(_RELAY, address)) for _ in range(survivors)]
         for relay in told:
@@ -184,9 +184,9 @@ def relays(survivors: int) -> Iterator[Callable[[], float]]:
 
 @contextmanager
 def bare_drain() -> Iterator[tuple[str, int]]:
-    """A ROUTER whose frames are taken and thrown away; each that is no heartbeat is answered with a Welcome.
+    """Run a ROUTER that discards heartbeats and answers any other frame with a Welcome.
 
-    Yields its address and the process's id.
+    Yields its address and PID.
     """
     with _python(_DRAIN) as drain:
         try:
@@ -196,7 +196,7 @@ def bare_drain() -> Iterator[tuple[str, int]]:
 
 
 def tcp_transfers_s(size_bytes: int, count: int) -> list[float]:
-    """So many bytes from one process to another over TCP, each time into fresh memory; with the connect."""
+    """Time TCP transfers between two processes, including the connect, each into newly mapped memory."""
     times = []
     with _python(_SENDER, str(size_bytes)) as sender:
         try:
@@ -217,7 +217,7 @@ def tcp_transfers_s(size_bytes: int, count: int) -> list[float]:
 
 @contextmanager
 def bare_rounds(members: int, answer_bytes: int) -> Iterator[str]:
-    """A ROUTER that answers all of so many members as soon as each has sent something. Yields its address."""
+    """Run a ROUTER that replies to all members once each has sent a request. Yields its address."""
     with _python(_ROUNDS, str(members), str(answer_bytes)) as answerer:
         try:
             yield f"127.0.0.1:{_line(answerer)}"
@@ -235,7 +235,7 @@ def _line(process: subprocess.Popen[str]) -> str:
 
 
 def _await_asleep(pid: int) -> None:
-    """Until the process sleeps, in the lock: it said that it would wait just before it did."""
+    """Wait until the process sleeps on the mutex. It prints "waiting" just before it blocks."""
     deadline = time.monotonic() + 5
     while time.monotonic() < deadline:
         with open(f"/proc/{pid}/stat") as stat:

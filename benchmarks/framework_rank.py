@@ -1,8 +1,8 @@
-"""One of two ranks that train with Lightning or with Transformers: under their own DDP, or under ProcGuard.
+"""One of two ranks that train with Lightning or Transformers, using the framework's DDP or ProcGuard.
 
-Told ``{"steps": N}`` it trains so many steps and says how long each took, from the end of the one before it,
-how much CPU they took, and what memory it holds. All else is the framework's default, without progress bars,
-logs and checkpoints.
+For each line ``{"steps": N}`` on stdin, it trains N steps and prints their times, its CPU time and its memory
+use. A step is timed from the end of the previous one. The framework uses its default settings, without
+progress bars, logs and checkpoints.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ STEPS_MAX = 1_000_000
 
 
 class Turns:
-    """Lets the training go on as told on standard input."""
+    """Times the steps, and pauses training until a line on stdin requests more."""
 
     def __init__(self) -> None:
         self._left = 0
@@ -52,7 +52,7 @@ class Turns:
 
 
 def layers(mib: float) -> Any:
-    """So much of gradients, in layers of 4 MiB or in a smaller one."""
+    """Return a model with ``mib`` MiB of gradients, in 4 MiB layers or one smaller layer."""
     import torch
 
     width = min(WIDTH, math.isqrt(int(mib * MIB / 4)))
@@ -152,11 +152,11 @@ FRAMEWORKS = {"lightning": with_lightning, "transformers": with_transformers}
 @click.argument("mib", type=float)
 @click.argument("rank")
 def main(framework: str, kind: str, address: str, mib: float, rank: str) -> None:
-    """Train as told on standard input."""
+    """Train the number of steps that each line on stdin requests."""
     keep_to_a_core(int(rank))
     if kind == "procguard":
         os.environ |= {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": rank}
-    else:  # as torchrun says it
+    else:  # the environment that torchrun would set
         host, _, port = address.rpartition(":")
         os.environ |= {"MASTER_ADDR": host, "MASTER_PORT": port, "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
         os.environ |= {

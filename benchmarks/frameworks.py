@@ -1,11 +1,11 @@
-"""A step of Lightning's and of Transformers' Trainer: with ProcGuard, beside the framework's own DDP.
+"""Step time of the Lightning and Transformers Trainers with ProcGuard, compared with their own DDP.
 
-Two ranks over Gloo, one thread and one core each. Both contenders are there at once and train in turn, some
-steps each, so that whatever else the machine does strikes both alike. What counts is the ratio.
+Two ranks run over Gloo, each with one thread and one core. The two jobs take turns of a few steps, so
+background load affects them equally. The target is the ratio of their mean step times.
 
-A sample is the mean of a turn. A small step takes 2.5 ms or twice that, by whether the scheduler hands a core
-over between its rank's threads at once. A median would be now the one and now the other, so a sample is the
-mean of some turns, which are far apart, and the ratio is that of the means.
+For the large model, a sample is the mean of one turn. A step of the small model takes either 2.5 ms or 5 ms,
+depending on how the OS schedules the rank's threads. A median would jump between the two, so each sample
+averages several turns that are far apart.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ SIZES_MIB = (24.0, 0.25)
 LARGE_MIB = 4.0
 WARM_UP_STEPS = 10
 STEPS_A_TURN, SMALL_STEPS_A_TURN = 10, 200
-"""Half a second each: after a change of turns the caches hold what is the other's."""
+"""About half a second each, because a turn starts with the other job's data in the CPU caches."""
 TURNS_A_SMALL_SAMPLE = 4
 SHARE_OF_DDPS = 1.05
 
 
 def free_address() -> str:
-    """Where rank 0 can listen for the others."""
+    """Return a free local address for rank 0's store."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         return f"127.0.0.1:{server.getsockname()[1]}"
 
 
 def measure(report: Report, framework: str, mib: float, turns: int) -> None:
-    """Gradients of one size."""
+    """Measure both jobs with one gradient size."""
     with ExitStack() as stack:
         addresses = {"ddp": free_address(), "procguard": stack.enter_context(lighthouse("--min-replicas=2"))}
         hands = stack.enter_context(Hands())
@@ -70,7 +70,7 @@ def measure(report: Report, framework: str, mib: float, turns: int) -> None:
 @click.option("--turns", default=20, show_default=True, help="Of half a second, for each contender.")
 @click.option("--framework", "names", type=click.Choice(FRAMEWORKS), multiple=True, help="Only this one.")
 def main(*, as_json: bool, sizes_mib: Sequence[float], turns: int, names: Sequence[str]) -> None:
-    """A step of a framework's Trainer with ProcGuard, beside its own DDP."""
+    """Compare the step time of a framework's Trainer under ProcGuard and under its own DDP."""
     report = new_report("frameworks")
     for framework in names or [name for name in FRAMEWORKS if find_spec(name)]:
         for mib in sizes_mib:

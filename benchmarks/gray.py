@@ -1,8 +1,8 @@
-"""Recovery when one of four replicas goes bad but keeps sending heartbeats: ProcGuard and tuned torchft.
+"""Recovery when one of four replicas is faulty but keeps sending heartbeats: ProcGuard and tuned torchft.
 
-Two replicas would be enough. ProcGuard has its default settings, including the 60 s timeout. Times and
-attempts are those of a healthy replica, from the fault until it commits a step without the victim. For an
-error or a cut, the attempts are the failed steps and that one.
+The job needs two replicas. ProcGuard has its default settings, including the 60 s timeout. Times and attempts
+are measured on a healthy replica, from the fault until it commits a step without the victim. For an error or
+a network cut, the attempts are the failed steps plus the one that commits.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ def timed_loop(mib: int, trainer: Trainer) -> None:
 
 
 def measure_overhead(report: Report, mib: int) -> None:
-    """The target uses the time inside the checks, because two runs differ by more than the checks cost."""
+    """Measure the time inside the checks, because whole runs differ by more than the checks cost."""
     for policy in ("ignore", "exclude"):
         with running(Setup(replicas=2), partial(timed_loop, mib), on_nonfinite=policy) as job:
             job.await_commits(OVERHEAD_STEPS + 3)

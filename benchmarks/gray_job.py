@@ -52,7 +52,7 @@ class Setup(NamedTuple):
 
 
 class Trainer(NamedTuple):
-    """What a training loop gets."""
+    """The argument of a training loop."""
 
     manager: Any
     replica: int

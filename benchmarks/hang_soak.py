@@ -21,7 +21,7 @@ from benchmarks.report import Case, Target, new_report
 from benchmarks.soak import crowd
 
 DISTURBANCES = (("one", 25), ("all", 40), ("suspend", 30), ("one", 8), ("one", 90), ("all", 20), ("all", 20))
-"""Who is delayed, and for how many seconds."""
+"""Which ranks are delayed, and for how many seconds."""
 STEPS_AHEAD = 12
 BATCH, TOLERANCE = 64, 1e-9
 SETUP = """\

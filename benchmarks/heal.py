@@ -1,10 +1,9 @@
-"""How fast a replica heals, and what it takes: a state of numpy arrays or torch tensors over loopback HTTP.
+"""Throughput and peak memory of healing, with a state of NumPy arrays or tensors over loopback HTTP.
 
-Source and fetcher are processes of their own, as they are in a job. Each tells the most memory that it has
-ever held (``VmHWM``), less what it held before there was a state; so the ratio to the state is 1.0 for a side
-that copies nothing. The floor is the same bytes over a bare TCP connection, received into one buffer. Where
-torchft is installed, its transport, as its Manager sets it up, heals a state of tensors beside ours. All take
-turns.
+The source and the receiver are separate processes. Each reports its peak memory (``VmHWM``) minus its memory
+before it had a state, so the ratio to the state size is 1.0 if it makes no copy. The baseline sends the same
+bytes over plain TCP into one buffer. If torchft is installed, its transport is measured too, configured as
+its Manager does. All variants take turns.
 """
 
 from __future__ import annotations
@@ -34,17 +33,17 @@ LAYERS = 64
 STEP = 7
 TIMEOUT = timedelta(seconds=60)
 SIDES = 2
-"""A quorum of one that serves and one that heals."""
+"""One source and one receiver."""
 SUM_EVERY = 1 << 10
 FLOAT_BYTES = 4
 MEMORY_SHARE = 1.3
-"""Of the state: the most memory that either side may take for it."""
+"""The peak memory allowed on either side, relative to the state size."""
 OVER_FLOOR, OVER_TORCHFTS = 1.0, 1.1
 NUMPY, TENSORS, TORCHFT = "numpy", "tensors", "torchft"
 
 
 def state_of(size_bytes: int, tensors: bool = False) -> dict[str, Any]:
-    """A model's weights and its optimizer's, of random numbers: nothing compresses, no page is shared."""
+    """Return a state of random weights, so that nothing compresses and no memory page is shared."""
     each = max(1, size_bytes // LAYERS // FLOAT_BYTES)
     if tensors:
         import torch
@@ -60,11 +59,11 @@ def state_of(size_bytes: int, tensors: bool = False) -> dict[str, Any]:
 
 
 def transport_of(kind: str) -> Any:
-    """Ours, or torchft's as its Manager makes it."""
+    """Return ProcGuard's transport, or torchft's as its Manager configures it."""
     if kind == TORCHFT:
         from torchft.checkpointing.http_transport import HTTPTransport as TorchftTransport
 
-        # A line for each request, and one on buffers that cannot be written to: nothing for who measures.
+        # Silence torchft's request log and its warning about read-only buffers.
         BaseHTTPRequestHandler.log_message = lambda *arguments: None  # type: ignore[method-assign]
         warnings.filterwarnings("ignore", message="The given buffer is not writable")
         return TorchftTransport(TIMEOUT, num_chunks=0)
@@ -72,20 +71,20 @@ def transport_of(kind: str) -> Any:
 
 
 def warm_up(kind: str) -> None:
-    """Load what the kind needs: that memory is nobody's state."""
+    """Import the libraries first, so that their memory does not count toward the state."""
     state = state_of(MEBIBYTE, tensors=kind != NUMPY)
     checksum(state)
 
 
 def memory_bytes(field: str) -> int:
-    """``VmRSS`` or ``VmHWM`` (the greatest so far) of this process."""
+    """Return this process's current (``VmRSS``) or peak (``VmHWM``) memory."""
     with open("/proc/self/status") as status:
         line = next(line for line in status if line.startswith(field))
     return int(line.split()[1]) * 1024
 
 
 def serve(size_bytes: int, kind: str) -> None:
-    """The source: publishes its state in each round, and tells of its memory at the end."""
+    """Run the source: publish the state for each line on stdin, and print the peak memory at the end."""
     warm_up(kind)
     transport = transport_of(kind)
     empty = memory_bytes("VmRSS")
@@ -100,7 +99,7 @@ def serve(size_bytes: int, kind: str) -> None:
 
 
 def fetch(kind: str) -> None:
-    """The healing replica: fetches what each line names, and forgets it again."""
+    """Run the receiver: fetch and discard the state that each line on stdin points to."""
     warm_up(kind)
     transport = transport_of(kind)
     empty = memory_bytes("VmRSS")
@@ -115,13 +114,13 @@ def fetch(kind: str) -> None:
 
 
 def checksum(state: dict[str, Any]) -> float:
-    """That what was fetched is what was served; checked here as well, lest a fast nothing be praised."""
+    """Return a sampled sum of the weights, to verify that a fast transfer was also correct."""
     layers = [np.asarray(layer) for layer in state["weights"].values()]
     return float(sum(layer[::SUM_EVERY].sum(dtype=np.float64) for layer in layers))
 
 
 class Pair:
-    """A source and a replica that heals from it, with one kind of state and transport."""
+    """A source and its receivers, for one kind of state and transport."""
 
     def __init__(self, hired: Hands, kind: str, size_bytes: int) -> None:
         self.kind = kind
@@ -132,7 +131,7 @@ class Pair:
         self._fetchers_peak_bytes = 0
 
     def heal(self) -> None:
-        """Once more, by a process that has just started, as one that heals: its memory is new to it."""
+        """Time one transfer. The receiver is a new process with untouched memory, as after a restart."""
         fetcher = self._hired.hire("benchmarks.heal", "--fetch", "--kind", self.kind)
         healed = fetcher.order(metadata=self._source.order()["metadata"])
         if healed["sum"] != self._served["sum"]:
@@ -141,7 +140,7 @@ class Pair:
         self._fetchers_peak_bytes = max(self._fetchers_peak_bytes, fetcher.over()["peak_bytes"])
 
     def report(self, report: Report) -> float:
-        """Put its cases into the report; its median rate in GB/s."""
+        """Add the cases to the report, and return the median rate in GB/s."""
         state_bytes, suffix = self._served["bytes"], f", {self.kind}"
         rates = rates_gb_per_s(state_bytes, self._times)
         note = f"{state_bytes / MEBIBYTE:.0f} MiB"
@@ -157,7 +156,7 @@ class Pair:
 
 
 def heal(report: Report, size_bytes: int, rounds: int, kinds: Sequence[str]) -> None:
-    """Let a replica of each kind heal so many times, in turns with the floor, and report it."""
+    """Time ``rounds`` transfers of each kind, alternating with the baseline, and report them."""
     floor_s = []
     with Hands() as hired:
         pairs = [Pair(hired, kind, size_bytes) for kind in kinds]
@@ -201,7 +200,7 @@ def rates_gb_per_s(size_bytes: int, times_s: Sequence[float]) -> list[float]:
 def main(
     *, as_json: bool, mib: int, rounds: int, kinds: Sequence[str], served_bytes: int | None, fetches: bool
 ) -> None:
-    """How fast a replica heals, and what memory that takes."""
+    """Measure the throughput and peak memory of healing."""
     if served_bytes is not None:
         serve(served_bytes, kinds[0])
     elif fetches:

@@ -1,12 +1,12 @@
-"""What heartbeats cost a lighthouse: how many it can take, and what it needs for those of a large job.
+"""The lighthouse's maximum heartbeat rate, and its CPU and memory use for a large job.
 
-The lighthouse is a real process; the load comes from other processes, over connections of real members
-(``crowd``). At saturation every queue is full and what is measured is work alone. Then beats arrive as they
-do in life: of each member ten a second, together with those of all others. Beside each stands the floor, a
-bare loop that takes the same frames from a ROUTER and throws them away, and beside the load at 10 Hz
-torchft's lighthouse, to which as many of torchft's own manager servers beat. All take turns. With ``--keys``
-the flood comes once more over encrypted connections, and connections themselves are counted, with keys and
-without.
+The lighthouse is a real process, and ``crowd`` generates the load over real connections. At saturation every
+queue is full, so only processing time is measured. Under normal load, each member sends ten heartbeats per
+second. The baseline is a loop that reads the same frames from a ROUTER and discards them. Normal load is also
+measured on torchft's lighthouse, with the same number of torchft manager servers. All variants take turns.
+
+``--keys`` repeats the saturation case with encryption, and measures the rate of new connections with and
+without it.
 """
 
 from __future__ import annotations
@@ -30,30 +30,30 @@ from benchmarks.torchft_coordination import IS_INSTALLED, beats_at, torchft_ligh
 from procguard.transport.zmq.key_files import make_directory
 
 FLOOD_MEMBERS = 20
-"""Connections that the flood comes over."""
+"""The number of connections in the saturation case."""
 SMALL_SHARE = 10
-"""The small job's members are so many times fewer."""
+"""The small job has this many times fewer members than the large one."""
 TURNS = 2
-"""At saturation, of each that is measured: one after the other, and once more."""
+"""How often the baseline and the lighthouse alternate in the saturation case."""
 WARM_UP_S = 1.0
 WINDOW_S = 2.0
 RSS_OVER_FLOOR = 2.0
 CPU_OVER_TORCHFTS, RSS_OVER_TORCHFTS = 0.5, 0.45
 CPU_TICK_S = 0.01
-"""What the kernel counts CPU time in; a sample is long beside it."""
+"""The resolution of the kernel's CPU time. A sample is much longer."""
 MEBIBYTE = 1 << 20
 
 
 class Drained(NamedTuple):
-    """Rounds of a flood."""
+    """The results of the saturation case, one per round."""
 
     per_s: list[float]
-    """Beats a second of the clock; other processes on the machine slow it down."""
+    """Heartbeats per second of wall time, which background load lowers."""
     cpu_s_per_100k: list[float]
 
 
 def cpu_s(process: psutil.Process) -> float:
-    """Time on a CPU so far, of all threads."""
+    """Return the CPU time of all threads of a process."""
     times = process.cpu_times()
     return float(times.user + times.system)
 
@@ -61,7 +61,7 @@ def cpu_s(process: psutil.Process) -> float:
 def drain(
     result: Drained, address: str, process: psutil.Process, rounds: int, beats: int, *keys: str
 ) -> None:
-    """Flood whoever listens there, so many times more."""
+    """Saturate the server at ``address`` with heartbeats ``rounds`` times, and append to ``result``."""
     each = max(1, beats // FLOOD_MEMBERS)
     with Hands() as hired:
         crowd = hired.hire("benchmarks.crowd", address, "f", str(FLOOD_MEMBERS), "--flood", str(each), *keys)
@@ -76,15 +76,15 @@ def drain(
 
 
 class Knocked(NamedTuple):
-    """Rounds of connections."""
+    """The results of the connection case, one per round."""
 
     per_s: list[float]
     cpu_ms: list[float]
-    """Of the lighthouse, for one connection."""
+    """The lighthouse's CPU time per connection."""
 
 
 def knock(address: str, process: psutil.Process, rounds: int, count: int, *keys: str) -> Knocked:
-    """Connect so many times at once to whoever listens there, and be answered."""
+    """Open ``count`` concurrent connections to ``address`` in each round, and wait for a reply on each."""
     result = Knocked([], [])
     with Hands() as hired:
         crowd = hired.hire("benchmarks.crowd", address, "k", str(count), "--knocking", *keys)
@@ -98,20 +98,20 @@ def knock(address: str, process: psutil.Process, rounds: int, count: int, *keys:
 
 
 class Windows(NamedTuple):
-    """How a load at 10 Hz is looked at."""
+    """How the normal load is sampled."""
 
     samples: int
     length_s: float
     seasoned: bool
-    """After libzmq's queues have grown to their full size."""
+    """Whether to wait until libzmq's queues have reached their full size."""
 
 
 class Load(NamedTuple):
-    """What ten beats a second of each member cost."""
+    """The cost of ten heartbeats per second from each member."""
 
     cpu_percent: list[float]
     beats_per_s: list[float]
-    """As often as the CPU was looked at."""
+    """One value per CPU sample."""
     rss_mib: float
     note: str
 
@@ -128,7 +128,7 @@ def carry(
     windows: Windows,
     check: Callable[[int], object] = lambda members: None,
 ) -> Load:
-    """Let so many members beat at 10 Hz, and look at the process; ``check`` raises if it has lost any."""
+    """Measure ``process`` under normal load. ``check`` raises an error if the server lost a member."""
     season = ["--seasoned"] if windows.seasoned else []
     with Hands() as hired:
         crowd = hired.hire("benchmarks.crowd", address, "m", str(members), *season)
@@ -152,8 +152,11 @@ def carry_ours(members: int, windows: Windows) -> Load:
 
 
 def carry_torchfts(members: int, windows: Windows) -> Load:
-    """Its members pause after each answer, so they beat less often where the machine is busy; it knows how
-    often, and is asked between the samples."""
+    """Measure torchft's lighthouse under normal load.
+
+    torchft's members wait for each reply, so they send fewer heartbeats on a busy machine. The actual rate is
+    read from its status page between samples.
+    """
     with torchft_lighthouse() as running, Hands() as hired:
         crowd = hired.hire("benchmarks.torchft_coordination", "beat", running.address, str(members))
         crowd.hear()
@@ -174,7 +177,7 @@ CARRIERS = {FLOOR: carry_bare, OURS: carry_ours, TORCHFTS: carry_torchfts}
 
 
 def cpu_percent(process: psutil.Process, windows: int, window_s: float) -> Iterator[float]:
-    """Of one core, in each of so many windows; what is less than a tick counts as one."""
+    """Yield the CPU use in each window, in percent of one core. Less than one tick counts as one tick."""
     for _ in range(windows):
         before, since = cpu_s(process), time.monotonic()
         time.sleep(window_s)
@@ -183,7 +186,7 @@ def cpu_percent(process: psutil.Process, windows: int, window_s: float) -> Itera
 
 @contextmanager
 def on_one_core(process: psutil.Process) -> Iterator[None]:
-    """Confine a process with all its threads to one core, and ours and our children to the others."""
+    """Pin all threads of ``process`` to one core, and this process and its children to the others."""
     ours = os.sched_getaffinity(0)
     mine, *others = sorted(ours)
     for thread in process.threads():
@@ -229,7 +232,7 @@ def report_keys(report: Report, rounds: int, beats: int, knocks: int) -> None:
 
 
 def report_loads(report: Report, names: Sequence[str], members: int, turns: int, windows: Windows) -> None:
-    """What so many members cost each of these; it depends on the cores that threads come to at a start."""
+    """Measure each server under normal load. It restarts in each turn, because thread placement matters."""
     loads: dict[str, list[Load]] = {name: [] for name in names}
     for turn in range(turns):
         for name, each in loads.items():
@@ -288,7 +291,7 @@ def main(
     keys: bool,
     knocks: int,
 ) -> None:
-    """What heartbeats cost the lighthouse."""
+    """Measure what heartbeats cost the lighthouse."""
     report = new_report("ingest")
     report_saturation(report, rounds, beats)
     if keys:

@@ -44,7 +44,7 @@ def records(run: Run, pattern: str) -> list[dict[str, Any]]:
 
 
 def committed(run: Run) -> list[Step]:
-    """Combine what the replicas recorded in the attempt that each step was last committed in."""
+    """Combine the replicas' records for each step, using the attempt that was committed last."""
     commits = sorted(records(run, "commits-*"), key=lambda commit: commit["quorum"])
     members = {commit["step"]: commit["members"] for commit in commits}
     parts: dict[int, dict[str, Any]] = {step: {} for step in range(run.steps)}

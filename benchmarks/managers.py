@@ -1,4 +1,4 @@
-"""A Manager of each kind, made alike: ProcGuard's, torchft's, and torchft's own on ProcGuard."""
+"""Creates equally configured Managers: ProcGuard's, torchft's, and torchft's running on ProcGuard."""
 
 from __future__ import annotations
 
@@ -39,8 +39,7 @@ def new_manager(
     init_sync: bool = True,
     **ours_alone: Any,
 ) -> Any:
-    """Join as a replica group of one rank. Further arguments are for ProcGuard's Manager, which alone has
-    them."""
+    """Join as a replica group of one rank. Additional keyword arguments apply only to ProcGuard's Manager."""
     if kind == OURS:
         from procguard.client import Manager
 
@@ -77,5 +76,5 @@ def new_manager(
         world_size=1,
         lighthouse_addr=f"http://{address}",
     )
-    manager.store_of_the_group = store  # which must live as long
+    manager.store_of_the_group = store  # keeps the store alive as long as the Manager
     return manager

@@ -1,11 +1,11 @@
-"""One member of a benchmark's job: a real trainer with its real listener, blocked in a collective.
+"""One member of a benchmark job: a real Manager and listener, blocked in a collective.
 
-Its process group connects to nobody: an ``allreduce`` blocks until it is aborted. So what frees a survivor,
-and what is measured, is ProcGuard's notice and not a connection that the kernel has reset.
+Its process group has no connections, and ``allreduce`` blocks until it is aborted. Only ProcGuard's failure
+notification, and not a connection reset, can therefore unblock a survivor.
 
-Says on standard output, one JSON object a line: ``joining``, ``in_quorum`` with its size, ``told`` with the
-time of ``on_failure``. Hears on standard input: ``leave``, and ``regroup``: end the collective and ask for a
-quorum again.
+It prints JSON events: ``joining``, ``ready``, ``in_quorum`` with the quorum's size, ``notified`` with the
+time of ``on_failure``, and ``leaving``. It reads two commands on stdin: ``leave``, and ``regroup``, which
+completes the collective so that the next step begins.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ TOUCH_BYTES = 4096
 
 
 class EndlessWork:
-    """A collective whose other members never come."""
+    """A pending collective whose peers never arrive."""
 
     def __init__(self, future: Future[Any]) -> None:
         self._future = future
@@ -80,7 +80,7 @@ class EndlessGroup:
             future.set_exception(CollectiveAborted(f"quorum {quorum_id} was aborted", quorum_id))
 
     def complete(self) -> None:
-        """End what is in flight as if the others had come."""
+        """Complete the pending collectives as if the peers had arrived."""
         for future in self._take_pending():
             future.set_result([])
 
@@ -97,7 +97,7 @@ class EndlessGroup:
 
 
 class Voice:
-    """Lines on standard output, whole ones from any thread."""
+    """Prints JSON events on stdout. Lines from different threads do not interleave."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -110,7 +110,7 @@ class Voice:
 
 
 class Told:
-    """What ``on_failure`` heard; the time is taken before anything else is done."""
+    """The ``on_failure`` callback. It counts notifications and prints the time of each."""
 
     def __init__(self, voice: Voice) -> None:
         self._voice = voice
@@ -123,7 +123,7 @@ class Told:
 
 
 class Member:
-    """Forms quorum after quorum; in each, waits for peers that never come."""
+    """Runs steps indefinitely, blocking in each until a failure or a ``regroup`` command."""
 
     def __init__(self, voice: Voice, spin: bool) -> None:
         self._voice = voice
@@ -143,7 +143,7 @@ class Member:
             heard = self._told.count
             manager.start_quorum()
             size = manager.num_participants()
-            self._regroup = False  # an order that came while waiting was for the previous quorum
+            self._regroup = False  # a command that arrived during the wait was for the previous quorum
             self._voice.say("in_quorum", size=size, listeners=manager.listening_pids())
             if self._spin:
                 while self._told.count == heard and not self._regroup:
@@ -153,7 +153,7 @@ class Member:
             manager.should_commit()
 
     def obey(self) -> None:
-        """Do what is said on standard input."""
+        """Run the commands on stdin."""
         for line in sys.stdin:
             if line.strip() == "regroup":
                 self._regroup = True
@@ -164,7 +164,7 @@ class Member:
 
 
 def fork(count: int) -> None:
-    """As a data loader does for its workers."""
+    """Fork idle children, as a DataLoader forks its workers."""
     for _ in range(count):
         if not os.fork():
             signal.pause()
@@ -175,9 +175,9 @@ def fork(count: int) -> None:
 @click.option("--children", default=0, help="Fork so many that live on, the first before it joins.")
 @click.option("--spin", is_flag=True, help="Spin in Python instead of blocking in a collective.")
 def main(memory_mib: int, children: int, spin: bool) -> None:
-    """Be a member until killed."""
+    """Run as a member until killed."""
     if children:
-        os.setpgid(0, 0)  # by which they are found
+        os.setpgid(0, 0)  # lets the benchmark kill the children as a process group
         fork(1)
     ballast = bytearray(memory_mib * MEBIBYTE)
     for offset in range(0, len(ballast), TOUCH_BYTES):

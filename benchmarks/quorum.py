@@ -1,16 +1,14 @@
-"""How long a quorum takes whose members are not those of the one before: from the moment at which the last
-member asks until all have it.
+"""Quorum latency after a membership change, from the last request until every member has the quorum.
 
-Each member is a process with the client that a trainer has, and nothing else: no listener, no training. In
-each round one of them is new, by name and by connection; it asks half a round after the others. They follow a
-timetable, and keep their times to themselves until all rounds are over, so that telling them does not compete
-with what is measured. The clock is the machine's monotonic one, which all processes share.
+Each member is a process with only a lighthouse client: no listener and no training. In each round, one member
+rejoins with a new ID and connection, and sends its request half a round after the others. Members follow a
+fixed schedule on the shared monotonic clock. They report their times only at the end, so that reporting does
+not disturb the measurement.
 
-The same processes take part in three kinds of rounds, in turn, so that all have the same machine: on a
-lighthouse of ours; on one of torchft's, with its own client, where that is installed; and with bare sockets,
-which exchange as many bytes in the same pattern.
+The same processes alternate between three servers: ProcGuard's lighthouse, torchft's if it is installed, and
+a baseline of plain sockets that exchange the same number of bytes in the same pattern.
 
-Nobody beats here: the lighthouse is told to be patient instead, so that a round is a round and nothing else.
+Members send no heartbeats, so the lighthouses run with long heartbeat timeouts.
 """
 
 from __future__ import annotations
@@ -39,36 +37,36 @@ from procguard.wire.messages import Hello, Participant, Process, Rank
 
 SIZES = (2, 8, 32, 64)
 SMALL = 8
-"""A smaller job is started several times: to which cores its few processes come makes a difference."""
+"""Jobs below this size are started several times, because the result depends on process placement."""
 PATIENCE_S = 60.0
 WARM_UP = 10
-"""Rounds of each kind before those that count: the first quorum, first turns of the code."""
+"""Unmeasured initial rounds on each server."""
 ROUND_S_MIN = 0.04
 ROUND_S_PER_MEMBER = 0.003
-"""All have asked, been answered and come to rest well before the next round, also on two cores."""
+"""Leaves time for all members to finish a round and become idle before the next, even on two cores."""
 START_S = 1.0
-"""Between the timetable and its first round."""
+"""The delay from sending the schedule to the first round."""
 NEWCOMER = "m000"
 ADDRESS, STORE = "127.0.0.1:40000", f"http://127.0.0.1:40001/checkpoint/{'x' * 43}"
 BYTES_PER_MEMBER = 135
-"""Of an answer, which holds every member's request."""
+"""The size of one member's request. The reply contains the requests of all members."""
 OURS, TORCHFT, BARE = "ProcGuard", "torchft", "floor: bare ROUTER and DEALER"
 
 
 class Member(Protocol):
-    """One that asks."""
+    """A client that requests quorums."""
 
     def rename(self, name: str) -> None:
-        """Be another member from now on."""
+        """Rejoin with a new replica ID."""
         ...
 
     def ask(self, round_: int) -> None:
-        """Take part in the next quorum."""
+        """Request the next quorum and wait for it."""
         ...
 
 
 class OurMember:
-    """As a trainer does."""
+    """A member that uses the same lighthouse client as a trainer."""
 
     def __init__(self, address: str, name: str) -> None:
         self._address = address
@@ -108,7 +106,7 @@ class OurMember:
 
 
 class TorchftMember:
-    """With torchft's own client. It makes itself known by each request alone."""
+    """A member that uses torchft's client, which identifies itself in each request."""
 
     def __init__(self, address: str, name: str) -> None:
         with log_dropped():
@@ -125,14 +123,14 @@ class TorchftMember:
 
 
 class BareMember:
-    """The floor: sends some bytes and waits for some, of about the lengths that a quorum takes."""
+    """The baseline: exchanges about as many bytes as a quorum request and its reply."""
 
     def __init__(self, address: str, name: str) -> None:
         self._dealer: zmq.Socket[bytes] = zmq.Context().socket(zmq.DEALER)
         self._dealer.connect(f"tcp://{address}")
 
     def rename(self, name: str) -> None:
-        """It has none."""
+        """Do nothing, because this member has no ID."""
 
     def ask(self, round_: int) -> None:
         self._dealer.send(bytes(BYTES_PER_MEMBER))
@@ -143,14 +141,14 @@ KINDS: dict[str, type[Any]] = {OURS: OurMember, TORCHFT: TorchftMember, BARE: Ba
 
 
 class Times(NamedTuple):
-    """Of one member in one round, on the machine's monotonic clock."""
+    """When one member requested and received one quorum, in monotonic time."""
 
     asked_at: float
     had_at: float
 
 
 def take_part(name: str, addresses: dict[str, str]) -> None:
-    """A member process: joins, hears the timetable, keeps to it, tells its times."""
+    """Run one member: connect, read the schedule from stdin, follow it, and print the times."""
     members: dict[str, Member] = {kind: KINDS[kind](address, name) for kind, address in addresses.items()}
     gc.freeze()
     print(json.dumps({"ready": name}), flush=True)
@@ -171,20 +169,20 @@ def take_part(name: str, addresses: dict[str, str]) -> None:
 
 
 def measure(size: int, count: int) -> dict[str, list[float]]:
-    """For each kind of round, milliseconds from the last ask until the last member has its quorum."""
+    """Return each server's quorum latencies in milliseconds."""
     starts = max(1, min(SMALL // size, count))
     parts = [measure_once(size, count // starts) for _ in range(starts)]
     return {kind: [ms for part in parts for ms in part[kind]] for kind in parts[0]}
 
 
 def measure_once(size: int, count: int) -> dict[str, list[float]]:
-    """The same of one start."""
+    """Start the servers and members once, and return each server's latencies for ``count`` rounds."""
     round_s = ROUND_S_MIN + ROUND_S_PER_MEMBER * size
     patience = ["--thread-heartbeat-timeout-ms", "86400000", "--min-replicas", str(size)]
     with ExitStack() as stack:
         addresses = {OURS: stack.enter_context(lighthouse(*patience))}
         if torchft_coordination.IS_INSTALLED:
-            # It waits for nobody once so many ask: the newcomer of the round before does not.
+            # With no join timeout, torchft does not wait for the ID that was replaced in the previous round.
             theirs = torchft_lighthouse(size, join_timeout_ms=0, heartbeat_timeout_ms=int(1000 * PATIENCE_S))
             addresses[TORCHFT] = stack.enter_context(theirs).address
         bare = floors.bare_rounds(size, size * BYTES_PER_MEMBER)
@@ -223,7 +221,7 @@ def main(
     members: tuple[int, ...],
     one: tuple[str, str] | None,
 ) -> None:
-    """Time from the last ask until all have a quorum that has a new member."""
+    """Measure the time from the last request until all members have a quorum with a new member."""
     if one:
         take_part(one[0], json.loads(one[1]))
         return

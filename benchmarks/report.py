@@ -1,4 +1,4 @@
-"""The one form in which every benchmark reports: a JSON object, or the same as a table."""
+"""The report format that all benchmarks share, printed as JSON or as tables."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Case:
 
 @dataclass
 class Target:
-    """A promise, and what was measured of it."""
+    """A performance or correctness target, and the measured value."""
 
     name: str
     bound: str
@@ -80,7 +80,7 @@ class Report:
     targets: list[Target] = field(default_factory=list)
 
     def show(self, as_json: bool) -> None:
-        """Print it."""
+        """Print the report."""
         if as_json:
             click.echo(json.dumps(asdict(self)))
             return
@@ -96,14 +96,14 @@ class Report:
 
 
 def new_report(benchmark: str) -> Report:
-    """An empty report that names this machine."""
+    """Return an empty report with a description of this machine."""
     memory_gib = psutil.virtual_memory().total / 2**30
     system = f"{platform.system()} {platform.release().split('-')[0]}, Python {platform.python_version()}"
     return Report(benchmark, f"{os.cpu_count()} cores, {memory_gib:.0f} GiB, {system}")
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """The smallest value that at least ``share`` of all do not exceed."""
+    """Return the smallest value that is at least as large as the fraction ``share`` of all values."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, max(0, -int(-share * len(ordered) // 1) - 1))]
 

@@ -1,12 +1,9 @@
-"""How fast a dead worker is noticed and replaced, what supervising costs, and how many can be had at once.
+"""The ``ProcessManager``'s time to detect and replace a killed worker, its idle cost, and its scalability.
 
-A worker's first line of code takes the time and writes it into a FIFO. Beside each kill of a worker that a
-``ProcessManager`` holds, in the same round, one of the same program is killed that is held by a bare
-``Popen`` and a bare pidfd: the floor. What is held in common (fork, exec, the interpreter's own start)
-cancels out.
+A worker's first line of code writes the time to a FIFO. Each round also kills the same program under a plain
+``Popen`` and pidfd. Subtracting this baseline removes the cost of fork, exec and interpreter startup.
 
-The restart is asked for by a thread that hears of the death, as it is in the guard: not in the callback
-itself.
+As in the guard, a separate thread requests the restart, and not the exit callback.
 """
 
 from __future__ import annotations
@@ -52,10 +49,10 @@ while True:
     due += 0.01
     time.sleep(max(0, due - time.monotonic()))
 """
-"""10,000 lines a second, a hundred at a time."""
+"""A worker that prints 10,000 lines per second, 100 at a time."""
 NEIGHBOUR = "neighbour"
 SETTLE_S = 0.05
-"""After a start, so that the interpreter is done with it before the kill."""
+"""The delay before each kill, so that the interpreter has finished starting."""
 IDLE_COMMAND = ["sleep", "1000"]
 IDLE_SETTLE_S = 2.0
 
@@ -67,12 +64,12 @@ STOP_TARGET_S = 5
 
 
 class FirstLines:
-    """The FIFO: ``next`` waits for the next first line, and tells when it was (monotonic seconds)."""
+    """A FIFO to which workers write monotonic timestamps. ``next`` waits for one and returns it."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "first-lines"
         os.mkfifo(self.path)
-        # Open at both ends, so that it never ends.
+        # Open both ends, so that reads never see EOF.
         self._file = open(os.open(self.path, os.O_RDWR), "rb", buffering=0)  # noqa: SIM115 - closed by close
 
     def next(self) -> float:
@@ -83,7 +80,7 @@ class FirstLines:
 
 
 class Bare:
-    """One process by Popen and pidfd, and no more."""
+    """The baseline: one process, supervised with only ``Popen`` and a pidfd."""
 
     def __init__(self, program: str, lines: FirstLines) -> None:
         self._command = [sys.executable, "-I", "-S", "-c", program]
@@ -93,7 +90,7 @@ class Bare:
         lines.next()
 
     def round(self) -> tuple[float, float]:
-        """Milliseconds from a kill to its notice, and to the first line of the next process."""
+        """Kill and restart the process. Return the ms until its exit was seen and its successor ran."""
         pidfd = os.pidfd_open(self._process.pid)
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)
@@ -122,7 +119,7 @@ class Bare:
 
 
 class Held:
-    """One process by a ProcessManager, and a thread that has it started again."""
+    """One process under a ``ProcessManager``, with a thread that restarts it."""
 
     def __init__(self, manager: ProcessManager, worker_id: str, program: str, lines: FirstLines) -> None:
         self._manager, self._worker_id, self._lines = manager, worker_id, lines
@@ -139,7 +136,7 @@ class Held:
         lines.next()
 
     def round(self) -> tuple[float, float]:
-        """As ``Bare.round``."""
+        """Kill the process. Return the ms until its exit was seen and its successor ran."""
         pid = self._manager.get_worker_status(self._worker_id).pid
         assert pid is not None
         killed_at = time.monotonic()
@@ -164,7 +161,7 @@ class Held:
 
 @contextmanager
 def scene(*, neighbour: bool) -> Iterator[tuple[ProcessManager, FirstLines]]:
-    """A manager, perhaps with a worker that prints all the time, and the FIFO."""
+    """Yield a ``ProcessManager`` and the FIFO, optionally with another worker that prints continuously."""
     with tempfile.TemporaryDirectory() as folder, ProcessManager(Path(folder, "state")) as manager:
         if neighbour:
             manager.register_worker_config(
@@ -179,7 +176,7 @@ def scene(*, neighbour: bool) -> Iterator[tuple[ProcessManager, FirstLines]]:
 
 
 def kills(report: Report, name: str, rounds: int, *, neighbour: bool = False, child: bool = False) -> None:
-    """One situation: the floor and the manager's, in turn."""
+    """Measure one scenario, alternating between the baseline and the ``ProcessManager``."""
     program = FIRST_LINE + (CHILD_HOLDS_STDOUT if child else "") + PAUSE
     floor: list[tuple[float, float]] = []
     ours: list[tuple[float, float]] = []
@@ -204,7 +201,7 @@ def kills(report: Report, name: str, rounds: int, *, neighbour: bool = False, ch
 
 
 def idle(count: int, window_s: float) -> dict[str, float]:
-    """CPU seconds a minute and MiB of this process while it holds so many workers that do nothing."""
+    """Return this process's CPU seconds per minute and memory while it supervises idle workers."""
     with ProcessManager() as manager:
         start_many(manager, count)
         time.sleep(IDLE_SETTLE_S)
@@ -215,7 +212,7 @@ def idle(count: int, window_s: float) -> dict[str, float]:
 
 
 def crowd(count: int) -> dict[str, float]:
-    """Seconds to start and to stop so many workers."""
+    """Return the seconds needed to start and to stop ``count`` workers."""
     with ProcessManager() as manager:
         begin = time.monotonic()
         start_many(manager, count)
@@ -232,7 +229,7 @@ def start_many(manager: ProcessManager, count: int) -> None:
 
 
 def apart(*flags: str) -> Mapping[str, float]:
-    """Run this benchmark with hidden flags, in a process of its own."""
+    """Run one measurement in a fresh process, selected by hidden flags, and return its result."""
     command = [sys.executable, "-m", "benchmarks.restart", *flags]
     ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
     answer: dict[str, float] = json.loads(ran.stdout)
@@ -275,7 +272,7 @@ def main(
     idle_apart: tuple[int, float] | None,
     crowd_apart: int | None,
 ) -> None:
-    """Notice, restart, idle cost, and many workers at once."""
+    """Measure exit detection, restart time, idle cost, and starting and stopping many workers."""
     if idle_apart:
         click.echo(json.dumps(idle(*idle_apart)))
         return

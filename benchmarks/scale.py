@@ -1,12 +1,12 @@
-"""What a lighthouse of many members costs, and how soon a death is told among them.
+"""The lighthouse's resource use and failure notification latency as the number of members grows.
 
-The members are a ``crowd``: of each a connection that beats at 10 Hz and one that hears notices. Some are
-sampled: a process of its own (``--sample``) lets one after the other die and notes when the rest were told.
-Half of the sampled ones join before the crowd and half after it, because the order in which ZeroMQ serves
-subscribers has to do with that.
+``crowd`` simulates the members, each with one connection for heartbeats at 10 Hz and one for notifications. A
+separate process (``--sample``) holds a few more members, fails them one at a time, and records when the rest
+of them are notified. Half of these join before the crowd and half after it, because ZeroMQ's delivery order
+depends on the order of subscription.
 
-Death in two ways: by obituary, as a listener sends it, where what grows with the members is the telling; and
-by a lost connection, where the grace comes on top.
+A member fails in one of two ways: by an exit report ("obituary"), as its listener would send it, or by a lost
+connection, which adds the disconnect grace period.
 """
 
 from __future__ import annotations
@@ -30,19 +30,20 @@ from procguard.wire.messages import Ack, Cause, CauseKind, NoticeBatch, Obituary
 
 FEW, MANY = 100, 1000
 SIZES = (10, FEW, MANY, 2000)
-"""The crowd of the largest keeps two cores busy by itself, so its times are hardly the lighthouse's."""
+"""The largest crowd saturates two cores by itself, so its times mostly reflect the load generator."""
 SAMPLED = 10
-"""Members whose times are taken."""
+"""The number of members whose notification times are recorded."""
 BETWEEN_S = 0.11
-"""From one death to the next: no multiple of the beacon's interval, so that it is met at every point."""
+"""The time between failures. It is not a multiple of the beacon interval, so all phases are sampled."""
 POLL_MS = 1
 DEADLINE_S = 30.0
 WAYS = {"obituary": 1, "lost connection": 5}
-"""Of so many deaths one is tried: a lost connection takes as long as the grace."""
+"""The divisor of ``--deaths`` for each kind of failure. A lost connection is slow, so it gets fewer samples.
+"""
 
 
 class Sample:
-    """The members whose deaths and times are taken."""
+    """The members that are failed in turn and whose notification times are recorded."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -51,7 +52,7 @@ class Sample:
         self._beats = Beats(self._members)
 
     def grow(self, count: int) -> None:
-        """Let so many more join."""
+        """Add ``count`` members."""
         already = len(self._members)
         more = [
             CrowdMember(self._context, self._address, f"s{n:05d}") for n in range(already, already + count)
@@ -64,7 +65,7 @@ class Sample:
         self._beats.go_on(until)
 
     def deaths_ms(self, way: str, count: int) -> list[list[float]]:
-        """One after the other dies and is replaced; from each death to each other's notice of it."""
+        """Fail and replace ``count`` members in turn. Return the survivors' latencies for each failure."""
         times = []
         for n in range(count):
             self._rest(BETWEEN_S)
@@ -89,7 +90,7 @@ class Sample:
         victim.send(Obituary(job_id="default", token=victim.token, process=nobody, cause=cause))
 
     def _told(self, victim: CrowdMember) -> list[float]:
-        """When each of the others heard of its death."""
+        """Return the time at which each other member was notified of the victim's failure."""
         poller = zmq.Poller()
         waiting = {m.sub for m in self._members if m is not victim and m.sub is not None}
         for sub in waiting:
@@ -117,7 +118,7 @@ class Sample:
 
 
 def names(frame: bytes, victim: CrowdMember) -> bool:
-    """Whether a published frame tells of this member's death."""
+    """Return whether a published frame reports the victim's failure."""
     message = decode(frame.partition(b"\0")[2])
     assert victim.welcome is not None
     life = (victim.replica_id, victim.welcome.incarnation)
@@ -127,7 +128,7 @@ def names(frame: bytes, victim: CrowdMember) -> bool:
 
 
 def sample(address: str) -> None:
-    """The process of the sampled members: does what each line says, and beats meanwhile."""
+    """Run the sampled members: execute the commands on stdin, and send heartbeats in between."""
     lines: SimpleQueue[str] = SimpleQueue()
     threading.Thread(target=read_into, args=(lines,), daemon=True).start()
     sampled = Sample(address)
@@ -147,10 +148,10 @@ def read_into(lines: SimpleQueue[str]) -> None:
 
 
 def measure(report: Report, size: int, windows: tuple[int, float], deaths: int) -> dict[str, float]:
-    """One size of job; the median time until another knows, by the way to die, in milliseconds.
+    """Measure one job size. Return the median notification latency in ms for each kind of failure.
 
     Args:
-        windows: how many samples of the CPU, and the seconds of each.
+        windows: The number of CPU samples, and the seconds per sample.
     """
     sampled = min(SAMPLED, size)
     told_ms = {}
@@ -192,7 +193,7 @@ def main(
     deaths: int,
     address: str | None,
 ) -> None:
-    """What many members cost, and how soon they are told."""
+    """Measure the lighthouse's resource use and notification latency with many members."""
     if address:
         sample(address)
         return

@@ -1,9 +1,8 @@
-"""How often one who lives is called dead, on a machine with four times as much to do as it has cores for.
+"""False failures on an oversubscribed machine, by default with four busy processes per core.
 
-Real members with their listeners, a real lighthouse, and busy processes beside them. Nothing is done to any
-member, so every failure is a false one. They are shaken out of their collectives again and again, so that
-quorums are asked for and formed in the crowd too. A run in virtual time, over a bad network and for longer,
-belongs to the simulator; here the scheduler is the real one.
+The members, their listeners and the lighthouse are real processes. No fault is injected, so every reported
+failure is false. The members keep taking steps under this load. The simulator covers longer runs and bad
+networks in virtual time; this benchmark covers the real OS scheduler.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ from procguard.wire.messages import Incarnation
 from procguard.wire.snapshot_messages import MemberState
 
 REST_S = 0.5
-"""In a collective, between two quorums."""
+"""The time that members stay blocked in each collective."""
 SECONDS_PER_HOUR = 3600
 FAILED = "members that failed"
 
 
 @contextmanager
 def crowd(per_core: int) -> Iterator[int]:
-    """So many busy processes for each core; how many."""
+    """Run ``per_core`` busy processes per core, and yield their total number."""
     count = per_core * len(os.sched_getaffinity(0))
     with ExitStack() as stack:
         for _ in range(count):
@@ -42,7 +41,7 @@ def crowd(per_core: int) -> Iterator[int]:
 
 
 def incarnations(lighthouse: Lighthouse) -> tuple[dict[str, Incarnation], int]:
-    """Of those alive, and how many the lighthouse has ever called dead."""
+    """Return the incarnations of the live members, and the lighthouse's total count of failures."""
     target = status.Target(parse_address(lighthouse.address), "started here")
     snapshot = status.ask(target, "", DEADLINE_S)
     members = [member for job in snapshot.jobs for member in job.members]
@@ -82,7 +81,7 @@ def soak(report: Report, members: int, seconds: float, per_core: int) -> None:
 @click.option("--members", default=16, show_default=True, help="Real ones, with their listeners.")
 @click.option("--per-core", default=4, show_default=True, help="Busy processes for each core.")
 def main(*, as_json: bool, seconds: float, members: int, per_core: int) -> None:
-    """Members in a crowd: failures of those who live, and in how many replica-hours."""
+    """Count false failures under CPU oversubscription. Exits with 1 if a target is missed."""
     report = new_report("soak")
     soak(report, members, seconds, per_core)
     report.show(as_json)

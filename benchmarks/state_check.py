@@ -1,6 +1,6 @@
-"""What it costs to compare the replicas' states: a state of 1 GiB is summed, as ``check_state_every`` does.
+"""The time to checksum a 1 GiB state, as ``check_state_every`` does.
 
-The floor is to read it once: all its words are added up. The two take turns.
+It alternates with a baseline that reads the state once by summing its words.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from procguard.client.step.state_check import StateCheck
 
 ARRAYS = 256
 EVERY = 100
-"""Committed steps from one check to the next, as in the documentation."""
+"""The committed steps between checks, as in the documentation."""
 OVER_FLOOR = 3.0
 
 
@@ -31,7 +31,7 @@ def took_ms(act: Callable[[], object]) -> float:
 @click.option("--mib", default=1024, show_default=True, help="Size of the state.")
 @click.option("--checks", default=20, show_default=True, help="Times that it is summed.")
 def main(*, as_json: bool, mib: int, checks: int) -> None:
-    """What comparing the replicas' states costs."""
+    """Measure the cost of comparing the replicas' states."""
     words = (mib << 20) // 8 // ARRAYS
     state = {str(n): np.full(words, n, "u8") for n in range(ARRAYS)}
     check = StateCheck(EVERY)

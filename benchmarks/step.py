@@ -1,10 +1,9 @@
-"""What fault tolerance costs a step: a quorum, an all-reduce that is complete at once, and the decision.
+"""The coordination cost of one step: a quorum, an all-reduce that completes immediately, and the commit.
 
-ProcGuard's Manager beside torchft's, and torchft's on ProcGuard. Each replica is a process; the jobs of all
-kinds are there at once and take steps in turn, so that whatever else the machine does strikes all alike. With
-a collective ProcGuard's quorum stands, and no step asks the lighthouse; without one each step does, as
-torchft's always do, and that is measured too. The wall clock says little of a crowd on few cores, so the CPU
-time stands beside.
+It compares ProcGuard's Manager, torchft's, and torchft's running on ProcGuard. Each replica is a process, and
+the jobs take turns, so background load affects them equally. A ProcGuard step with a collective reuses its
+quorum. A step without one requests a new quorum, as torchft always does, and is measured too. CPU time is
+also reported, because wall time is noisy when many processes share few cores.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ OVER_TORCHFTS = 0.6
 
 
 class InstantGroup(EndlessGroup):
-    """A process group in which every collective is complete at once."""
+    """A process group in which every collective completes immediately."""
 
     def allreduce(self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False) -> Work:
         work = super().allreduce(buffers, op, in_place=in_place)
@@ -46,7 +45,7 @@ class InstantGroup(EndlessGroup):
 
 
 class Job:
-    """So many replicas with one kind of Manager, and what their first one told."""
+    """Replicas that use one kind of Manager, and the measurements of the first replica."""
 
     def __init__(self, stack: ExitStack, kind: str, replicas: int) -> None:
         manager = OURS if kind == ASKING else kind
@@ -60,7 +59,7 @@ class Job:
         self.cpu_ms: list[float] = []
 
     def take_steps(self, count: int) -> None:
-        """All at once; who is done goes on until all are, lest somebody wait for its quorum alone."""
+        """Time ``count`` steps. Replicas keep stepping until all are done, so that none waits for a quorum."""
         for replica in self._replicas:
             replica.say(str(count))
         told, *_ = [replica.hear() for replica in self._replicas]
@@ -71,11 +70,11 @@ class Job:
 
 
 class Steps(NamedTuple):
-    """Of one replica, in one turn."""
+    """One replica's measurements in one turn."""
 
     times_ms: list[float]
     cpu_ms: float
-    """Of a step, on average, with all threads of the trainer."""
+    """The mean CPU time per step, summed over all threads of the trainer."""
 
 
 def take_steps(manager: Any, buffer: Any, count: int) -> Steps:
@@ -93,14 +92,14 @@ def take_steps(manager: Any, buffer: Any, count: int) -> Steps:
 
 
 def listen(lines: queue.SimpleQueue[str]) -> None:
-    """Hand on what is said on standard input; this process ends with it."""
+    """Queue the lines on stdin, and exit the process when stdin closes."""
     for line in sys.stdin:
         lines.put(line.strip())
     os._exit(0)
 
 
 def be_replica(kind: str, name: str, address: str, replicas: int) -> None:
-    """Take as many steps as a line says, tell of them, and go on until the next line."""
+    """Run one replica: time the steps that each line requests, then keep stepping until the next line."""
     import torch
 
     manager_kind, buffer = (OURS, None) if kind == ASKING else (kind, torch.zeros(1))
@@ -124,7 +123,7 @@ def be_replica(kind: str, name: str, address: str, replicas: int) -> None:
 
 
 def measure(report: Report, kinds: Sequence[str], replicas: int, steps: int) -> None:
-    """All kinds of Manager in turn."""
+    """Measure each kind of Manager, in alternating turns."""
     with ExitStack() as stack:
         jobs = {kind: Job(stack, kind, replicas) for kind in kinds}
         for job in jobs.values():
@@ -152,7 +151,7 @@ def measure(report: Report, kinds: Sequence[str], replicas: int, steps: int) -> 
 def main(
     *, as_json: bool, steps: int, members: Sequence[int], alone: bool, one: tuple[str, str, str, int] | None
 ) -> None:
-    """What a step's coordination costs, beside torchft."""
+    """Measure the coordination cost of a step, compared with torchft."""
     if one:
         be_replica(*one)
         return

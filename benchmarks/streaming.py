@@ -91,7 +91,7 @@ def train(directory: Path, address: str, replica: int, kill_step: int) -> None:
 )
 def main(*, as_json: bool, rows: int) -> None:
     """Check that a stream commits each sample once, in memory that does not depend on its size."""
-    rows -= rows % (GLOBAL_BATCH_SIZE // SHARDS)  # the epoch then ends with a step
+    rows -= rows % (GLOBAL_BATCH_SIZE // SHARDS)  # so that the epoch ends at a step boundary
     report, peaks, errors = new_report("streaming"), [], 0
     with lighthouse(*PATIENT) as address:
         for scale in SCALES:

@@ -1,8 +1,7 @@
-"""One of the replicas of ``benchmarks.vs_torchft``: averages a gradient each step, until it is struck.
+"""One replica of ``benchmarks.vs_torchft``, which averages a gradient in each step until it gets a fault.
 
-The same loop for ProcGuard's Manager and for torchft's, each with its own ProcessGroupGloo. Into a
-journal (see ``benchmarks/loops/journal.py``) go ``quorum``, as
-soon as there is one, and ``step``.
+The loop is the same for ProcGuard's and torchft's Manager, each with its own ``ProcessGroupGloo``. It writes
+``quorum`` and ``step`` events to a journal (see ``benchmarks.loops.journal``).
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ from benchmarks.timeouts import COLLECTIVE_TIMEOUT, PROGRESS_TIMEOUT
 
 ELEMENTS = 1 << 16
 STEP_TIME_S = 0.05
-"""For what a larger model would compute."""
+"""Simulates the computation of a larger model."""
 WEDGE_SIGNAL = signal.SIGUSR1
 
 
 def train(kind: str, group: int, address: str, settings: str, folder: Path) -> None:
-    """Be the process of this replica group."""
+    """Run the training loop of one replica group."""
     wedged = threading.Event()
     signal.signal(WEDGE_SIGNAL, lambda number, frame: wedged.set())
     os.environ["REPLICA_GROUP_ID"] = str(group)
@@ -48,7 +47,7 @@ def train(kind: str, group: int, address: str, settings: str, folder: Path) -> N
         time.sleep(STEP_TIME_S)
         if wedged.is_set():
             journal.write("wedged")
-            ctypes.PyDLL(None).pause()  # holds the interpreter lock for ever; the process lives on
+            ctypes.PyDLL(None).pause()  # blocks indefinitely while holding the GIL
         gradient = torch.ones(ELEMENTS)
         manager.allreduce(gradient).wait()
         waited_at = time.monotonic()
@@ -59,7 +58,7 @@ def train(kind: str, group: int, address: str, settings: str, folder: Path) -> N
 
 
 def join(kind: str, group: int, address: str, settings: str, weights: torch.Tensor) -> Any:
-    """The Manager of this replica."""
+    """Create this replica's Manager."""
 
     def load(state: dict[str, torch.Tensor]) -> None:
         weights.copy_(state["weights"])

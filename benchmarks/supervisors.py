@@ -1,7 +1,7 @@
-"""Three supervisors of processes, each as its users start it: ProcGuard's guard, supervisor and circus.
+"""Configures and runs three process supervisors: ProcGuard's guard, supervisord and circus.
 
-All keep the same programs alive with what they ship with, except that they may restart a worker as often and
-as soon as it ends, and that circus says on its log what it reaps.
+All run the same programs with default settings, except that restarts are unlimited and have no delay, and
+circus logs the processes that it reaps.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import NamedTuple
 import psutil
 
 LINES_KEPT = 10
-"""Of its log, for whoever wonders why it does not work."""
+"""The number of a supervisor's log lines that are kept for error messages."""
 
 Programs = Mapping[str, Sequence[str]]
 """The command of each worker."""
@@ -38,7 +38,7 @@ def guard(folder: Path, programs: Programs) -> list[str]:
         "state": {"state_file": str(folder / "state.json")},
     }
     path = folder / "guard.yaml"
-    path.write_text(json.dumps(config))  # YAML, too
+    path.write_text(json.dumps(config))  # JSON is valid YAML
     return [sys.executable, "-m", "procguard.main", "--config", str(path)]
 
 
@@ -64,13 +64,18 @@ def circus(folder: Path, programs: Programs) -> list[str]:
 
 
 def installed(program: str) -> Path:
-    """Beside this interpreter."""
+    """Return the path that a program would have in this Python environment."""
     return Path(sys.executable).with_name(program)
 
 
 class Kind(NamedTuple):
-    """``configure`` writes its files and returns its command line; ``tells`` knows the line on its log that
-    says that the worker ``w0`` has ended; ``looks_each_s`` is 0 for one that is told by the kernel."""
+    """How to run one supervisor.
+
+    Attributes:
+        configure: Writes its configuration files and returns its command line.
+        tells: Returns whether a log line reports the exit of the worker ``w0``.
+        looks_each_s: Its polling interval, or 0 if the kernel notifies it of exits.
+    """
 
     name: str
     configure: Callable[[Path, Programs], list[str]]
@@ -87,12 +92,12 @@ PROGRAMS = {"supervisor": "supervisord", "circus": "circusd"}
 
 
 def kinds() -> list[Kind]:
-    """Those that are installed."""
+    """Return the supervisors that are installed."""
     return [kind for kind in KINDS if kind.name not in PROGRAMS or installed(PROGRAMS[kind.name]).exists()]
 
 
 class Supervisor:
-    """One that runs, with its workers."""
+    """A running supervisor and its workers."""
 
     def __init__(self, kind: Kind, folder: Path, programs: Programs) -> None:
         folder.mkdir()
@@ -103,14 +108,14 @@ class Supervisor:
         self.begin()
 
     def begin(self) -> None:
-        """Start it, or start it again."""
+        """Start or restart the supervisor."""
         self._process = subprocess.Popen(
             self._command,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            start_new_session=True,  # Ctrl-C is for the benchmark, which ends it
+            start_new_session=True,  # Ctrl-C reaches only the benchmark, which cleans up
         )
         threading.Thread(target=self._read, args=(self._process,), daemon=True).start()
 
@@ -124,19 +129,19 @@ class Supervisor:
                     self._told.put(at)
 
     def told(self, timeout_s: float) -> float:
-        """When it said next that the worker ``w0`` has ended (monotonic seconds). Raises ``TimeoutError``."""
+        """Return the monotonic time at which it next logs the exit of ``w0``. Raises ``TimeoutError``."""
         try:
             return self._told.get(timeout=timeout_s)
         except queue.Empty:
             raise TimeoutError(f"no word of a killed worker within {timeout_s:g} s") from None
 
     def kill(self) -> None:
-        """With SIGKILL, so that it can do nothing for its workers."""
+        """Kill the supervisor with SIGKILL, so that it cannot stop its workers."""
         self._process.kill()
         self._process.wait()
 
     def load(self) -> tuple[float, float]:
-        """Seconds of CPU so far, and MiB of memory (RSS): its own and its helpers', without the workers'."""
+        """Return the CPU seconds and the RSS in MiB of the supervisor and its helpers, without workers."""
         mine = psutil.Process(self._process.pid)
         helpers = [child for child in mine.children(recursive=True) if child.name() != "sleep"]
         rss = sum(process.memory_info().rss for process in (mine, *helpers))
@@ -144,6 +149,6 @@ class Supervisor:
 
 
 def live_threads_cpu_s(pid: int) -> float:
-    """Of those threads alone. Here the kernel counts nanoseconds, elsewhere hundredths of a second."""
+    """Return the CPU time of the live threads. ``schedstat`` counts nanoseconds instead of 10 ms ticks."""
     files = Path(f"/proc/{pid}/task").glob("*/schedstat")
     return sum(int(file.read_text().split()[0]) for file in files) / 1e9

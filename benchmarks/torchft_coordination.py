@@ -1,6 +1,6 @@
-"""torchft's coordination as processes: its lighthouse, and members that beat without a trainer.
+"""Runs torchft's lighthouse, and torchft members that send heartbeats without a trainer.
 
-They load its compiled part alone: the rest of the package loads torch, which takes seconds and 200 MiB.
+They load only torchft's Rust extension, because the package imports torch, which takes seconds and 200 MiB.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ def torchft_lighthouse(
     heartbeat_timeout_ms: int = HEARTBEAT_TIMEOUT_MS,
     as_shipped: bool = False,
 ) -> Iterator[Lighthouse]:
-    """A running one; stopped at the end.
+    """Run torchft's lighthouse.
 
     Args:
-        as_shipped: with the whole package in its memory, as when it is started by torchft's own command.
+        as_shipped: Import the whole package, as the ``torchft_lighthouse`` command does.
     """
     settings = [
         str(setting) for setting in (min_replicas, join_timeout_ms, QUORUM_TICK_MS, heartbeat_timeout_ms)
@@ -58,17 +58,17 @@ def torchft_lighthouse(
 
 
 class Beats(NamedTuple):
-    """What torchft's lighthouse says of its members' heartbeats."""
+    """The heartbeat statistics of torchft's lighthouse."""
 
     members: int
     per_s: float
-    """Of all members together."""
+    """The total rate of all members."""
 
 
 def beats_at(address: str, looks: int = LOOKS) -> Beats:
-    """From the ages of the last heartbeats: of beats that come at even intervals, an interval's half.
+    """Estimate the heartbeat rate from the status page. The mean heartbeat age is half the interval.
 
-    One look may meet a pause or a burst, so there are many, which do not keep step with the beats.
+    A single sample may hit a pause or a burst, so the page is read many times, at random intervals.
     """
     ages_s: list[float] = []
     random = Random(looks)
@@ -86,7 +86,7 @@ def rate_per_s(ages_s: Sequence[float]) -> float:
 
 @click.group()
 def main() -> None:
-    """Parts of torchft, for benchmarks."""
+    """Run torchft components for benchmarks."""
     raise_limit(OPEN_FILES_MAX)
 
 
@@ -94,7 +94,7 @@ def main() -> None:
 @click.argument("address")
 @click.argument("count", type=int)
 def beat(address: str, count: int) -> None:
-    """Be the manager servers of so many trainers: each beats by itself, over its own connection."""
+    """Run COUNT torchft manager servers, each sending heartbeats over its own connection."""
     server = compiled_part().ManagerServer
     with log_dropped():
         servers = [
@@ -113,7 +113,7 @@ def beat(address: str, count: int) -> None:
         ]
         print(json.dumps({"ready": len(servers)}), flush=True)
         sys.stdin.read()
-        os._exit(0)  # to end them one by one takes long
+        os._exit(0)  # shutting them down one by one is slow
 
 
 if __name__ == "__main__":

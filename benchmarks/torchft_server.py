@@ -15,7 +15,7 @@ from typing import Any
 
 
 def compiled_part() -> Any:
-    """``torchft._torchft``, without the package around it."""
+    """Load ``torchft._torchft`` without importing the ``torchft`` package."""
     (folder,) = importlib.util.find_spec("torchft").submodule_search_locations  # type: ignore[union-attr,misc]
     (path,) = Path(folder).glob("_torchft*.so")
     loader = ExtensionFileLoader("_torchft", str(path))
@@ -26,7 +26,7 @@ def compiled_part() -> Any:
 
 @contextmanager
 def log_dropped() -> Iterator[None]:
-    """torchft writes a line for each thing that it does."""
+    """Discard stderr, where torchft logs every operation."""
     stderr = os.dup(2)
     with open(os.devnull, "wb") as nowhere:
         os.dup2(nowhere.fileno(), 2)

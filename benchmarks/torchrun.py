@@ -1,8 +1,8 @@
-"""How fast torchrun goes on when a node is lost: until the survivor knows, and until it has its next round.
+"""How quickly torchrun on ProcGuard's rendezvous backend detects a lost node and forms the next round.
 
-Two agents with one worker each reduce without a pause. Again and again the older one goes, whose agent keeps
-the workers' store: with a SIGKILL for the agent and its worker, as when a machine is lost, or with a SIGTERM,
-as a scheduler ends it. Another comes in its place.
+Two agents each run one worker that all-reduces continuously. Each round removes the older agent, which hosts
+the workers' store, and starts a replacement. Rounds alternate between SIGKILL of the agent and its worker, as
+in a machine failure, and SIGTERM, as from a scheduler.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from benchmarks.fleet import lighthouse
 from benchmarks.report import Case, Target, new_report
 
 TOLD, FORMED = "told", "formed"
-"""What an agent says: the round is over; it is in the next one."""
+"""The events that an agent prints: its round was canceled, and it has joined the next one."""
 SCRIPT = """
 import torch
 import torch.distributed as dist
@@ -36,15 +36,15 @@ while True:
     dist.all_reduce(total)
 """
 WORKER_S = 300.0
-"""For torch to start, however crowded the machine is."""
+"""The time allowed for a worker to import torch, even on a loaded machine."""
 SETTLE_S = 0.5
 TOLD_TARGET_MS, FORMED_TARGET_MS = 100, 500
 SIGTERM_EACH = 2
-"""Every so many times; the others are SIGKILLs."""
+"""One round in this many uses SIGTERM. The others use SIGKILL."""
 
 
 class Agent:
-    """One node."""
+    """The torchrun agent of one node."""
 
     def __init__(self, lighthouse: str) -> None:
         flags = ["--rdzv-backend=procguard", f"--rdzv-endpoint={lighthouse}", "--rdzv-id=benchmark"]
@@ -66,7 +66,7 @@ class Agent:
             self._lines.put(line)
 
     def next(self, word: str) -> str:
-        """What follows the next line that begins with this word."""
+        """Wait for the next output line that begins with ``word``, and return the rest of it."""
         while True:
             first, _, rest = self._lines.get(timeout=WORKER_S).partition(" ")
             if first == word:
@@ -77,7 +77,7 @@ class Agent:
             pass
 
     def end(self, number: signal.Signals) -> float:
-        """Returns when (monotonic seconds)."""
+        """Signal the agent, and with SIGKILL its worker too. Return the monotonic time of the signal."""
         workers = [
             child for child in psutil.Process(self.process.pid).children() if "init_process" in _line(child)
         ]
@@ -106,7 +106,7 @@ def _line(process: psutil.Process) -> str:
 @click.option("--rounds", type=click.IntRange(1), default=20, show_default=True, help="Nodes that are lost.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
 def main(*, rounds: int, as_json: bool) -> None:
-    """Measure how fast torchrun's agents hear of a lost node and go on."""
+    """Measure how quickly torchrun's agents detect a lost node and form the next round."""
     report = new_report("torchrun")
     found: dict[tuple[str, signal.Signals], list[float]] = {}
     with lighthouse() as address:

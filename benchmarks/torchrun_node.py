@@ -1,4 +1,4 @@
-"""torchrun on the backend ``procguard``, saying when its agent hears what; for ``benchmarks.torchrun``."""
+"""Runs torchrun on the ``procguard`` backend and prints its rendezvous events, for ``benchmarks.torchrun``."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from procguard.adapters.torchelastic import create
 
 
 def say(what: str) -> None:
-    """One line on stdout, in one piece: a worker writes there, too."""
+    """Print an event and its time in a single write, because a worker shares this stdout."""
     os.write(1, f"{what} {time.monotonic():.6f}\n".encode())
 
 
 def timed(params: Any) -> Any:
-    """The handler, which says when a round is over and when the next one is there."""
+    """Return a rendezvous handler that prints when a round is canceled and when the next has formed."""
     handler = create(params)
     handler._rendezvous.on_called_off(lambda: say(TOLD))
     next_rendezvous = handler.next_rendezvous

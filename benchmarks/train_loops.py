@@ -1,10 +1,11 @@
-"""Train loops as strangers write them: how soon is each survivor told when a replica is killed?
+"""Failure notification latency in typical training loops when a replica is killed.
 
-Three replicas of ``examples/train_with_dataloader.py`` train on a lighthouse, in one of the variants of
-``benchmarks/loops/variants.py``. Each in turn gets a SIGKILL and is started again half a second later. Its
-DataLoader's workers are not killed: they live on as orphans, with copies of all its descriptors, until torch
-lets them go. Times count from the call of ``kill()`` to each survivor's ``on_failure``. torchft's Manager has
-no such callback: there they count until the survivor's step is aborted, as ProcGuard's log says.
+Replicas of ``examples/train_with_dataloader.py`` train in one of the configurations in
+``benchmarks.loops.variants``. Each in turn is killed with SIGKILL and restarted half a second later. Its
+DataLoader workers survive as orphans, with copies of all its file descriptors, until they exit on their own.
+
+Times run from ``kill()`` to each survivor's ``on_failure``. torchft's Manager has no such callback, so its
+times end when ProcGuard logs that it aborted the survivor's step.
 """
 
 from __future__ import annotations
@@ -33,28 +34,28 @@ from benchmarks.report import Case, Report, Target, new_report
 
 TOLD_MS = 50
 PAUSES_S = (2.0, 0.0, 1.0)
-"""Of steady training before a kill, in turn. 0: as soon as the one killed before has committed a step."""
+"""The training time before each kill, used in turn. 0 means right after the last victim's first commit."""
 RESTART_AFTER_S = 0.5
 NEVER_MS = 60_000.0
-"""Stands for a survivor that was not told."""
+"""The value recorded for a survivor that was never notified."""
 
 
 @dataclass
 class Findings:
-    """Of all runs of a variant."""
+    """The combined results of all runs of one variant."""
 
     told_ms: list[float] = field(default_factory=list)
     forks_ms: list[float] = field(default_factory=list)
-    """Of a thread that forks all the time: nobody in that trainer can be told meanwhile."""
+    """The durations of forks by a background thread. A fork delays that trainer's notifications."""
     causes: set[str] = field(default_factory=set)
-    """As the notices gave them. Whoever dies by SIGKILL should not be missed for his silence."""
+    """The reported failure causes. A killed trainer should not be reported as a heartbeat timeout."""
     false: int = 0
     differing: int = 0
     stopped: int = 0
 
 
 def run(variant: Variant, kills: int, findings: Findings) -> None:
-    """Train, kill, start again; what was seen until then counts also when the run cannot go on."""
+    """Run one job, killing and restarting replicas. The results so far count even if the job stalls."""
     done: list[Kill] = []
     with tempfile.TemporaryDirectory() as folder, ended_at_last(), lighthouse("--min-replicas=2") as address:
         job = Job(variant, Path(folder), address)
@@ -75,7 +76,7 @@ def run(variant: Variant, kills: int, findings: Findings) -> None:
 
 
 def judge(variant: Variant, kills: Sequence[Kill], journals: Journals, findings: Findings) -> None:
-    """Add a run's journals to what was found, and say each kill on standard error."""
+    """Add a run's results to ``findings``, and log each kill on stderr."""
     for kill in kills:
         notices = notices_of(kill, kills, journals)
         times = [(notice["at"] - kill.at) * 1000 if notice else NEVER_MS for notice in notices]
@@ -115,7 +116,7 @@ def measure(report: Report, variant: Variant, runs: int, kills: int) -> None:
 @click.option("--runs", default=1, show_default=True, help="Of each variant.")
 @click.option("--kills", default=3, show_default=True, help="In each run.")
 def main(*, as_json: bool, names: Sequence[str], runs: int, kills: int) -> None:
-    """Kill replicas of real train loops. Exits with 1 when a target is missed."""
+    """Kill replicas of real training loops. Exits with 1 if a target is missed."""
     report = new_report("train_loops")
     for name in names or VARIANTS:
         measure(report, VARIANTS[name], runs, kills)

@@ -1,9 +1,11 @@
-"""A guard beside other supervisors of processes: how soon a killed worker is noticed and replaced, what it
-costs to watch 50 that do nothing, and how many copies run after the supervisor itself was killed.
+"""Compares the guard with other process supervisors.
 
-All run at once, and their workers are killed in turn. A worker's first line of code takes the time. Noticed
-is when the supervisor has said so on its log. Before each round is a pause of random length, since some look
-only at intervals; the one that does so each 5 s is killed in each fourth round.
+It measures how quickly a killed worker is detected and replaced, the cost of 50 idle workers, and how many
+copies of a worker run after the supervisor itself is killed and restarted.
+
+All supervisors run concurrently, and their workers are killed in turn. An exit counts as detected when the
+supervisor logs it, and a worker as replaced when its first line of code runs. Each round follows a random
+pause, because some supervisors poll. circus polls every 5 s, so it takes part only in every fourth round.
 """
 
 from __future__ import annotations
@@ -45,25 +47,25 @@ while True:
 OURS = KINDS[0].name
 PATIENCE_S = 60.0
 PAUSE_S = 1.1
-"""supervisor takes a worker that ends within a second for one that cannot start."""
+"""supervisord treats an exit within one second of the start as a failure to start."""
 LOOP_S = 1.0
-"""... and starts the next one when its loop wakes, so often."""
+"""supervisord restarts a worker when its main loop wakes up, at this interval."""
 ROUNDS_OF_SLOW = 4
 
 
 class Starts:
-    """A FIFO into which a worker writes when it starts."""
+    """A FIFO to which each worker writes its start time and PID."""
 
     def __init__(self, folder: Path) -> None:
         self._fifo = folder / "starts"
         os.mkfifo(self._fifo)
-        self._descriptor = os.open(self._fifo, os.O_RDWR)  # at both ends, so that it never ends
+        self._descriptor = os.open(self._fifo, os.O_RDWR)  # open both ends, so that reads never see EOF
         self._program = folder / "worker.py"
         self._program.write_text(WORKER.format(path=str(self._fifo)))
         self.command = [sys.executable, "-I", "-S", str(self._program)]
 
     def next(self, timeout_s: float = PATIENCE_S) -> tuple[float, int]:
-        """When the next one started (monotonic seconds), and its pid. Raises ``TimeoutError``."""
+        """Return the monotonic start time and PID of the next worker. Raises ``TimeoutError``."""
         if not select.select([self._descriptor], [], [], timeout_s)[0]:
             raise TimeoutError(f"no worker has started within {timeout_s:g} s")
         at, pid = os.read(self._descriptor, 1 << 12).splitlines()[0].split()
@@ -74,7 +76,7 @@ class Starts:
 
 
 class Watched:
-    """A supervisor whose worker ``w0`` is killed again and again. All raise ``TimeoutError``."""
+    """A supervisor whose worker ``w0`` is killed repeatedly. Waits raise ``TimeoutError``."""
 
     def __init__(self, kind: Kind, folder: Path, others: Programs) -> None:
         folder.mkdir()
@@ -86,7 +88,7 @@ class Watched:
         self.replaced_ms: list[float] = []
 
     def strike(self) -> None:
-        """Kill the worker, and wait for the next one."""
+        """Kill the worker, and wait for its replacement."""
         killed_at = time.monotonic()
         os.kill(self.pid, signal.SIGKILL)
         started_at, self.pid = self._next()
@@ -101,7 +103,7 @@ class Watched:
             raise TimeoutError(f"{self.supervisor.name}: {error}; it said:\n{said}") from None
 
     def copies(self, settle_s: float) -> int:
-        """Kill the supervisor and start it again: how many of its one worker run after so long?"""
+        """Kill and restart the supervisor, and return the number of copies of ``w0`` after ``settle_s``."""
         self.supervisor.kill()
         self.supervisor.begin()
         pids = {self.pid}
@@ -116,7 +118,7 @@ class Watched:
 
 @contextmanager
 def watched(chosen: Sequence[Kind], *, neighbour: bool = False) -> Iterator[list[Watched]]:
-    """All of them with a worker each, and perhaps one beside it that prints."""
+    """Run each supervisor with the worker ``w0``, and optionally a second worker that prints."""
     with tempfile.TemporaryDirectory() as name, ended_at_last():
         program = Path(name, "neighbour.py")
         program.write_text(NEIGHBOUR)
@@ -132,12 +134,13 @@ def watched(chosen: Sequence[Kind], *, neighbour: bool = False) -> Iterator[list
 def kills(
     report: Report, chosen: Sequence[Kind], rounds: int, random: Random, *, neighbour: bool = False
 ) -> None:
-    """How soon a killed worker is noticed and replaced."""
+    """Measure how quickly a killed worker is detected and replaced."""
     with watched(chosen, neighbour=neighbour) as struck:
         for number in range(rounds):
             looked_s = LOOP_S if number % ROUNDS_OF_SLOW else max(kind.looks_each_s for kind in chosen)
             time.sleep(PAUSE_S + random.uniform(0, max(LOOP_S, looked_s)))
-            for one in random.sample(struck, len(struck)):  # the first finds a machine that has slept
+            # Random order, because the first kill meets an idle machine.
+            for one in random.sample(struck, len(struck)):
                 if one.looks_each_s <= looked_s:
                     one.strike()
     situation = ", neighbour prints 100 lines/s" if neighbour else ""
@@ -148,7 +151,7 @@ def kills(
 
 
 def copies(report: Report, chosen: Sequence[Kind], settle_s: float) -> None:
-    """How many of one worker run after its supervisor was killed and started again."""
+    """Count the copies of a worker after its supervisor is killed and restarted."""
     with watched(chosen) as struck:
         counts = [one.copies(settle_s) for one in struck]
     for kind, count in zip(chosen, counts, strict=True):
@@ -159,7 +162,7 @@ def copies(report: Report, chosen: Sequence[Kind], settle_s: float) -> None:
 
 
 def idle(report: Report, chosen: Sequence[Kind], count: int, settle_s: float, window_s: float) -> None:
-    """What so many workers cost that do nothing."""
+    """Measure each supervisor's CPU and memory use with ``count`` idle workers."""
     programs = {f"w{number}": ["sleep", "100000"] for number in range(count)}
     with tempfile.TemporaryDirectory() as name, ended_at_last():
         running = [Supervisor(kind, Path(name, kind.name), programs) for kind in chosen]
@@ -181,7 +184,7 @@ def idle(report: Report, chosen: Sequence[Kind], count: int, settle_s: float, wi
 @click.option("--settle", "settle_s", default=5.0, show_default=True, help="Seconds for a start.")
 @click.option("--seed", default=1, show_default=True, help="Of the pauses.")
 def main(*, as_json: bool, rounds: int, count: int, window_s: float, settle_s: float, seed: int) -> None:
-    """ProcGuard's guard, supervisor and circus, where those are installed."""
+    """Compare ProcGuard's guard with supervisord and circus, if they are installed."""
     report, chosen, random = new_report("vs_supervisors"), kinds(), Random(seed)
     try:
         kills(report, chosen, rounds, random)

@@ -35,7 +35,7 @@ from benchmarks.trials import Trial, run_trials
 
 REPLICAS = 4
 STEADY_STEPS = 5
-"""Of each replica, with all the others, before one is lost."""
+"""The steps that all replicas commit together before the fault."""
 STEP_S = 0.05
 START_S = 90.0
 LOOK_EVERY_S = 0.02
@@ -46,7 +46,7 @@ README, README_RECOVERY_S = "readme", 20.0
 
 
 class Scenario(NamedTuple):
-    """One cell of the comparison."""
+    """One combination of fault, library and timeout settings."""
 
     fault: str
     kind: str
@@ -85,14 +85,14 @@ def outcome_of(survivors: Sequence[Sequence[Event]], fault_at: float) -> Outcome
 
 
 def be_trainer(*arguments: Any) -> None:
-    """In a process of its own: this one need not import torch."""
+    """Run a trainer in a child process. The import is local so that the parent need not load torch."""
     from benchmarks.struck_trainer import train
 
     train(*arguments)
 
 
 class Job:
-    """All replicas of one contender, each forked from a process that has imported torch already."""
+    """The replicas of one scenario, each forked from a server that has already imported torch."""
 
     def __init__(self, scenario: Scenario, address: str, folder: Path) -> None:
         self._scenario, self._address, self._folder = scenario, address, folder
@@ -110,10 +110,10 @@ class Job:
         return process
 
     def await_steps(self) -> None:
-        """Until all have committed some together.
+        """Wait until all replicas have committed ``STEADY_STEPS`` steps together.
 
         Raises:
-            RuntimeError: they do not; with the end of their logs.
+            RuntimeError: The wait timed out. The message includes the end of each log.
         """
         deadline = time.monotonic() + START_S
         while min(self._steps_of_all(group) for group in range(REPLICAS)) < STEADY_STEPS:
@@ -132,7 +132,7 @@ class Job:
         assert pid is not None
         at = time.monotonic()
         os.kill(pid, SIGNALS[self._scenario.fault])
-        while self._scenario.fault == "hang":  # when it next computes
+        while self._scenario.fault == "hang":  # the hang begins in its next step
             wedged = [event for event in self._readers[victim].read() if event["event"] == "wedged"]
             if wedged:
                 return float(wedged[0]["at"])

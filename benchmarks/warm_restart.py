@@ -38,7 +38,7 @@ LAUNCHERS = {WARM: ("procguard.agent", "--warm-restart"), TORCHRUN: ("torch.dist
 
 
 class Result(NamedTuple):
-    """One job. The standby's memory is resident, and the part not shared with workers."""
+    """The results of one job. ``standby_mib`` is the standby's resident and its unshared memory."""
 
     restarts_ms: list[float]
     weights: str

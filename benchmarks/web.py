@@ -1,14 +1,10 @@
-"""How soon a command reaches a worker on another machine, and what many launchers cost their manager.
+"""Latency and cost of the guard's HTTP server. The guard is a real process, started as users start it.
 
-The manager is a whole guard, started as users start it. For the first figure so is the launcher: a command is
-posted as ``curl`` does it, and the worker notes when the signal is there. The floor is a request of the same
-server that has nothing to do.
-
-For the second one this process plays all launchers, one thread and three connections each: the launcher's own
-connections and messages, without its supervisor. Their workers do nothing and print nothing.
-
-The third one is how soon the manager knows that a worker of its own machine has died, while visitors ask for
-all that it can tell.
+- Command latency: the time from posting a command until the worker of a real remote agent receives the
+  signal. The baseline is a trivial request to the same server.
+- Exit detection: how quickly the guard detects the exit of a local worker while HTTP clients poll it.
+- Load: the guard's CPU and memory use with many remote agents. This process simulates them, each with one
+  thread and three connections. Their workers are idle.
 """
 
 from __future__ import annotations
@@ -77,7 +73,7 @@ while number != signal.SIGTERM:
     number = signal.sigwait(signals)
 os.write(pipe, b"%.9f\\n" % time.monotonic())
 """
-"""Says when it has started, and when each signal has come."""
+"""A worker that writes the time at which it starts, and at which each signal arrives."""
 SETTLE_S = 0.02
 WARM_UP_S = 3.0
 WINDOWS = 5
@@ -96,7 +92,7 @@ class Manager(NamedTuple):
 
 @contextmanager
 def manager(folder: Path, workers: int = 0) -> Iterator[Manager]:
-    """One with so many workers of its own, which do nothing; stopped at the end."""
+    """Run a guard with ``workers`` idle local workers."""
     config = folder / "manager.yaml"
     config.write_text(CONFIG.replace("WORKERS", ", ".join(IDLE_WORKER % n for n in range(workers))))
     command = [sys.executable, "-m", "procguard.main", "--config", str(config)]
@@ -111,7 +107,7 @@ def manager(folder: Path, workers: int = 0) -> Iterator[Manager]:
 
 
 class Visitor:
-    """A connection that is kept, as a script's or a page's."""
+    """An HTTP client with a persistent connection, like a script or the dashboard."""
 
     def __init__(self, url: str) -> None:
         self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=DEADLINE_S)
@@ -129,7 +125,7 @@ class Visitor:
 
 @contextmanager
 def launched(url: str, folder: Path, lines: FirstLines) -> Iterator[None]:
-    """A real launcher, whose worker ``w0`` writes into the FIFO."""
+    """Run a real remote agent, whose worker ``w0`` writes to the FIFO."""
     (folder / "worker.py").write_text(WORKER)
     worker = f"{sys.executable} -I -S {folder / 'worker.py'}"
     command = [sys.executable, "-m", "procguard.worker_launcher", "--manager-url", url, "--command", worker]
@@ -143,7 +139,7 @@ def launched(url: str, folder: Path, lines: FirstLines) -> Iterator[None]:
 
 
 def commands(report: Report, rounds: int) -> None:
-    """Milliseconds from a command to its signal, and of a request that does nothing, in turn."""
+    """Measure the time from a command to its signal, alternating with a trivial request."""
     floor: list[float] = []
     signals: list[float] = []
     stops: list[float] = []
@@ -176,7 +172,7 @@ def commands(report: Report, rounds: int) -> None:
 
 
 class PlayedLauncher:
-    """Says over HTTP what a launcher says whose worker does nothing."""
+    """Sends the HTTP requests of a remote agent whose worker is idle."""
 
     def __init__(self, url: str, number: int) -> None:
         self._worker_id = f"w{number}"
@@ -187,7 +183,7 @@ class PlayedLauncher:
         )
 
     def live(self, pause_s: float, is_over: threading.Event) -> None:
-        """Register, wait, and then have a heartbeat under way until the end."""
+        """Register, wait ``pause_s``, and then send long-polling heartbeats until ``is_over`` is set."""
         registration = Registration(
             worker_id=self._worker_id,
             launcher_id=self._launcher_id,
@@ -220,7 +216,7 @@ class PlayedLauncher:
 
 @contextmanager
 def played(url: str, count: int) -> Iterator[None]:
-    """So many launchers, whose heartbeats are spread evenly."""
+    """Simulate ``count`` remote agents, with evenly staggered heartbeats."""
     is_over = threading.Event()
     threads = [
         threading.Thread(
@@ -240,7 +236,7 @@ def played(url: str, count: int) -> Iterator[None]:
 
 @contextmanager
 def open_page(url: str) -> Iterator[None]:
-    """What an open page hears."""
+    """Read the event stream, as an open dashboard does."""
     connection = http.client.HTTPConnection(urlsplit(url).netloc)
     connection.request("GET", "/api/events?status=1")
     answer = connection.getresponse()
@@ -259,7 +255,7 @@ def open_page(url: str) -> Iterator[None]:
 
 
 def crowd(report: Report, count: int, window_s: float) -> None:
-    """CPU and memory of a manager with so many launchers."""
+    """Measure the guard's CPU and memory use with ``count`` remote agents."""
     with (
         tempfile.TemporaryDirectory() as folder,
         manager(Path(folder)) as (url, process),
@@ -282,7 +278,7 @@ def crowd(report: Report, count: int, window_s: float) -> None:
 
 @contextmanager
 def visitors(url: str, count: int) -> Iterator[None]:
-    """So many who ask for all workers without a pause."""
+    """Run ``count`` clients that continuously request the list of workers."""
     command = [sys.executable, "-c", VISITOR, urlsplit(url).netloc]
     processes = [subprocess.Popen(command, stderr=subprocess.DEVNULL) for _ in range(count)]
     try:
@@ -294,7 +290,7 @@ def visitors(url: str, count: int) -> Iterator[None]:
 
 
 def noticed_ms(visitor: Visitor, name: str) -> float:
-    """Kill a worker of the manager's own machine; how long until the manager knows."""
+    """Kill a local worker, and return the milliseconds until the guard detected its exit."""
 
     def look(key: str) -> Any:
         time.sleep(SETTLE_S)
@@ -310,7 +306,7 @@ def noticed_ms(visitor: Visitor, name: str) -> float:
 
 
 def deaths(report: Report, rounds: int) -> None:
-    """What visitors cost the manager's first duty."""
+    """Measure exit detection with and without polling clients."""
     with (
         tempfile.TemporaryDirectory() as folder,
         manager(Path(folder), IDLE_COUNT) as (url, _),
@@ -331,7 +327,7 @@ def deaths(report: Report, rounds: int) -> None:
 @click.option("--launchers", default=200, show_default=True, help="Launchers on one manager.")
 @click.option("--window", default=10.0, show_default=True, help="Seconds for which CPU is measured, 5 times.")
 def main(*, as_json: bool, rounds: int, kills: int, launchers: int, window: float) -> None:
-    """A command's way to a worker on another machine, and what launchers and visitors cost."""
+    """Measure remote command latency, and the cost of remote agents and HTTP clients."""
     report = new_report("web")
     commands(report, rounds)
     deaths(report, kills)

@@ -22,7 +22,10 @@ PORTS = range(21000, 21400, 2)
 
 
 class Cluster:
-    """Appends each launcher's exit to ``exits``. ``stack`` releases the port and the namespaces."""
+    """Starts and tracks a job's ``procguard-run`` launchers and its lighthouse.
+
+    Each launcher's exit is appended to ``exits``. ``stack`` releases the port and the network namespaces.
+    """
 
     def __init__(self, plan: Plan, directory: Directory, exits: list[Exit], stack: ExitStack) -> None:
         self._plan, self._layout, self._directory, self._exits = plan, plan.layout, directory, exits
@@ -81,7 +84,7 @@ class Cluster:
         return {node: launcher.pid for node, launcher in self._launchers.items()}
 
     def expect_exit(self, cause: Literal["killed", "stopped"], *nodes: int) -> None:
-        """Note why the launchers of these nodes, or of all, are about to exit."""
+        """Record why the launchers of these nodes (default: all nodes) are about to exit."""
         self._causes |= dict.fromkeys(nodes or self.launchers(), cause)
 
     def start_lighthouse(self) -> None:
@@ -127,7 +130,7 @@ class Cluster:
 
 
 def _reserve_port(stack: ExitStack) -> int:
-    """An abstract socket keeps other runs off the port while a killed lighthouse is not listening."""
+    """Return a free port. An abstract socket reserves it, even while a killed lighthouse is not listening."""
     lock = stack.enter_context(socket.socket(socket.AF_UNIX))
     for port in PORTS:
         with suppress(OSError):

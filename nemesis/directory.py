@@ -29,12 +29,12 @@ Action = Literal[
 
 
 class Order(msgspec.Struct):
-    """Makes a rank misbehave when it next reaches a point of the training script."""
+    """A fault that a rank injects into itself when it next reaches a given point of the training script."""
 
     action: Action
     from_step: int = 0
     delay_s: float = 0.0
-    """Applies to ``kill``. The rank continues in the meantime."""
+    """The delay of a ``kill``. The rank keeps running until then."""
     repeat: bool = False
 
 

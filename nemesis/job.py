@@ -1,4 +1,4 @@
-"""The running job, as faults see it: ways to observe it, to harm it and to wait for it."""
+"""The interface through which faults observe a running job, inject failures and wait for its recovery."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Abandoned(Exception):
 
 
 class Job:
-    """Every wait has a deadline, and raises ``Abandoned`` when it passes."""
+    """A running job. Every wait has a deadline, and raises ``Abandoned`` when it expires."""
 
     def __init__(self, directory: Directory, stack: ExitStack) -> None:
         self.directory, self.plan, self.record = directory, directory.read_plan(), Record()
@@ -33,7 +33,7 @@ class Job:
 
     @property
     def episode(self) -> Episode:
-        """The current fault."""
+        """The record of the current fault."""
         return self.record.episodes[-1]
 
     @property
@@ -50,14 +50,14 @@ class Job:
         self.log(f"begins at step {self.step()}")
 
     def log(self, text: str) -> None:
-        """Write to the injector's log, and to the console log for orientation."""
+        """Write a line to the injector's log, and also to the job's console log as a marker."""
         line = f"{time.monotonic():.1f} [{self.episode.fault}] {text}"
         print(line, flush=True)
         with self.directory.console.open("a") as console:
             print("#####", line, file=console)
 
     def check(self, holds: object, problem: str) -> None:
-        """Record ``problem`` unless ``holds``."""
+        """Record ``problem`` as a violation if ``holds`` is false."""
         if not holds:
             self.record.problems.append(f"{self.episode.fault}: {problem}")
             self.log(f"VIOLATION: {problem}")
@@ -95,7 +95,7 @@ class Job:
         publish(self.directory.order(replica, rank, point), order)
 
     def inject(self, point: Point, order: Order, *, is_fatal: bool = False) -> int:
-        """Give a victim an order, and wait until it has obeyed. Returns the victim."""
+        """Give a random replica a fault order, wait until it has carried it out, and return the replica."""
         replica = self.victim()
         if is_fatal:
             self.episode.killed.add(replica)
@@ -105,7 +105,7 @@ class Job:
 
     @contextmanager
     def suspended(self, pids: Iterable[int]) -> Iterator[None]:
-        """Keep processes stopped."""
+        """Suspend these processes for the duration of the context."""
         pids = list(pids)
         processes.send(signal.SIGSTOP, pids)
         yield
@@ -141,7 +141,7 @@ class Job:
             time.sleep(poll_s)
 
     def sleep(self, seconds: float) -> None:
-        """Let a fault last, while recording the launchers' exits."""
+        """Sleep, while recording the launchers' exits."""
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             self.cluster.launchers()
@@ -183,7 +183,7 @@ class Job:
         return self.cluster.procguard("status", "--json")
 
     def expect_blame(self, *replicas: int) -> None:
-        """Wait until status names the replicas."""
+        """Wait until ``procguard status`` shows these replicas as failed, quarantined or waited for."""
 
         def is_named() -> bool:
             output = self.status()

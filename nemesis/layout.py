@@ -10,7 +10,7 @@ _NAME = re.compile(r"([1-9])x([123])(-fsdp)?(?:-([1-9])n)?(-separate)?")
 
 @dataclass(frozen=True)
 class Layout:
-    """``ranks`` counts per replica. A ``separate`` lighthouse runs outside the nodes."""
+    """The shape of a job. ``ranks`` is per replica. With ``separate``, the lighthouse has its own host."""
 
     replicas: int
     ranks: int

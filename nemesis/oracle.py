@@ -15,14 +15,14 @@ from nemesis.record import Episode, Event, Kind, Record
 TOLERANCE = 1e-8
 STOPPED = 143
 REPEATED_MAX = 2
-"""Steps that a job with a snapshot in every step may lose."""
+"""The maximum number of steps that a job may lose if it takes a snapshot in every step."""
 _COUNT = re.compile(r"(?<![\w:.,-])(?<!replica )\d+(?:,\d{3})*(?![\w-]|[:.]\d)", re.IGNORECASE)
 """A number that is not part of a timestamp, an address or a replica's name."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """``reference`` returns the flattened weights after a number of steps."""
+    """The data of a finished run. ``reference(step)`` returns the expected flattened weights."""
 
     plan: Plan
     record: Record
@@ -39,12 +39,12 @@ class Run:
         return [event for event in self.events(*kinds) if event.time >= self.record.episodes[-1].began]
 
     def episode_at(self, time: float) -> Episode:
-        """Return the episode that had begun last."""
+        """Return the episode that was current at ``time``."""
         return [episode for episode in self.record.episodes if episode.began <= time][-1]
 
 
 def violations(run: Run) -> list[str]:
-    """Return everything that went wrong."""
+    """Return all violations in the run."""
     checks = (check_weights, check_rollbacks, check_last_copy, check_stalls, check_result, check_exits)
     return [*(problem for check in checks for problem in check(run)), *run.record.problems]
 
@@ -70,11 +70,11 @@ def _matches(event: Event, expected: Sequence[float]) -> bool:
 
 
 def rollbacks(run: Run) -> Iterator[tuple[Event, int]]:
-    """Yield each commit that continued from below a step of the job, together with that step.
+    """Yield each commit that repeats a completed step, together with the step that the job had reached.
 
-    A step belongs to the job once all its members have committed it. One that only some of them committed
-    was still in progress, but the step before it was not. A suspended rank can log a commit much later, so a
-    commit is compared only with those that were logged before its step began.
+    A step is complete once all its members have committed it. If only some have, the step before it is
+    complete. A suspended rank can log a commit much later, so a commit is compared only with those that were
+    logged before its step began.
     """
     times, reached = [-math.inf], [0]
     committers: dict[int, set[int]] = {}
@@ -89,7 +89,7 @@ def rollbacks(run: Run) -> Iterator[tuple[Event, int]]:
 
 
 def check_rollbacks(run: Run) -> Iterator[str]:
-    """The job goes back only if every copy was killed, never beyond a checkpoint, and never quietly."""
+    """A rollback requires that all replicas were killed, must stop at a checkpoint, and must be reported."""
     for commit, reached in rollbacks(run):
         episode, resumed = run.episode_at(commit.time), commit.step - 1
         what = f"{episode.fault}: the job went back from step {reached} to step {resumed}"
@@ -106,7 +106,7 @@ def check_rollbacks(run: Run) -> Iterator[str]:
 
 
 def _reports_loss(run: Run, episode: Episode, steps: int) -> bool:
-    """The count may be off by the step that was in progress."""
+    """Return whether the console reports this many lost steps, give or take the step in progress."""
     lines = run.console[episode.console_offset :].decode(errors="replace").splitlines()
     own = (line for line in lines if re.search(r"\blost\b", line, re.I) and not line.startswith("#####"))
     counts = (int(count.replace(",", "")) for line in own for count in _COUNT.findall(line))
@@ -114,7 +114,7 @@ def _reports_loss(run: Run, episode: Episode, steps: int) -> bool:
 
 
 def check_last_copy(run: Run) -> Iterator[str]:
-    """At least one replica that a fault spared keeps its processes, even if there is a checkpoint."""
+    """Of the replicas that a fault spared, at least one is not restarted, even if there is a checkpoint."""
     starts = run.events("start")
     for episode in run.record.episodes:
         earlier = {event.replica for event in starts if event.time < episode.began}
@@ -144,7 +144,7 @@ def finished_at(run: Run) -> float | None:
 
 
 def check_result(run: Run) -> Iterator[str]:
-    """The job ends at its last step, and the newest checkpoint is the one that remains."""
+    """The job ends at its last step, and no older checkpoint replaces a newer one."""
     last = run.record.last_step
     if last is not None:
         if finished_at(run) is None:
@@ -157,7 +157,7 @@ def check_result(run: Run) -> Iterator[str]:
 
 
 def check_exits(run: Run) -> Iterator[str]:
-    """``procguard-run`` exits with 0 once training has finished, with 143 if stopped, and not otherwise."""
+    """``procguard-run`` exits with 0 after training has finished, with 143 after a stop, and never earlier."""
     last = (event.time for event in run.closing_events("commit") if event.step == run.record.last_step)
     trained_at = min(last, default=math.inf)
     for each in run.record.exits:

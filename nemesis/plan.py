@@ -12,7 +12,7 @@ class Feature(Enum):
     """A part of the training script that is enabled only for the faults that need it."""
 
     AUTO_TIMEOUT = "progress_timeout"
-    """Sets it to "auto", as ``checkpoint_dir`` does."""
+    """Sets ``progress_timeout="auto"``, as ``checkpoint_dir`` does."""
     BALLAST = "ballast"
     """Additional state, so that healing takes long enough to be interrupted."""
     BUILT_IN = "checkpoint_dir"
@@ -24,7 +24,7 @@ class Feature(Enum):
 
 @dataclass(frozen=True)
 class Settings:
-    """Options that all seeds share. The limits are the injector's own; ProcGuard keeps its defaults."""
+    """Options that all seeds share. The time limits apply to the injector; ProcGuard keeps its defaults."""
 
     script: str = "prepared"
     run_args: tuple[str, ...] = ()
@@ -35,7 +35,7 @@ class Settings:
 
 @dataclass(frozen=True)
 class Plan:
-    """The faults hit one job in this order. The seed also selects their victims and timing."""
+    """One run: ``faults`` hit one job in this order. The seed also selects their victims and timing."""
 
     seed: int
     layout: Layout

@@ -38,11 +38,11 @@ class Episode(Struct):
     killed: set[int] = set()
     """The replicas in which the fault itself terminated a process."""
     relaunched: bool = False
-    """The fault ended the launch and started another, which cannot know what the first had committed."""
+    """The fault terminated the launch and started another, which cannot know what the first had committed."""
     console_offset: int = 0
     ended: float | None = None
     undetected: str = ""
-    """What was observed of a fault that the manual lists as undetected."""
+    """The observed effect of a fault that ProcGuard is documented not to detect."""
 
     @property
     def destroys_state(self) -> bool:
@@ -57,11 +57,11 @@ class Exit(Struct):
     code: int
     time: float
     cause: Literal["killed", "stopped"] | None = None
-    """What the injector did to it."""
+    """How the injector caused this exit, or None if it did not."""
 
 
 class Record(Struct):
-    """The injector's side of a run."""
+    """What the injector did and observed in a run."""
 
     episodes: list[Episode] = []
     exits: list[Exit] = []

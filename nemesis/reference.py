@@ -10,7 +10,7 @@ from nemesis import problem
 
 
 class Reference:
-    """Trains on demand. ``corrupted`` lists falsified micro-batches, by step and first sample."""
+    """Computes reference weights on demand. ``corrupted`` lists falsified (step, first sample) pairs."""
 
     def __init__(self, corrupted: Collection[tuple[int, int]] = ()) -> None:
         torch.set_num_threads(1)

@@ -1,4 +1,4 @@
-"""Judges a finished run's directory, and describes the result."""
+"""Checks the directory of a finished run with the oracle, and formats the result."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def command_for(plan: Plan) -> str:
 
 
 def judge(directory: Directory, exit_code: int, seconds: float) -> Result:
-    """``exit_code`` is that of the process that ran the seed."""
+    """Check a finished run. ``exit_code`` is that of the injector process that ran the seed."""
     plan, record = directory.read_plan(), read(directory.record, Record) or Record()
     commits = [event for event in directory.events() if event.kind == "commit"]
     reference = _reference(frozenset((each.step, sample) for each in commits for sample in each.corrupted))

@@ -18,7 +18,7 @@ from nemesis.results import Result, judge
 
 
 def run_plans(plans: Iterable[Plan], jobs: int, keep: bool) -> Generator[Result, None, None]:
-    """Yield results as seeds finish. Closing the generator ends the seeds that are still running."""
+    """Yield results as seeds finish. Closing the generator terminates the seeds that are still running."""
     pending = deque(plans)
     running: dict[subprocess.Popen[bytes], tuple[Directory, float]] = {}
     try:

@@ -1,7 +1,7 @@
 """Turns a seed into a plan. Pure.
 
-Faults are dealt to blocks of 20 seeds, so that every block contains every fault, other than those
-of ``make_checkpoint_plan``. A seed's plan does not depend on which other seeds run.
+Faults are distributed over blocks of 20 seeds, so that every block contains every fault except those of
+``make_checkpoint_plan``. A seed's plan does not depend on which other seeds run.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _deal(block: int, only: Layout | None) -> list[tuple[Layout, list[Fault]]]:
     generator = random.Random(block)
     hands: list[tuple[Layout, list[Fault]]] = [(only or LAYOUTS[i % len(LAYOUTS)], []) for i in range(BLOCK)]
     dealt = [each for each in FAULTS.values() if Feature.BUILT_IN not in each.needs]
-    # Each fault occurs once, the most restricted ones first. Then faults that cost little fill the hands.
+    # Assign each fault to one seed, the most restricted first. Then fill up the seeds with cheap faults.
     for fault in sorted(dealt, key=lambda each: (sum(map(each.fits, LAYOUTS)), -each.restarts)):
         if choices := [hand for hand in hands if _accepts(*hand, fault)]:
             generator.shuffle(choices)

@@ -28,7 +28,8 @@ def _run(job: Job) -> None:
         first.inject(job)
     job.recover()
     for fault in faults:
-        job.sleep(job.random.uniform(0, 2 * job.plan.settings.pace_s))  # any moment of a step
+        # So that a fault can hit any phase of a step.
+        job.sleep(job.random.uniform(0, 2 * job.plan.settings.pace_s))
         job.episode.ended = time.monotonic()
         job.begin(fault.name)
         fault.inject(job)

@@ -1,4 +1,4 @@
-"""A training script's link to the injector: it writes the journal and carries out orders."""
+"""Connects a training script to the injector: writes the journal and carries out fault orders."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Worker:
         return pieces
 
     def obey(self, point: Point, step: int = 0) -> Action | None:
-        """Carry out the order for ``point``, if any. The script handles the actions that need its state."""
+        """Carry out any fault order for ``point`` and return its action. The script handles some actions."""
         path = self.directory.order(self.replica, self.rank, point)
         order = read(path, Order)
         if order is None or step < order.from_step:

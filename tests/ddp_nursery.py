@@ -7,7 +7,7 @@ import importlib.util
 from pathlib import Path
 from types import ModuleType
 
-import torch._dynamo  # which every optimizer imports, for more than two seconds
+import torch._dynamo  # every optimizer imports it, which takes over two seconds
 
 from tests.nursery import serve
 

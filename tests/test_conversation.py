@@ -374,7 +374,7 @@ def test_a_waiting_trainer_does_not_hit_the_progress_timeout() -> None:
     only_told(stage, "c", "a", "b", "d")
 
 
-def test_signs_of_progress_keep_a_long_step_alive() -> None:
+def test_progress_reports_keep_a_long_step_from_timing_out() -> None:
     stage = bounded("a", "b")
     stage["a"].does(Phase.COLLECTIVE)
     for _ in range(20):

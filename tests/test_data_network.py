@@ -36,7 +36,7 @@ def listening_on(port):
     return {c.laddr.ip for c in connections if c.status == "LISTEN" and c.laddr.port == port}
 
 
-def test_a_failed_lookup_is_retried(monkeypatch):
+def test_a_failed_dns_lookup_is_retried(monkeypatch):
     answers = [socket.getaddrinfo("127.0.0.1", 1, type=socket.SOCK_DGRAM), None]
 
     def lookup(*args, **kwargs):
@@ -48,7 +48,7 @@ def test_a_failed_lookup_is_retried(monkeypatch):
     assert local_address_toward("lighthouse", 1, DEADLINE_S) == "127.0.0.1" and not answers
 
 
-def test_data_ports_come_from_the_range(monkeypatch):
+def test_data_ports_come_from_the_configured_port_range(monkeypatch):
     monkeypatch.setenv("PROCGUARD_PORT_RANGE", "19700-19799")
     with Ranks() as ranks, closing(ZmqRankServer("127.0.0.1")) as server, ExitStack() as stack:
         stack.callback((transport := HTTPTransport(LONG)).shutdown)
@@ -86,7 +86,7 @@ def test_a_connection_without_the_secret_is_refused_and_does_no_harm(secret):
         assert_works(ranks, groups)
 
 
-def test_a_successor_without_the_secret_is_refused():
+def test_a_ring_neighbor_without_the_secret_is_rejected():
     with Ranks() as ranks, socket.create_server(("127.0.0.1", 0)) as server:
         (group,) = ranks.add(1)
         group.authenticate(b"secret")
@@ -98,7 +98,7 @@ def test_a_successor_without_the_secret_is_refused():
                 configuring.result(DEADLINE_S)
 
 
-def test_a_quorum_with_an_older_member_has_no_secret():
+def test_a_quorum_with_a_member_of_an_older_release_has_no_secret():
     current = participant("a", data=Description(["model"], True, "ab").encode())
     assert Description.of(current) == (["model"], True, "ab", False)
     assert secret_of(quorum(1, current), 0) and not secret_of(quorum(1, current, participant("b")), 0)
@@ -171,7 +171,7 @@ print(json.dumps(carried), flush=True), input()
 """
 
 
-def test_gradients_use_the_selected_interface_of_two():
+def test_gradients_use_the_selected_one_of_two_network_interfaces():
     pytest.importorskip("torch")
     hosts = [f"procguard-{uuid.uuid4().hex[:8]}" for _ in range(2)]
 

@@ -128,7 +128,9 @@ def _is_ours(process: psutil.Process, mark: str) -> bool:
 
 @pytest.mark.parametrize("is_proactive", [True, False], ids=["proactive", "waiting"])
 @pytest.mark.parametrize("how", HOWS)
-def test_survivors_continue(jobs: dict[tuple[str, bool], Job], how: str, is_proactive: bool) -> None:
+def test_survivors_finish_training_with_equal_weights(
+    jobs: dict[tuple[str, bool], Job], how: str, is_proactive: bool
+) -> None:
     job = jobs[how, is_proactive]
     (ending,) = job.victim.events("ending")
     assert ending["step"] == AT_STEP and ending["how"] == how
@@ -163,7 +165,9 @@ def test_proactive_survivors_are_notified_of_the_cause(jobs: dict[tuple[str, boo
 
 
 @pytest.mark.parametrize("how", ["stop"])
-def test_unnotified_survivors_time_out(jobs: dict[tuple[str, bool], Job], how: str) -> None:
+def test_survivors_without_proactive_recovery_wait_for_the_collective_timeout(
+    jobs: dict[tuple[str, bool], Job], how: str
+) -> None:
     job = jobs[how, False]
     for survivor in job.survivors:
         assert survivor.events("told") == []

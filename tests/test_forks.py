@@ -131,7 +131,9 @@ manager.shutdown()
         assert said(process) == "[]"
 
 
-def test_a_listener_that_ends_is_replaced_though_a_child_holds_its_link(lighthouse: Lighthouse) -> None:
+def test_a_killed_listener_is_replaced_although_a_forked_child_holds_its_socket(
+    lighthouse: Lighthouse,
+) -> None:
     """Fork from C, bypassing Python's hooks, between creating the link and starting the listener."""
     program = """
 libc, link_pair = ctypes.PyDLL(None), listener_hosts.link_pair

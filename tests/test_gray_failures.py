@@ -1,4 +1,4 @@
-"""Gray failures with a real lighthouse, real Managers in threads, and the ring."""
+"""Faulty replicas that keep sending heartbeats, with a real lighthouse and real Managers in threads."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_a_stall_shows_the_stack_of_the_replica_that_hangs(job):
         released.set()
 
 
-def test_a_transfer_that_outlasts_the_timeout_finishes(job, monkeypatch):
+def test_a_slow_state_transfer_may_exceed_the_timeout_while_it_makes_progress(job, monkeypatch):
     options = {"timeout": timedelta(seconds=1)}
     for name in "ab":
         job.start(

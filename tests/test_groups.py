@@ -124,7 +124,7 @@ def test_a_group_rejoins_in_place_after_one_rank_was_stopped(agent: Agent, rank:
     job.check()
 
 
-def test_a_pause_of_all_ranks_keeps_the_state(agent: Agent) -> None:
+def test_suspending_all_ranks_loses_no_committed_step(agent: Agent) -> None:
     job, trainers = agent.job, [*agent.groups["0"], *agent.groups["1"]]
     for trainer in trainers:
         trainer.strike(signal.SIGSTOP)
@@ -140,14 +140,16 @@ def test_a_pause_of_all_ranks_keeps_the_state(agent: Agent) -> None:
     job.check()
 
 
-def test_without_proactive_recovery_a_group_is_served_by_a_thread(tmp_path: Path) -> None:
+def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_be_restarted(
+    tmp_path: Path,
+) -> None:
     with Job(tmp_path) as job:
         agent = Agent(job, PROCGUARD_PROACTIVE_RECOVERY="0")
         agent.start("0", "1")
         agent.trains("0", "1")
         agent.groups["1"][1].strike(signal.SIGKILL)
         agent.trains("0")
-        survivor = agent.groups["1"][0]  # no listener saw the exit, so only its replacement proves it
+        survivor = agent.groups["1"][0]  # without a listener, it exits only once it is replaced
         agent.start("1")
         assert survivor.exit_code() == LOST_PEERS
         agent.trains("0", "1")

@@ -47,7 +47,9 @@ def procguard(job: Job, *arguments: str, **environ: str) -> Result:
     return CliRunner().invoke(main, arguments, env=environ)
 
 
-def test_no_secret_is_exposed(job: Job, duo: list[Trainer], keys: Keys) -> None:
+def test_no_key_secret_appears_in_logs_status_or_process_environments(
+    job: Job, duo: list[Trainer], keys: Keys
+) -> None:
     secrets = keys.secrets()
     assert len(secrets) == 4
     seen = [job.snapshot(), *(trainer.log for trainer in duo), *job.lighthouse.seen]

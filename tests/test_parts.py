@@ -23,7 +23,7 @@ def test_unmarked(): pytest.importorskip("a_missing_package")
 
 
 @pytest.mark.parametrize("pattern", INTEGRATIONS)
-def test_pattern_matches_a_file(pattern):
+def test_each_integration_pattern_matches_a_file(pattern):
     assert list(REPOSITORY.glob(pattern.partition("::")[0]))
 
 

@@ -108,13 +108,13 @@ def test_each_shipped_config_loads(path: Path) -> None:
     assert Path(config.state.state_file).is_relative_to(REPOSITORY / "run")
 
 
-def test_the_full_file_holds_every_key() -> None:
+def test_the_full_config_lists_every_key() -> None:
     keys = {entry.path for entry in commented(FULL)}
     missing = {path_text(path) for path in keys_of(GuardConfig)} - {path_text(path) for path in keys}
     assert missing == set()
 
 
-def test_the_full_file_documents_the_default_and_unit_of_each_key() -> None:
+def test_the_full_config_documents_the_default_and_unit_of_each_key() -> None:
     told: dict[KeyPath, str] = {}
     for entry in commented(FULL):
         told.setdefault(entry.path, entry.comment)

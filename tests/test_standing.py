@@ -76,7 +76,7 @@ def test_peers_lose_no_step_in_twenty_departures_and_rejoins(job: Job) -> None:
     assert [leave_and_return(job, nth) for nth in range(20)] == [[]] * 20
 
 
-def test_a_lighthouse_that_is_killed_costs_no_step(job: Job) -> None:
+def test_killing_the_lighthouse_costs_no_step(job: Job) -> None:
     trainers = whole(job)
     seen = [len(trainer.said("step")) for trainer in trainers]
     quorum = trainers[0].last["quorum"]

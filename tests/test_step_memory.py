@@ -120,7 +120,7 @@ def wraps_futures(library: Any, world: World, rank: int, replica: Replica) -> No
 @pytest.mark.parametrize(
     "step", [commits, in_place, loses_its_peer, waits_in_vain, is_not_concluded, wraps_futures]
 )
-def test_no_step_leaves_its_buffers_to_the_collector(library: Any, world: World, step: Step) -> None:
+def test_step_buffers_are_freed_without_the_garbage_collector(library: Any, world: World, step: Step) -> None:
     def run(rank: int, replica: Replica) -> None:
         replica.start_quorum()
         step(library, world, rank, replica)
@@ -133,7 +133,7 @@ def test_no_step_leaves_its_buffers_to_the_collector(library: Any, world: World,
     assert_leaves_nothing(library, steps)
 
 
-def test_a_replica_that_heals_leaves_no_state_to_the_collector(library: Any, world: World) -> None:
+def test_healed_state_is_freed_without_the_garbage_collector(library: Any, world: World) -> None:
     world.states[0]["weights"] = library.full(7)
 
     def steps(count: int) -> None:
@@ -192,7 +192,7 @@ def allocated_bytes() -> int:
 
 
 @pytest.mark.parametrize("steps", [5, pytest.param(50, marks=pytest.mark.chaos)])
-def test_ten_times_the_steps_need_no_more_memory(library: Any, world: World, steps: int) -> None:
+def test_memory_does_not_grow_with_the_number_of_steps(library: Any, world: World, steps: int) -> None:
     """The collector is off, so leaking 4 MiB per step and replica would add up quickly."""
 
     def run(rank: int, replica: Replica) -> None:

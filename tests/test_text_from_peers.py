@@ -1,4 +1,4 @@
-"""IDs and reasons stay text on their way through a real lighthouse."""
+"""Replica IDs and stop reasons with control characters or invalid UTF-8 are logged safely."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ manager.shutdown()
 """
 
 
-def test_trainer_escapes_a_peers_id_and_stops_for_a_reason_that_is_not_utf8():
+def test_a_trainer_logs_a_peer_id_with_control_characters_and_a_non_utf8_stop_reason_safely():
     with Lighthouse("--port=0", "--log-level=INFO").listening() as lighthouse:
         environ = {**os.environ, "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"}
         peer, survivor = (

@@ -204,7 +204,7 @@ def job(shared_job: Job, tmp_path: Path) -> Iterator[Job]:
 @pytest.mark.parametrize(
     "fsdp", [pytest.param("0", id="ddp", marks=pytest.mark.chaos), pytest.param("1", id="fsdp")]
 )
-def test_a_group_is_lost_in_the_middle_of_a_step_and_heals(job: Job, fsdp: str) -> None:
+def test_a_group_killed_mid_step_is_restarted_and_heals(job: Job, fsdp: str) -> None:
     zero, one = job.start("0", FSDP=fsdp), job.start("1", FSDP=fsdp)
     job.train(*zero, *one, groups=2)
 

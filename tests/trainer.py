@@ -156,7 +156,7 @@ def hear_of(manager: Manager, incarnation: str) -> None:
 
 
 def hold_the_gil() -> None:
-    """Let no other thread run until SIGUSR1 comes."""
+    """Hold the GIL until SIGUSR1 arrives."""
     signal.signal(signal.SIGUSR1, lambda number, frame: None)
     say("hanging")
     ctypes.PyDLL(None).pause()

@@ -1,6 +1,6 @@
-"""The parts of ``python -m benchmarks.train_loops``: trainers, what they write down, what follows from it.
+"""Trainers, journals and journal analysis for the benchmarks that run real training loops.
 
-Open ``variants`` first: it says who trains and how.
+Start with ``variants``, which lists the configurations of ``benchmarks.train_loops``.
 """
 
 from __future__ import annotations

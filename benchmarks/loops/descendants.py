@@ -1,4 +1,4 @@
-"""Lets no process outlive a benchmark, orphans included."""
+"""Ensures that no process outlives a benchmark, including orphans."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 @contextmanager
 def ended_at_last() -> Iterator[None]:
-    """At its end, whatever ends it, kill and reap every process that was started within, by whomever.
+    """Kill and reap all descendants of this process on exit, also after Ctrl-C or SIGTERM.
 
-    Who loses its parent, as the DataLoader's workers of a killed trainer, becomes a child of this process.
-    SIGTERM is an end like Ctrl-C. Only for a program whose children are all started within.
+    Orphans, such as the DataLoader workers of a killed trainer, are reparented to this process. Use it only
+    if all children of the program are started inside the context.
     """
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))

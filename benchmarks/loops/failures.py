@@ -13,11 +13,11 @@ from benchmarks.loops.journal import Event
 from benchmarks.loops.verdict import Journals
 
 KILL, STOP, WEDGE, LIGHTHOUSE = KINDS = ("kill", "stop", "wedge", "lighthouse killed")
-"""SIGKILL; SIGSTOP; a train loop that hangs while its process lives; SIGKILL for the lighthouse."""
+"""SIGKILL, SIGSTOP, a hang in the training loop, and SIGKILL of the lighthouse."""
 
 
 class Failure(NamedTuple):
-    """``group``: the replica that it strikes, unless it strikes the lighthouse."""
+    """One fault. ``group`` is the replica that it hits, and is ignored for a lighthouse fault."""
 
     kind: str
     group: int
@@ -38,7 +38,7 @@ def failures(seed: int, count: int, groups: int, kinds: Sequence[str] = KINDS) -
 
 
 def in_order(journals: Journals) -> list[Event]:
-    """The steps of all replicas, oldest first, each with its ``group``."""
+    """Return the step events of all replicas, oldest first, each with its ``group``."""
     steps = [
         {**event, "group": group}
         for (group, _), events in journals.items()
@@ -49,7 +49,7 @@ def in_order(journals: Journals) -> list[Event]:
 
 
 def advances(steps: Sequence[Event]) -> Iterator[Event]:
-    """Those with which the job got further than ever."""
+    """Yield the committed steps that took the job beyond its highest step so far."""
     reached = 0
     for step in steps:
         if step["committed"] and step["step"] > reached:
@@ -58,7 +58,7 @@ def advances(steps: Sequence[Event]) -> Iterator[Event]:
 
 
 def steps_lost(steps: Sequence[Event]) -> int:
-    """Those that did not count, and those that a job taken up from a checkpoint had to take again."""
+    """Count the steps that failed to commit or were repeated after a rollback to a checkpoint."""
     vain: dict[int, Counter[int]] = {}
     position = again = 0
     for step in steps:
@@ -72,7 +72,7 @@ def steps_lost(steps: Sequence[Event]) -> int:
 
 
 def usual_s(times: Sequence[float]) -> float:
-    """What a step takes when nothing is wrong, of the times at which the job advanced: two at least."""
+    """Return the median step time, given at least two times at which the job advanced."""
     return median(after - before for before, after in pairwise(times))
 
 

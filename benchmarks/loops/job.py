@@ -1,4 +1,4 @@
-"""A job of real trainers on a lighthouse, whose replicas are killed and started again."""
+"""A job of real trainers whose replicas can be killed and restarted."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from benchmarks.loops.verdict import Kill
 REPOSITORY = Path(__file__).parent.parent.parent
 LOOK_EVERY_S = 0.02
 TRAINS_TIMEOUT_S = 90.0
-"""For all replicas to start, to join and to commit a step together, on a crowded machine."""
+"""The time allowed for all replicas to start and commit a step together, on a loaded machine."""
 LOG_TAIL_LINES = 12
 
 
 class TrainingStopped(Exception):
-    """A run that cannot go on; the message has the end of each replica's log."""
+    """The run cannot continue."""
 
 
 class Trainer:
@@ -39,7 +39,7 @@ class Trainer:
 
     @property
     def starts(self) -> list[int]:
-        """Places of the events that begin a life."""
+        """The indices of the ``start`` events, one per process."""
         return [place for place, event in enumerate(self.events) if event["event"] == "start"]
 
     @property
@@ -48,7 +48,7 @@ class Trainer:
         return pid
 
     def trains_with(self, groups: int) -> bool:
-        """Its present life has committed a step together with all others."""
+        """Return whether the current process has committed a step with ``groups`` replicas."""
         starts = self.starts
         if len(starts) > self.starts_wanted:
             raise TrainingStopped(f"replica {self.group}, rank {self.rank} ended by itself")
@@ -59,7 +59,7 @@ class Trainer:
 
 
 class Job:
-    """All replica groups of a variant; each has a log in the folder."""
+    """All replica groups of one variant. Each writes a log to the job's directory."""
 
     def __init__(self, variant: Variant, folder: Path, lighthouse: str) -> None:
         self._variant = variant
@@ -83,7 +83,7 @@ class Job:
                     **os.environ,
                     "PYTHONPATH": str(REPOSITORY),
                     "OMP_NUM_THREADS": "1",
-                    "TMPDIR": str(self._folder),  # multiprocessing leaves files there when it is killed
+                    "TMPDIR": str(self._folder),  # killed multiprocessing workers leave files there
                     "PROCGUARD_LIGHTHOUSE": self._lighthouse,
                     "TORCHFT_LIGHTHOUSE": f"http://{self._lighthouse}",
                     "REPLICA_GROUP_ID": str(group),
@@ -91,14 +91,14 @@ class Job:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # Ctrl-C is for the benchmark, which ends them
+                start_new_session=True,  # Ctrl-C reaches only the benchmark, which cleans up
             )
 
     def await_training(self) -> None:
-        """Until all replicas have committed a step together since each was last started.
+        """Wait until every replica has committed a step with all others since it was last started.
 
         Raises:
-            TrainingStopped: they do not, or one ended that nobody had killed.
+            TrainingStopped: The wait timed out, or a replica exited without being killed.
         """
         deadline = time.monotonic() + TRAINS_TIMEOUT_S
         while not all(trainer.trains_with(self._variant.groups) for trainer in self.trainers):
@@ -111,17 +111,17 @@ class Job:
             time.sleep(LOOK_EVERY_S)
 
     def kill(self, group: int, rank: int) -> Kill:
-        """SIGKILL to this trainer alone: what it has forked lives on."""
+        """Send SIGKILL to one trainer. Its forked children keep running."""
         (victim,) = [one for one in self.trainers if (one.group, one.rank) == (group, rank)]
         pid = victim.pid
         at = time.monotonic()
         os.kill(pid, signal.SIGKILL)
         for trainer in self.trainers:
-            trainer.starts_wanted += trainer.group == group  # a group comes back as a whole
+            trainer.starts_wanted += trainer.group == group  # all ranks of the group restart
         return Kill(at, group)
 
     def restart(self, group: int) -> None:
-        """Start a killed replica again; torchrun does so by itself."""
+        """Restart a killed replica, unless torchrun does so."""
         if not self._variant.by_torchrun:
             self._processes[group].wait()
             self._processes[group] = self._start(group)

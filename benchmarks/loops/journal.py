@@ -1,15 +1,12 @@
-"""What a trainer writes down while it trains, a JSON object a line, and how it is read from outside.
+"""Writes and reads a trainer's journal, a file with one JSON event per line.
 
-A file and not a pipe: whatever a trainer forks would hold the pipe's end after the trainer's death. Each line
-is one unbuffered write, so what was written before a SIGKILL is there. ``at`` is ``time.monotonic()``, one
-clock for all processes of a machine.
+It is not a pipe, because the trainer's forked children would keep a pipe open after it exits. Each line is
+one unbuffered write, so it survives SIGKILL. ``at`` is ``time.monotonic()``, which all local processes share.
 
-========= ======================================================================================
-``start`` ``pid``: the life of a trainer begins
-``told``  ``replica_id``, ``incarnation``, ``cause``: ``on_failure`` was called
-``fork``  ``ms``: so long a fork took, in which no other thread of the trainer can run Python
-``step``  ``step``, ``committed``, ``replicas``, ``weights`` (a digest): ``optimizer.step()`` returned
-========= ======================================================================================
+- ``start`` (``pid``): a trainer process has started.
+- ``notified`` (``replica_id``, ``incarnation``, ``cause``): ``on_failure`` was called.
+- ``fork`` (``ms``): the duration of a fork, during which no other thread can run Python.
+- ``step`` (``step``, ``committed``, ``replicas``, a digest in ``weights``): ``optimizer.step()`` returned.
 """
 
 from __future__ import annotations
@@ -26,17 +23,17 @@ Event = dict[str, Any]
 
 
 def path_of(folder: Path, group: int, rank: int) -> Path:
-    """Where this rank of this replica group writes."""
+    """Return the path of a rank's journal."""
     return folder / f"{group}-{rank}.jsonl"
 
 
 def stuck_path(folder: Path, group: int) -> Path:
-    """Where this file is, the replica hangs; for ``lasting_trainer``."""
+    """Return the path of the file whose existence makes a ``lasting_trainer`` hang."""
     return folder / f"{group}.stuck"
 
 
 class Journal:
-    """The trainer's side: a file of its own in the folder, to which each of its lives appends."""
+    """Writes a rank's journal. A restarted trainer appends to the same file."""
 
     def __init__(self, folder: Path) -> None:
         path = path_of(folder, int(os.environ["REPLICA_GROUP_ID"]), int(os.environ.get("RANK", "0")))
@@ -48,7 +45,7 @@ class Journal:
         self._file.write(json.dumps({"at": at, "event": event, **facts}).encode() + b"\n")
 
     def told(self, notice: Notice) -> None:
-        """For ``Manager.on_failure``."""
+        """Record a failure notification. Pass this to ``Manager.on_failure``."""
         at = time.monotonic()
         self.write(
             "told",
@@ -60,7 +57,7 @@ class Journal:
 
 
 class WrittenOptimizer:
-    """A fault-tolerant optimizer, ProcGuard's or torchft's, whose steps are written down."""
+    """Wraps ProcGuard's or torchft's optimizer, and records each step in the journal."""
 
     def __init__(self, optimizer: Any, manager: Any, journal: Journal, digest: Any) -> None:
         self._optimizer = optimizer
@@ -87,7 +84,7 @@ class WrittenOptimizer:
 
 
 class Reader:
-    """The benchmark's side: the events so far."""
+    """Reads a journal incrementally."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -95,7 +92,7 @@ class Reader:
         self.events: list[Event] = []
 
     def read(self) -> list[Event]:
-        """All events up to now, oldest first."""
+        """Return all events so far, oldest first."""
         if self._path.exists():
             with self._path.open("rb") as file:
                 file.seek(self._position)

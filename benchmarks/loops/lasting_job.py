@@ -1,4 +1,4 @@
-"""A job whose replicas and lighthouse are started again whenever they end, as a scheduler does it."""
+"""A job whose replicas and lighthouse are restarted whenever they exit, as a scheduler would do."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from procguard.system.servers import HeldPort
 
 RESTART_AFTER_S = 0.5
 STUCK_S = 10.0
-"""So long after it was stopped or hangs, a replica is killed: somebody has seen it."""
+"""A suspended or hung replica is killed after this time, as an operator would do."""
 START_S = 180.0
-"""For the first step of all, on a crowded machine."""
+"""The time allowed until all replicas commit their first step together, on a loaded machine."""
 
 
 def procguard_lighthouse(port: int, folder: Path, settings: str) -> list[str]:
@@ -55,7 +55,7 @@ def timeout_environment(settings: str) -> dict[str, str]:
 
 
 class Kept:
-    """A process that is never gone for long."""
+    """A process that is restarted shortly after each exit."""
 
     def __init__(self, command: list[str], environment: Mapping[str, str], log: Path, stuck: Path) -> None:
         self._command, self._environment, self._log = command, {**os.environ, **environment}, log
@@ -63,7 +63,7 @@ class Kept:
         self.begin()
 
     def begin(self) -> None:
-        """Start it."""
+        """Start the process."""
         self._again_at = self._killed_at = float("inf")
         self._stuck.unlink(missing_ok=True)
         with self._log.open("ab") as log:
@@ -74,7 +74,7 @@ class Kept:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # Ctrl-C is for the benchmark, which ends it
+                start_new_session=True,  # Ctrl-C reaches only the benchmark, which cleans up
             )
 
     @property
@@ -82,7 +82,7 @@ class Kept:
         return self._process.poll() is not None
 
     def strike(self, kind: str, now: float) -> None:
-        """Do to it what the failure is."""
+        """Inject a fault of this kind."""
         if kind == WEDGE:
             self._stuck.touch()
         else:
@@ -91,7 +91,7 @@ class Kept:
             self._killed_at = now + STUCK_S
 
     def look(self, now: float) -> None:
-        """Kill it when it has been stuck for long enough, and start it again a while after its end."""
+        """Kill the process if it has been stuck for ``STUCK_S``, and restart it if that is due."""
         if now >= self._killed_at:
             self._process.kill()
         if self.has_ended:
@@ -101,9 +101,9 @@ class Kept:
 
 
 class LastingJob:
-    """So many replicas of ``lasting_trainer``, and their lighthouse. All is in the folder.
+    """Replicas that run ``lasting_trainer``, and their lighthouse, with all files in one directory.
 
-    Whoever makes one sees to it that no process remains (``ended_at_last``).
+    The caller must clean up the processes, for example with ``ended_at_last``.
     """
 
     def __init__(self, contender: str, settings: str, folder: Path, groups: int, step_time_s: float) -> None:
@@ -133,7 +133,7 @@ class LastingJob:
         ]
 
     def await_training(self) -> None:
-        """Until all replicas have committed a step together. Raises ``TrainingStopped``."""
+        """Wait until all replicas have committed a step together. Raises ``TrainingStopped`` on a timeout."""
         deadline = time.monotonic() + START_S
         while not all(trainer.trains_with(len(self._trainers)) for trainer in self._trainers):
             if time.monotonic() > deadline:
@@ -141,21 +141,21 @@ class LastingJob:
             time.sleep(LOOK_EVERY_S)
 
     def go_on(self, until: float) -> None:
-        """Start again whatever ends, until then (monotonic seconds)."""
+        """Keep restarting processes that exit, until the monotonic time ``until``."""
         while (now := time.monotonic()) < until:
             for kept in (self._lighthouse, *self._replicas):
                 kept.look(now)
             time.sleep(min(LOOK_EVERY_S, until - now))
 
     def strike(self, failure: Failure) -> float:
-        """Let it happen; when (monotonic seconds)."""
+        """Inject a fault, and return its monotonic time."""
         now = time.monotonic()
         struck = self._lighthouse if failure.kind == LIGHTHOUSE else self._replicas[failure.group]
         struck.strike(failure.kind, now)
         return now
 
     def journals(self) -> Journals:
-        """What all replicas have written so far."""
+        """Return the events of all replicas so far."""
         return {(trainer.group, trainer.rank): trainer.events for trainer in self._trainers}
 
     def _await_lighthouse(self, port: int) -> None:

@@ -1,6 +1,7 @@
-"""The digits' train loop as one runs it for days, with checkpoints on disk, by ProcGuard or by torchft.
+"""The digits example with checkpoints on disk, as in a long run, using ProcGuard or torchft.
 
-It hangs before a forward pass once there is a file that asks for it, as a loop does whose data never come.
+Once the file at ``stuck_path`` exists, it hangs before its next forward pass, like a loop that waits for
+data.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def torchft(training: Training) -> Parts:
         store_addr="localhost",
         store_port=store.port,
     )
-    manager.store = store  # for as long as the Manager
+    manager.store = store  # keeps the store alive as long as the Manager
     return manager, DistributedDataParallel(manager, training.model), CommittingOptimizer(manager, training)
 
 
@@ -61,7 +62,7 @@ CONTENDERS = {"procguard": procguard, "torchft": torchft}
 
 
 class SavedOptimizer(WrittenOptimizer):
-    """Writes a checkpoint each so many steps, from one of the replicas, and takes up from the last one."""
+    """Resumes from the last checkpoint, and lets one replica write a new one periodically."""
 
     def __init__(self, optimizer: Any, manager: Any, folder: Path, training: Training) -> None:
         super().__init__(optimizer, manager, Journal(folder), training.digest)
@@ -101,7 +102,7 @@ class SavedOptimizer(WrittenOptimizer):
 @click.argument("folder", type=click.Path(path_type=Path))
 @click.argument("step_time_s", type=float)
 def main(contender: str, folder: Path, step_time_s: float) -> None:
-    """One replica, until it is killed."""
+    """Train as one replica until killed."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     torch.set_num_threads(1)
     training = Training(STEPS)

@@ -1,6 +1,6 @@
-"""The same train loop with torchft's own Manager, DDP and Optimizer, as torchft's users write it.
+"""The digits example with torchft's own Manager, DDP and Optimizer.
 
-To be run by ``python -m procguard.adapters.torchft``.
+Run it with ``python -m procguard.adapters.torchft``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PATIENCE = timedelta(seconds=60)
 
 
 class Told(logging.Handler):
-    """For torchft's Manager, which has no ``on_failure``: what ProcGuard logs on aborting the step."""
+    """Records failure notifications from ProcGuard's log, because torchft's Manager has no ``on_failure``."""
 
     PATTERN = re.compile(r"Peer \w+ received: replica (\w+):\S+, (.+) \(incarnation (\d+)\.(\d+)\)")
 
@@ -40,7 +40,7 @@ class Told(logging.Handler):
 
 
 class CommittingOptimizer(Optimizer):
-    """torchft's, with a schedule. That heals with the weights, so where a step has counted it is behind."""
+    """torchft's optimizer with a scheduler. A step has committed if the Manager is ahead of the scheduler."""
 
     def __init__(self, manager: Manager, training: Training) -> None:
         super().__init__(manager, training.adamw)
@@ -59,7 +59,7 @@ class CommittingOptimizer(Optimizer):
 @click.option("--journal", type=click.Path(path_type=Path), required=True, help="Folder to write to.")
 @click.option("--workers", default=2, show_default=True, help="Processes of the DataLoader.")
 def main(*, journal: Path, workers: int) -> None:
-    """One replica, until it is killed."""
+    """Train as one replica until killed."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     torch.set_num_threads(1)
     written = Journal(journal)

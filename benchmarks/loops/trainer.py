@@ -1,6 +1,6 @@
-"""``examples/train_with_dataloader.py``, with a journal, and with what people do around such a loop: flags.
+"""Runs ``examples/train_with_dataloader.py`` with a journal, and with flags for common ways to fork.
 
-Its parts are imported, not copied: what is measured is the example.
+It imports the example's code, so that the example itself is measured.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from examples.train_with_dataloader import Training, digits, join, train
 from procguard.adapters.torch import DistributedDataParallel, Optimizer
 
 STEPS = 1_000_000
-"""More than anybody waits for: the benchmark ends the trainers."""
+"""Never reached, because the benchmark kills the trainers."""
 STEP_TIME_S = 0.01
 FORK_EVERY_S = 0.05
 FORKED_LIVES_S = 1.0
 
 
 def fork_all_the_time(journal: Journal) -> None:
-    """Children that live for a second each: each holds a copy of every descriptor of this process."""
+    """Keep forking children that live for a second. Each inherits all file descriptors of this process."""
     children: list[int] = []
     while True:
         began = time.monotonic()
@@ -49,7 +49,7 @@ def fork_all_the_time(journal: Journal) -> None:
 def main(
     *, journal: Path, workers: int, start_method: str | None, loader_first: bool, forking_thread: bool
 ) -> None:
-    """One replica, until it is killed."""
+    """Train as one replica until killed."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     torch.set_num_threads(1)
     written = Journal(journal)
@@ -57,7 +57,7 @@ def main(
         threading.Thread(target=fork_all_the_time, args=(written,), daemon=True).start()
     training, loader = Training(STEPS), digits(workers, start_method)
     if loader_first:
-        iter(loader)  # its workers are persistent: the train loop goes on with them
+        iter(loader)  # starts the persistent workers that the training loop will use
     manager = join(training)
     manager.on_failure(written.told)
     model = DistributedDataParallel(manager, training.model)

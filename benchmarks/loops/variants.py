@@ -1,4 +1,4 @@
-"""Who trains, and how: the situations in which a death has to be told."""
+"""The job configurations in which ``benchmarks.train_loops`` measures failure notifications."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ TORCHFT = ("-m", "procguard.adapters.torchft", "-m", "benchmarks.loops.torchft_t
 
 
 class Variant(NamedTuple):
-    """A job of ``groups`` replica groups of ``ranks`` processes.
+    """A job of ``groups`` replica groups, each with ``ranks`` processes.
 
-    ``by_torchrun``: torchrun starts a group, and starts it again when one of its ranks has ended.
+    With ``by_torchrun``, torchrun starts each group and restarts it when one of its ranks exits.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""What follows from the journals of a run: who was told when, and of whom falsely. Pure."""
+"""Finds notification times, false notifications and diverged weights in a run's journals. Pure."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ Journals = Mapping[tuple[int, int], Sequence[Event]]
 
 
 class Kill(NamedTuple):
-    """Of a trainer, and with it of its replica group."""
+    """The kill of one trainer, which fails its whole replica group."""
 
     at: float
     group: int
 
 
 def told(kill: Kill, kills: Sequence[Kill], events: Sequence[Event]) -> Event | None:
-    """The notice of this death in a survivor's journal: before the group's next one, if there is any."""
+    """Return the notification of ``kill`` in a survivor's events. It must precede the group's next kill."""
     until = min(
         (other.at for other in kills if other.group == kill.group and other.at > kill.at), default=None
     )
@@ -30,15 +30,15 @@ def told(kill: Kill, kills: Sequence[Kill], events: Sequence[Event]) -> Event | 
 
 
 def notices_of(kill: Kill, kills: Sequence[Kill], journals: Journals) -> list[Event | None]:
-    """Of this death, in each trainer of the other groups; None: it was never told."""
+    """Return the notification of ``kill`` for each trainer of the other groups, or None if it got none."""
     return [told(kill, kills, events) for (group, _), events in journals.items() if group != kill.group]
 
 
 def false_notices(kills: Sequence[Kill], journals: Journals) -> list[Event]:
-    """Notices of an incarnation that nobody had killed.
+    """Return the notifications about incarnations that were not killed.
 
-    A killed one is known by the first notice of it after the kill. Others may come later: who joins anew is
-    told of those that ended before.
+    The first notification after a kill identifies the killed incarnation. Later ones about it are valid too,
+    because a replica that joins may be notified of earlier failures.
     """
     killed: set[tuple[str, tuple[int, ...]]] = set()
     for kill in kills:
@@ -52,9 +52,9 @@ def _who(notice: Event) -> tuple[str, tuple[int, ...]]:
 
 
 def differing_steps(journals: Journals) -> list[int]:
-    """Steps after which replicas had different weights, though they went on from them.
+    """Return the steps after which the same rank had different weights in different replicas.
 
-    The last step of a life that ended is left out: it may have counted there and nowhere else.
+    The last step of a killed process is ignored, because it may have committed only there.
     """
     digests: dict[tuple[int, int], set[str]] = {}
     for (_, rank), events in journals.items():
@@ -64,7 +64,7 @@ def differing_steps(journals: Journals) -> list[int]:
 
 
 def _weights(events: Sequence[Event]) -> Iterator[tuple[int, str]]:
-    """After each step of a trainer; of a step that was repeated, the last."""
+    """Yield each step of a trainer with its weights digest. For a repeated step, the last attempt counts."""
     life: dict[int, str] = {}
     for event in events:
         if event["event"] == "start" and life:

@@ -1,4 +1,4 @@
-"""Ranks that are killed."""
+"""Faults that kill ranks or their DataLoader workers."""
 
 from __future__ import annotations
 

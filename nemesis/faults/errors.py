@@ -1,4 +1,4 @@
-"""Exceptions and bad numbers in one rank."""
+"""Faults that cause exceptions, NaNs or wrong gradients in one rank."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def nan_always(job: Job) -> None:
 
 @fault()
 def nan_weight(job: Job) -> None:
-    """Some of one replica's weights become NaN, as by a memory error. It must heal."""
+    """Some of one replica's weights become NaN, as after a memory error. It must heal."""
     job.inject("compute", Order("nan_weight"))
 
 

@@ -1,4 +1,7 @@
-"""Ranks that hang but keep sending heartbeats. The other replicas must continue without them."""
+"""Ranks that hang but keep sending heartbeats.
+
+The other replicas must evict the hung one ("leave it behind") and continue without it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ AUTO = Feature.AUTO_TIMEOUT
 
 @contextmanager
 def _hanging(job: Job) -> Iterator[None]:
-    """Ranks that obey a hang order block until this context exits."""
+    """Hold the lock on which ranks with a hang order block. They resume when this context exits."""
     job.recover(steps=5)
     with job.directory.hang_lock.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -28,7 +31,7 @@ def _hanging(job: Job) -> Iterator[None]:
 
 
 def _expect_stall(job: Job) -> None:
-    """No replica is waiting, so none may be left behind."""
+    """Check that a hang of all replicas is shown as a stall, and that none of them is evicted."""
     with job.unable_to_commit():
         job.sleep(LEFT_BEHIND_S + 2)
         job.wait(lambda: status.stalled_jobs(job.status()), "status to show the stall", STATUS_POLL_S)

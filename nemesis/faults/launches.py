@@ -1,4 +1,4 @@
-"""The whole launch ends, and the job is launched again from its checkpoint."""
+"""Faults that terminate the whole launch, after which the job is relaunched from its checkpoint."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from nemesis.plan import Feature
 
 
 def _is_unsharded(layout: Layout) -> bool:
-    """The manual's ``torch.save`` recipe does not cover FSDP2."""
+    """Exclude FSDP2 layouts, which the manual's ``torch.save`` recipe does not cover."""
     return not layout.fsdp
 
 
 @contextmanager
 def relaunch(job: Job, cause: Literal["killed", "stopped"]) -> Iterator[None]:
-    """The body ends the launch. Only ``killed`` allows the next one to lose steps."""
+    """Relaunch the job after the body has terminated it. Steps may be lost only if it was ``killed``."""
     if Feature.BUILT_IN not in job.plan.features:
         job.wait(lambda: job.events("checkpoint", since=0.0), "the first checkpoint")
     job.episode.relaunched = True
@@ -47,7 +47,7 @@ def launcher(job: Job) -> None:
     restarts=3,
     fits=_is_unsharded,
     needs=[Feature.CHECKPOINTS, Feature.STOP_SIGNALS],
-    avoids=[Feature.LOADER_WORKER],  # the manual recommends SIGUSR1 with them
+    avoids=[Feature.LOADER_WORKER],  # with loader workers, the manual recommends SIGUSR1
 )
 def preempt(job: Job) -> None:
     """SIGTERM ``procguard-run`` on every node, and launch again. No step may be lost."""

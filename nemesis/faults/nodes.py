@@ -1,4 +1,4 @@
-"""Power cuts and network outages."""
+"""Faults that cut a node's power or its network."""
 
 from __future__ import annotations
 

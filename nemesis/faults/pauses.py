@@ -1,4 +1,4 @@
-"""Processes that are suspended with SIGSTOP. None of them dies, so no state may be lost."""
+"""Faults that suspend processes with SIGSTOP. No process is killed, so no state may be lost."""
 
 from __future__ import annotations
 

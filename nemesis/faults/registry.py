@@ -1,4 +1,4 @@
-"""What the schedule needs to know about each fault."""
+"""The registry of faults, with the properties that the schedule needs to combine them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Inject = Callable[[Job], None]
 
 
 class Position(IntEnum):
-    """A plan has at most one first and one last fault."""
+    """Where a fault can occur in a plan. A plan has at most one FIRST and one LAST fault."""
 
     FIRST = 0
     """Runs before any step has been committed."""
@@ -24,7 +24,7 @@ class Position(IntEnum):
 
 @dataclass(frozen=True)
 class Fault:
-    """``inject`` starts from a job in which all replicas train, and need not wait for the recovery."""
+    """A registered fault. ``inject`` is called while all replicas train, and need not await the recovery."""
 
     name: str
     inject: Inject

@@ -1,4 +1,4 @@
-"""Agents and lighthouses that are terminated. Each must be replaced."""
+"""Faults that terminate agents and lighthouses, each of which must be replaced."""
 
 from __future__ import annotations
 

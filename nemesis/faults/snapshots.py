@@ -60,7 +60,7 @@ def snapshot_hung(job: Job) -> None:
         processes.send(signal.SIGSTOP, ranks := job.ranks(*job.replicas))
         processes.send(signal.SIGTERM, job.cluster.launchers().values())
         job.wait(is_saved, "procguard-run to write the newest snapshot")
-        processes.send(signal.SIGKILL, ranks)  # sooner than --shutdown-timeout would
+        processes.send(signal.SIGKILL, ranks)  # instead of waiting for --shutdown-timeout
 
 
 def _kill(job: Job, victims: list[tuple[int, int]]) -> None:
@@ -73,7 +73,7 @@ def _kill(job: Job, victims: list[tuple[int, int]]) -> None:
 
 
 def _kill_during(job: Job, point: Point) -> None:
-    """Every replica gets the order, because only one of them writes."""
+    """Kill a rank at ``point``, then all other replicas. All get the order, because the writer is unknown."""
     victims = [(replica, job.random.choice(job.ranks(replica))) for replica in job.replicas]
     for replica in job.replicas:
         job.order(replica, point, Order("kill"))

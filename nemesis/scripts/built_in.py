@@ -15,7 +15,7 @@ CHECKPOINT_EVERY = 4
 
 
 class BuiltIn(Trainer):
-    """Takes a snapshot in every step."""
+    """A trainer that uses built-in checkpoints, with a snapshot in every step."""
 
     def options(self) -> dict[str, Any]:
         directory = self.worker.directory.checkpoints
@@ -23,14 +23,14 @@ class BuiltIn(Trainer):
         return super().options() | {"checkpoint_dir": directory, **every}
 
     def resume(self) -> None:
-        """``prepare()`` has resumed."""
+        """Do nothing, because ``prepare()`` has already resumed."""
 
     def save(self) -> None:
-        """The Manager saves."""
+        """Do nothing, because the Manager writes the checkpoints."""
 
 
 def obey_after(worker: Worker, point: Point, owner: Any, name: str) -> None:
-    """Carry out orders after a function that does a part of a copy or a write."""
+    """Patch ``owner.name`` so that each call is followed by any fault order for ``point``."""
     function = getattr(owner, name)
 
     def call(*arguments: Any) -> Any:

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.chaos
 
 
 @pytest.mark.parametrize(("backend", "ranks", "victim"), [("ring", 2, 0), ("gloo", 2, 3)])
-def test_the_job_continues_with_the_right_weights(backend, ranks, victim):
+def test_the_job_recovers_from_errors_and_nans_with_correct_weights(backend, ranks, victim):
     flags = f"--case=error --case=nan --no-torchft --backend={backend} --ranks={ranks} --victim={victim}"
     report = report_of("gray", *flags.split())
     assert not any(case["cut_off"] for case in report["cases"])

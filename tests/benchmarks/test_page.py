@@ -64,7 +64,7 @@ def test_origin_has_date_commit_and_missed_targets() -> None:
         ([None], "not within 30 s"),
     ],
 )
-def test_result_claims_only_what_was_measured(times_ms, text) -> None:
+def test_a_result_shows_a_median_only_with_enough_finished_trials(times_ms, text) -> None:
     assert result(asdict(Case.of_trials("kill", 4, times_ms, limit_s=30))) == text
 
 

@@ -37,7 +37,7 @@ def test_cut_off_trials_are_not_measurements() -> None:
     assert (none.n, none.cut_off, none.min, none.max) == (0, 1, None, None)
 
 
-def test_a_target_bounds_from_above_or_from_below() -> None:
+def test_a_target_is_met_up_to_and_including_its_bound() -> None:
     assert Target.at_most("p50", 2, 2.0).met
     assert not Target.at_most("p50", 2, 2.0004).met
     assert Target.at_least("rate", 2, 2.0).met

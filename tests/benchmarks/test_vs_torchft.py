@@ -25,7 +25,7 @@ def test_one_fault_yields_one_sample_from_the_slowest_survivor() -> None:
     assert outcome_of([fast, slow[:-1]], 10.0).recovered_ms is None
 
 
-def test_a_step_that_was_nearly_over_does_not_count() -> None:
+def test_a_commit_that_still_includes_the_victim_is_not_a_recovery() -> None:
     events = [STEP, {**STEP, "at": 10.001}, {"event": "quorum", "at": 10.002, "replicas": 4}]
     assert outcome_of([events], 10.0) == Outcome(None, None, None)
 

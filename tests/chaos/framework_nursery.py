@@ -22,7 +22,7 @@ IMPORTED = {
 
 def main(arguments: list[str]) -> None:
     faulthandler.cancel_dump_traceback_later()  # the dump would corrupt the log, which is parsed by line
-    from tests.chaos import framework_replica  # it reads its variables
+    from tests.chaos import framework_replica  # reads this child's environment on import
 
     framework_replica.main(*arguments)
 

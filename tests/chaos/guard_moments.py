@@ -190,7 +190,7 @@ def play(folder: Path, rules: Rules, seed: int, chain_s: float) -> None:
 def main(
     moments: int, seed: int, chain_s: float | None, stop_all: bool | None, reassign: bool | None
 ) -> None:
-    """Kill a guard in the middle of recoveries, and see that no task is lost or doubled."""
+    """Kill a guard during recoveries, and check that no task is lost or duplicated."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # leave no guard behind
     failed = 0
     for rules in ALL_RULES:

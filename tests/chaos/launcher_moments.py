@@ -330,7 +330,7 @@ def play(folder: Path, kind: Kind, seed: int) -> None:
 @click.option("--seed", default=0, show_default=True, help="Of the first story; each has 5 moments.")
 @click.option("--kind", type=click.Choice([kind.value for kind in Kind]), help="Left out: all.")
 def main(moments: int, seed: int, kind: str | None) -> None:
-    """Kill a manager or a launcher, or cut the network, and see that nothing is lost or done twice."""
+    """Kill a guard or a remote agent, or cut the network, and check that nothing is lost or duplicated."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # clean up child processes
     failed = 0
     for each in [Kind(kind)] if kind else list(Kind):

@@ -167,7 +167,7 @@ def play(folder: Path, seed: int, reload_s: float) -> None:
 @click.option("--seed", default=0, show_default=True)
 @click.option("--reload-s", type=float, help="Length of a reload; measured if left out.")
 def main(moments: int, seed: int, reload_s: float | None) -> None:
-    """Kill a guard in the middle of reloads, and see that exactly the wanted workers run, once each."""
+    """Kill a guard during reloads, and check that each configured worker runs exactly once."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # leave no guard behind
     with tempfile.TemporaryDirectory(prefix="pg-") as folder:
         length_s = reload_s or reload_length(Path(folder))

@@ -111,7 +111,7 @@ def worker_of(launcher, replica, rank):
 
 
 @pytest.mark.filterwarnings("ignore")  # warnings from Transformers
-def test_one_command_survives_a_kill_of_each_rank(tmp_path):
+def test_a_job_under_procguard_run_survives_a_kill_of_each_rank(tmp_path):
     save_small_model(tmp_path / "model")
     options = ["--replicas=2", "--nproc-per-node=2", "--warm-restart", f"--master-port={free_ports()}"]
     launcher = Launcher(

@@ -32,7 +32,7 @@ def length_of(tmp_path_factory: pytest.TempPathFactory) -> ChainLength:
 
 
 @pytest.mark.parametrize(("rules", "seed"), FEW, ids=str)
-def test_no_task_is_lost_or_doubled_when_the_guard_dies_in_a_recovery(
+def test_no_task_is_lost_or_duplicated_when_the_guard_is_killed_during_a_recovery(
     tmp_path: Path, rules: Rules, seed: int, length_of: ChainLength
 ) -> None:
     play(tmp_path, rules, seed, length_of(rules))
@@ -41,7 +41,7 @@ def test_no_task_is_lost_or_doubled_when_the_guard_dies_in_a_recovery(
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(MOMENTS))
 @pytest.mark.parametrize("rules", ALL_RULES, ids=str)
-def test_no_task_is_lost_or_doubled_at_any_moment(
+def test_no_task_is_lost_or_duplicated_at_any_guard_kill_time(
     tmp_path: Path, rules: Rules, seed: int, length_of: ChainLength
 ) -> None:
     play(tmp_path, rules, seed, length_of(rules))

@@ -14,7 +14,7 @@ from tests.chaos.launcher_moments import MOMENTS_A_STORY, Kind, play
 MOMENTS = 50
 
 
-def test_no_worker_command_or_line_is_lost(tmp_path: Path) -> None:
+def test_no_command_or_output_is_lost_when_the_remote_agent_is_killed(tmp_path: Path) -> None:
     play(tmp_path, Kind.LAUNCHER, seed=1000)
 
 

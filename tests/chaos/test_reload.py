@@ -22,7 +22,7 @@ def reload_s(tmp_path_factory: pytest.TempPathFactory) -> float:
 
 
 @pytest.mark.parametrize("seed", FEW)
-def test_exactly_the_wanted_workers_run_when_the_guard_dies_in_a_reload(
+def test_exactly_the_configured_workers_run_after_the_guard_is_killed_during_a_reload(
     tmp_path: Path, seed: int, reload_s: float
 ) -> None:
     play(tmp_path, seed, reload_s)
@@ -30,5 +30,7 @@ def test_exactly_the_wanted_workers_run_when_the_guard_dies_in_a_reload(
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(MOMENTS))
-def test_exactly_the_wanted_workers_run_at_any_moment(tmp_path: Path, seed: int, reload_s: float) -> None:
+def test_exactly_the_configured_workers_run_at_any_guard_kill_time(
+    tmp_path: Path, seed: int, reload_s: float
+) -> None:
     play(tmp_path, seed, reload_s)

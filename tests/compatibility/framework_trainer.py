@@ -1,4 +1,4 @@
-"""Trains a line with Lightning and with Transformers up to a given step, resuming if there is a checkpoint.
+"""Trains a one-weight model with Lightning and Transformers up to a given step, resuming from any checkpoint.
 
 Runs with any release since 25e89d7. Writes the samples of each step and the final weight to a JSON file.
 """

@@ -1,7 +1,8 @@
-"""Describes ProcGuard's public surface as lists of facts. A release's facts must remain true.
+"""Describes ProcGuard's public API as strings ("facts"), such as ``f(b=1)`` for a default argument.
 
-Objects are inspected at run time, because lazy exports and import aliases are invisible in the source.
-As a script, this writes the snapshot of the release on ``PYTHONPATH``.
+Later releases must keep every fact of earlier ones. Objects are inspected at run time, because lazy exports
+and import aliases are invisible in the source. As a script, this writes the facts of the release on
+``PYTHONPATH``.
 """
 
 from __future__ import annotations

@@ -11,7 +11,9 @@ from tests.compatibility.release import HERE, OLDER, PREVIOUS
 
 @pytest.mark.filterwarnings("ignore")  # raised by the frameworks
 @pytest.mark.parametrize("release", [pytest.param(OLDER, marks=pytest.mark.chaos), PREVIOUS])
-def test_checkpoints_resume(release, start, lighthouse, tmp_path, monkeypatch):
+def test_checkpoints_of_an_earlier_release_resume_mid_epoch(
+    release, start, lighthouse, tmp_path, monkeypatch
+):
     for name in ("lightning", "transformers"):
         pytest.importorskip(name)
     from tests.compatibility import framework_trainer

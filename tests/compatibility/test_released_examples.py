@@ -29,7 +29,9 @@ SLOW.append((PREVIOUS, "train_with_accelerate.py --epochs=1", "accelerate", "epo
     ("release", "command", "package", "result"),
     [(LEGACY, *DIGITS), *(pytest.param(*case, marks=pytest.mark.chaos) for case in SLOW)],
 )
-def test_training_example(release, command, package, result, source, start, lighthouse):
+def test_a_released_training_example_runs_to_completion(
+    release, command, package, result, source, start, lighthouse
+):
     pytest.importorskip(package)
     lighthouse("current")
     script, *flags = command.split()
@@ -38,7 +40,7 @@ def test_training_example(release, command, package, result, source, start, ligh
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_worker_example(release, source, start):
+def test_a_released_worker_example_runs_and_exits_on_sigterm(release, source, start):
     worker = start("current", source(release) / "examples" / "guarded_worker.py", PROCGUARD_TASKS='["a"]')
     worker.expect("working on a")
     worker.terminate()

@@ -18,7 +18,7 @@ from procguard.client import Manager
 
 
 def say(*words):
-    """Unbuffered ``print`` writes each word separately, so another thread's log line could split it."""
+    """Print a line in one write. Unbuffered ``print`` would let another thread's log line split it."""
     sys.stdout.write(" ".join(map(str, words)) + "\n")
 
 

@@ -1,4 +1,4 @@
-"""The oracle accepts correct histories and rejects each kind of violation."""
+"""The nemesis oracle accepts correct run histories and reports each kind of violation."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def history():
     return History()
 
 
-def test_crash_and_recovery_pass(history):
+def test_a_crash_followed_by_recovery_is_not_a_violation(history):
     history.fault(killed=[1])
     history.train(21, 25, [0])
     history.train(26, 30)
@@ -72,7 +72,7 @@ def test_crash_and_recovery_pass(history):
 
 
 @pytest.mark.parametrize("weights", [[(0, [3.5, -1.75 + 1e-7])], [(0, [None, -1.75])], [(1, [3.5])], []])
-def test_one_wrong_weight_in_one_commit_fails(history, weights):
+def test_one_wrong_weight_in_one_commit_is_a_violation(history, weights):
     next(event for event in history.journal if event.step == 7).weights = weights
     [violation] = history.violations()
     assert "step 7" in violation
@@ -84,7 +84,7 @@ def test_shard_is_compared_at_its_offset(history):
 
 
 @pytest.mark.parametrize("resumed", [0, 18, 19])
-def test_going_back_fails_if_a_holder_was_spared(history, resumed):
+def test_a_rollback_is_a_violation_if_a_replica_with_the_state_survived(history, resumed):
     history.fault(killed=[1])
     history.console += f"{20 - resumed} steps were lost\n".encode()
     history.train(resumed + 1, 25)
@@ -99,7 +99,7 @@ def test_step_that_only_one_member_committed_may_be_repeated(history):
     assert history.violations() == []
 
 
-def test_commit_logged_late_by_a_suspended_rank_passes(history):
+def test_a_commit_logged_late_by_a_suspended_rank_is_not_a_rollback(history):
     began = history.tick()
     history.log("commit", 0, step=21, began=began, members=2)
     history.train(22, 30, [0])
@@ -120,7 +120,7 @@ def test_commit_logged_late_by_a_suspended_rank_passes(history):
         ("##### the injector lost 20 steps", False),
     ],
 )
-def test_loss_of_every_copy_must_be_reported(history, line, is_reported):
+def test_steps_lost_after_killing_all_replicas_must_be_reported_on_the_console(history, line, is_reported):
     history.console += b"20 steps were lost in an earlier fault\n"
     history.fault(killed=[0, 1])
     history.console += line.encode()
@@ -137,7 +137,7 @@ def test_relaunch_must_resume_from_the_checkpoint(history, resumed, count):
 
 
 @pytest.mark.parametrize(("restarted", "count"), [([0], 0), ([0, 1], 1)])
-def test_restarting_all_live_holders_fails_even_without_lost_steps(history, restarted, count):
+def test_restarting_all_surviving_replicas_is_a_violation_even_without_lost_steps(history, restarted, count):
     history.fault(restarted=restarted)
     history.train(21, 25)
     assert len(history.violations()) == count
@@ -190,7 +190,7 @@ def test_older_checkpoint_must_not_replace_the_final_one(history):
     assert len(history.violations()) == 1
 
 
-def test_job_may_finish_below_a_step_that_was_lost(history):
+def test_an_exit_is_premature_even_if_the_last_step_was_reached_before_a_rollback(history):
     history.fault(killed=[0, 1])
     history.console += b"20 steps were lost\n"
     history.train(1, 3)

@@ -38,7 +38,7 @@ def test_the_checkpoint_seeds_cover_the_other_faults_with_a_hundred_kills():
     assert {plan.settings.script for plan in plans} == {"built_in"}
 
 
-def test_one_layout_gets_every_fault_that_applies_to_it():
+def test_plans_for_a_fixed_layout_cover_every_fault_that_applies_to_it():
     layout = Layout.parse("2x2-fsdp")
     plans = [make_plan(seed, Settings(), layout) for seed in range(1, 21)]
     assert {plan.layout for plan in plans} == {layout}

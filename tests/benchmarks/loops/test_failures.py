@@ -1,4 +1,4 @@
-"""Which failures strike, and what they cost, of journals written by hand."""
+"""Fault schedules, lost steps and goodput, computed from synthetic journals."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def step(at: float, number: int, *, committed: bool = True) -> dict[str, Any]:
     return {"at": at, "event": "step", "step": number, "committed": committed}
 
 
-def test_each_kind_comes_as_often_and_no_replica_twice_in_a_row() -> None:
+def test_schedule_uses_each_fault_equally_and_never_hits_a_replica_twice_in_a_row() -> None:
     chosen = failures(seed=1, count=40, groups=4)
     assert Counter(failure.kind for failure in chosen) == dict.fromkeys(KINDS, 10)
     assert all(one.group != other.group for one, other in pairwise(chosen))
@@ -33,7 +33,7 @@ def test_each_kind_comes_as_often_and_no_replica_twice_in_a_row() -> None:
 
 
 def test_a_job_advances_with_the_first_replica_that_commits_a_step_for_the_first_time() -> None:
-    one = [step(1.0, 1), step(2.1, 2), step(5.0, 2), step(6.0, 3)]  # begins again after step 2
+    one = [step(1.0, 1), step(2.1, 2), step(5.0, 2), step(6.0, 3)]  # rolls back after step 2
     two = [step(1.1, 1), step(2.0, 2), step(3.0, 2, committed=False), step(5.1, 2)]
     steps = in_order({(0, 0): one, (1, 0): two})
     assert [(each["at"], each["step"], each["group"]) for each in advances(steps)] == [
@@ -43,7 +43,7 @@ def test_a_job_advances_with_the_first_replica_that_commits_a_step_for_the_first
     ]
 
 
-def test_lost_steps_did_not_count_or_are_taken_again() -> None:
+def test_lost_steps_include_uncommitted_and_repeated_steps() -> None:
     vain = [step(3.0, 2, committed=False), step(4.0, 2, committed=False)]
     assert steps_lost(in_order({(0, 0): [step(1.0, 1), step(2.0, 2), *vain], (1, 0): vain[:1]})) == 2
     again = [step(float(number), number) for number in (1, 2, 3, 4, 5)] + [step(6.0, 3), step(7.0, 4)]

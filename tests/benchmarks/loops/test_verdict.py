@@ -1,4 +1,4 @@
-"""Journals of three replicas, and what follows from them."""
+"""Finding notifications, false notifications and diverged weights in synthetic journals."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def step(at: float, number: int, **facts: Any) -> Event:
 START: Event = {"at": 0.0, "event": "start", "pid": 1}
 
 
-def test_each_survivor_is_told_of_each_death() -> None:
+def test_notifications_are_matched_to_the_kill_that_caused_them() -> None:
     first, second = Kill(10.0, 0), Kill(20.0, 0)
     one, two = told(10.5, 0, FIRST), told(20.25, 0, SECOND)
     journals = {(0, 0): [], (1, 0): [one, two], (2, 0): [two]}
@@ -43,7 +43,7 @@ def test_each_survivor_is_told_of_each_death() -> None:
     assert notices_of(second, [first, second], journals) == [two, two]
 
 
-def test_a_notice_of_one_that_lived_is_false() -> None:
+def test_a_notification_about_an_incarnation_that_was_not_killed_is_false() -> None:
     kill = Kill(10.0, 0)
     right, before, after = told(10.5, 0, FIRST), told(9.0, 0, [1, 0]), told(15.0, 0, SECOND)
     other = told(10.6, 1, [1, 2])
@@ -55,22 +55,22 @@ def test_a_notice_of_one_that_lived_is_false() -> None:
     assert false_notices([], {(1, 0): [right]}) == [right]
 
 
-def test_who_joins_anew_may_hear_of_an_old_death() -> None:
+def test_a_restarted_replica_may_be_notified_of_an_earlier_kill() -> None:
     kill = Kill(10.0, 0)
     journals = {(0, 0): [told(15.0, 0, FIRST)], (1, 0): [told(10.5, 0, FIRST)]}
     assert false_notices([kill], journals) == []
 
 
-def test_weights_that_differ() -> None:
+def test_steps_with_different_weights_are_reported() -> None:
     same = [START, step(1.0, 1), step(2.0, 2)]
     assert differing_steps({(0, 0): same, (1, 0): same}) == []
     assert differing_steps({(0, 0): same, (1, 0): [START, step(1.0, 1), step(2.0, 2, weights="v")]}) == [2]
 
 
-def test_a_step_that_counted_for_the_dead_alone_may_differ() -> None:
+def test_the_last_step_of_a_killed_process_is_not_compared() -> None:
     ended = [START, step(1.0, 1), step(2.0, 2, weights="v"), START, step(4.0, 3)]
     assert differing_steps({(0, 0): ended, (1, 0): [START, step(1.0, 1), step(3.0, 2), step(4.0, 3)]}) == []
 
 
-def test_ranks_train_models_of_their_own() -> None:
+def test_different_ranks_are_not_compared() -> None:
     assert differing_steps({(0, 0): [START, step(1.0, 1)], (0, 1): [START, step(1.0, 1, weights="v")]}) == []
