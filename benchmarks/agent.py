@@ -192,7 +192,9 @@ def add(
     report.cases.append(Case.of_trials(f"{name}: first all-reduce", size, reduced, limit_s))
     if scenario.launcher == OURS and (bound := TARGETS_MS.get(scenario.fault)):
         late = sum(ms is None or ms > bound for ms in started)
-        report.targets.append(Target.at_most(f"{name}: starts later than {bound} ms", 0, late))
+        report.targets.append(
+            Target.at_most(f"the number of restarts slower than {bound} ms ({name})", 0, late)
+        )
 
 
 @click.command(context_settings={"show_default": True})

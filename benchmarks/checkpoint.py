@@ -46,11 +46,11 @@ def add_saves(report: Report, megabytes: int, saves: int) -> None:
         ("blocked time relative to async_save", 1.0, ours["blocked"], tuned["blocked"]),
         ("CPU time relative to async_save", 0.15, ours["CPU time"], tuned["CPU time"]),
         ("restore time relative to dcp.load", 0.6, ours["restore"], load),
-        ("CPU time for ten times the state", 12, ours["CPU time"], tenth["CPU time"]),
+        ("snapshot CPU time relative to a state one tenth the size", 12, ours["CPU time"], tenth["CPU time"]),
     ):
         report.targets.append(Target.at_most(name, limit, median(own) / median(other)))
     report.targets.append(
-        Target.at_most("added memory relative to the state", 2.1, results[SNAPSHOT]["memory"])
+        Target.at_most("added memory relative to the state size", 2.1, results[SNAPSHOT]["memory"])
     )
 
 
@@ -90,7 +90,9 @@ def add_kills(report: Report, kills: int, spacing: int, intervals: tuple[int, ..
     if min(lost) <= 0:
         raise click.ClickException("a job with kills was faster than the baseline; use an idle machine")
     report.targets.append(Target.at_most("lost time relative to torchrun", 0.2, lost[-1] / min(lost[:-1])))
-    report.targets.append(Target.at_most("jobs whose weights differ from an uninterrupted run", 0, differing))
+    report.targets.append(
+        Target.at_most("the number of jobs whose weights differ from an uninterrupted run", 0, differing)
+    )
 
 
 @click.command(context_settings={"show_default": True})

@@ -281,11 +281,11 @@ def say(**facts: Any) -> None:
 @click.argument("address")
 @click.argument("names")
 @click.argument("count", type=int)
-@click.option("--listening", is_flag=True, help="Each member hears notices, on a second connection.")
+@click.option("--listening", is_flag=True, help="Also subscribe each member to notifications.")
 @click.option("--seasoned", is_flag=True, help="First let libzmq's queues reach their full size.")
-@click.option("--flood", "beats", type=int, help="Send so many beats of each member at a word.")
-@click.option("--knocking", is_flag=True, help="Be nobody, but connect COUNT times at a word.")
-@click.option("--keys", "key_file", type=click.Path(path_type=Path), help="Of a member; all use the same.")
+@click.option("--flood", "beats", type=int, help="Per line on stdin, send this many heartbeats each.")
+@click.option("--knocking", is_flag=True, help="Per line on stdin, only open COUNT connections.")
+@click.option("--keys", "key_file", type=click.Path(path_type=Path), help="Key that all members use.")
 def main(
     *,
     address: str,
@@ -320,7 +320,7 @@ def main(
     end.start()
     beats_sent = Beats(members)
     beats_sent.go_on(until=lambda: not end.is_alive())
-    say(latest_ms=beats_sent.latest_s * 1000)
+    say(max_delay_ms=beats_sent.latest_s * 1000)
 
 
 if __name__ == "__main__":

@@ -73,10 +73,17 @@ def measure(report: Report, kinds: Sequence[str], mib: int, turns: int) -> None:
     for kind, other in by_kind.items():
         bound = SHARE_OF_TORCHS if kind == "torch" else 1.0
         ratio = median(ours.times_ms) / median(other.times_ms)
-        report.targets.append(Target.at_most(f"{mib} MiB: step over {kind}'s, p50", bound, ratio))
+        library = "DDP" if kind == "torch" else kind
+        report.targets.append(
+            Target.at_most(
+                f"median step time relative to {library} with {mib} MiB of gradients", bound, ratio
+            )
+        )
     if "torch" in by_kind:
         most_mib = max(by_kind["torch"].rss_mib) + GRADIENTS_ON_TOP * mib
-        report.targets.append(Target.at_most(f"{mib} MiB: RSS in MiB", round(most_mib), max(ours.rss_mib)))
+        report.targets.append(
+            Target.at_most(f"memory in MiB with {mib} MiB of gradients", round(most_mib), max(ours.rss_mib))
+        )
 
 
 def soak(report: Report, steps: int, mib: int) -> None:
@@ -91,22 +98,22 @@ def soak(report: Report, steps: int, mib: int) -> None:
             ours.train(steps // 20)
     report.cases.append(Case.of(f"memory, {steps} steps of {mib} MiB", 2, ours.rss_mib, unit="MiB RSS"))
     grown_mib = max(ours.rss_mib) - ours.rss_mib[len(ours.rss_mib) // 4]
-    report.targets.append(Target.at_most(f"{steps} steps: memory grown by MiB", mib, grown_mib))
+    report.targets.append(Target.at_most(f"memory growth in MiB over {steps} steps", mib, grown_mib))
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--mib", "sizes_mib", type=int, multiple=True, default=SIZES_MIB, show_default=True)
-@click.option("--turns", default=8, show_default=True, help=f"Of {STEPS_A_TURN} steps, for each contender.")
+@click.option("--turns", default=8, show_default=True, help=f"Turns of {STEPS_A_TURN} steps per library.")
 @click.option(
     "--beside",
     "peers",
     type=click.Choice(["torch", "torchft"]),
     multiple=True,
     default=["torch", "torchft"],
-    help="Only this one; may be repeated.",
+    help="Library to compare with; may be repeated.",
 )
-@click.option("--soak", "soak_steps", default=0, help="Instead: train so many steps and watch the memory.")
+@click.option("--soak", "soak_steps", default=0, help="Only check memory growth, over this many steps.")
 def main(
     *, as_json: bool, sizes_mib: Sequence[int], turns: int, peers: Sequence[str], soak_steps: int
 ) -> None:

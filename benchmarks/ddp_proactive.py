@@ -86,7 +86,7 @@ class Replica:
             self._process.wait(START_S + PATIENCE_S)
         if self._process.returncode not in (0, None):
             self._log.seek(0)
-            raise RuntimeError(f"a survivor ended with {self._process.returncode}:\n{self._log.read()}")
+            raise RuntimeError(f"a survivor exited with {self._process.returncode}:\n{self._log.read()}")
 
     def end(self) -> None:
         """Kill torchrun and all its descendants."""
@@ -137,7 +137,7 @@ def measure(report: Report, how: str, contender: str, rounds: int, timeout_s: fl
     if told:
         report.cases.append(Case.of(f"{name}: told", REPLICAS, told))
     resumed = [ms if ms is not None else PATIENCE_S * 1000 for _, ms in times]
-    note = "" if told else "nobody was told"
+    note = "" if told else "the survivor was not notified"
     if never := sum(ms is None for _, ms in times):
         note = f"{never} of {rounds} not within {PATIENCE_S:g} s"
     report.cases.append(Case.of(f"{name}: resumed", REPLICAS, resumed, note))
@@ -148,19 +148,27 @@ def measure(report: Report, how: str, contender: str, rounds: int, timeout_s: fl
 def targets_of(how: str, told: Sequence[float], resumed: Sequence[float]) -> list[Target]:
     """Return the targets for a fault with proactive recovery."""
     if how == "kill":
-        return [Target.at_most("kill: told, max ms", TOLD_MS, max(told))]
+        return [Target.at_most("the longest time in ms to notify the survivor of a kill", TOLD_MS, max(told))]
     if how == "stop":
-        return [Target.at_most("stop: resumed, max ms", HEARTBEAT_TIMEOUT_MS + SLACK_MS, max(resumed))]
+        return [
+            Target.at_most(
+                "the longest recovery in ms after a freeze", HEARTBEAT_TIMEOUT_MS + SLACK_MS, max(resumed)
+            )
+        ]
     if how == "wedge":
-        return [Target.at_most("wedge: resumed, max ms", PROGRESS_TIMEOUT_S * 1000 + SLACK_MS, max(resumed))]
+        return [
+            Target.at_most(
+                "the longest recovery in ms after a hang", PROGRESS_TIMEOUT_S * 1000 + SLACK_MS, max(resumed)
+            )
+        ]
     return []
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--rounds", default=5, show_default=True, help="Times that each case is run.")
-@click.option("--how", "hows", type=click.Choice(HOWS), multiple=True, help="Only this one; may be repeated.")
-@click.option("--timeout", default=10.0, show_default=True, help="Seconds a collective may take.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--rounds", default=5, show_default=True, help="Runs per case.")
+@click.option("--how", "hows", type=click.Choice(HOWS), multiple=True, help="Fault to run; may be repeated.")
+@click.option("--timeout", default=10.0, show_default=True, help="Collective timeout in seconds.")
 def main(*, as_json: bool, rounds: int, hows: Sequence[str], timeout: float) -> None:
     """Measure how quickly the survivor resumes after each kind of fault in replica 0."""
     report = new_report("ddp_proactive")

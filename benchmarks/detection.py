@@ -187,18 +187,18 @@ class Bench:
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--members", default=4, show_default=True, help="Members of the small cases.")
-@click.option("--many", default=64, show_default=True, help="Members of the large case; 0: skip it.")
-@click.option("--kills", default=30, show_default=True, help="In most cases; of a small job twice as many.")
-@click.option("--seed", default=1, show_default=True, help="Of the moments at which the young die.")
-@click.option("--young", is_flag=True, help="That case alone.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--members", default=4, show_default=True, help="Members in the small cases.")
+@click.option("--many", default=64, show_default=True, help="Members in the large case; 0 skips it.")
+@click.option("--kills", default=30, show_default=True, help="Base number of faults per case.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the kill times during startup.")
+@click.option("--young", is_flag=True, help="Measure only crashes during startup.")
 def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young: bool) -> None:
     """Measure the time from a member's failure to each survivor's on_failure callback."""
     bench = Bench(new_report("detection"))
     report = bench.report
     early = bench.run_young(members - 1, kills, seed)
-    bench.expect("crash in the first 2 s, children live, max ms", 400, max(early))
+    bench.expect("the longest time in ms to detect a crash during startup", 400, max(early))
     if young:
         report.show(as_json)
         return
@@ -220,18 +220,22 @@ def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young
     stopped, _ = bench.run("stop", members, stop, few)
     silent, _ = bench.run("silent", members, silence, few)
     left, _ = bench.run("leave", members, leave, max(MEDIAN_SAMPLES, kills // 2))
-    bench.expect("crash max ms", 10, max(small))
-    bench.expect("crash p50, 2 GiB over empty", 2, median(big) / median(small))
-    bench.expect("stop, max ms", HEARTBEAT_TIMEOUT_MS + 300, max(stopped))
-    bench.expect("silent, max ms", HEARTBEAT_TIMEOUT_MS + 100, max(silent))
-    bench.expect("leave max ms", 10, max(left))
+    bench.expect("the longest time in ms to detect a crash", 10, max(small))
+    bench.expect(
+        "median detection time for a 2 GiB process relative to a small one", 2, median(big) / median(small)
+    )
+    bench.expect(
+        "the longest time in ms to detect a frozen trainer", HEARTBEAT_TIMEOUT_MS + 300, max(stopped)
+    )
+    bench.expect("the longest time in ms to detect a lost host", HEARTBEAT_TIMEOUT_MS + 100, max(silent))
+    bench.expect("the longest time in ms to detect a graceful shutdown", 10, max(left))
     if many:
         relays_ms: list[float] = []
         with floors.relays(many - 1) as tell:
             relay = partial(relay_into, relays_ms, tell)
             bench.run("crash", many, crash, kills, before=relay)
         report.cases.append(Case.of("floor: the last of all is told", many, relays_ms))
-    bench.expect("notices for members that were alive", 0, bench.false_notices)
+    bench.expect("the number of false failure notifications", 0, bench.false_notices)
     report.show(as_json)
 
 

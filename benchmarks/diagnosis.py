@@ -223,9 +223,19 @@ def main(as_json: bool, seed: int, only: tuple[str, ...], timeout: float, keep: 
     lined = [result for result in results if result.trial.line]
     report = new_report("diagnosis")
     report.targets += [
-        Target.at_least("faults with the right rank", len(results), sum(each.has_rank for each in results)),
-        Target.at_least("faults with the right line", len(lined), sum(each.has_line for each in lined)),
-        Target.at_most("faults that name an innocent rank", 0, sum(each.has_innocent for each in results)),
+        Target.at_least(
+            "the number of faults attributed to the correct rank",
+            len(results),
+            sum(each.has_rank for each in results),
+        ),
+        Target.at_least(
+            "the number of faults attributed to the correct line",
+            len(lined),
+            sum(each.has_line for each in lined),
+        ),
+        Target.at_most(
+            "the number of diagnoses that blame a healthy rank", 0, sum(each.has_innocent for each in results)
+        ),
     ]
     report.show(as_json)
 

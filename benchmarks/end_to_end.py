@@ -70,7 +70,11 @@ def measure(
     )
     if contender == OURS:
         report.targets.append(
-            Target.at_most(f"{name}: steps with diverged weights", 0, len(differing_steps(journals)))
+            Target.at_most(
+                f"the number of steps with diverged weights ({settings} timeouts)",
+                0,
+                len(differing_steps(journals)),
+            )
         )
 
 

@@ -128,7 +128,7 @@ class Fleet:
         times: dict[str, float] = {}
         while len(times) < len(self.trainers) - 1:
             replica_id, event = self._next()
-            if event["event"] == "told" and event["replica_id"] == victim:
+            if event["event"] == "notified" and event["replica_id"] == victim:
                 times[replica_id] = event["at"]
         return times
 
@@ -168,7 +168,7 @@ class Fleet:
     def _next(self) -> tuple[str, dict[str, Any]]:
         said = self._hear(DEADLINE_S)
         if said is None:
-            raise TimeoutError(f"no member said anything for {DEADLINE_S} s")
+            raise TimeoutError(f"no member printed an event for {DEADLINE_S} s")
         return said
 
     def _hear(self, timeout_s: float) -> tuple[str, dict[str, Any]] | None:
@@ -182,7 +182,7 @@ class Fleet:
         elif event["event"] == "in_quorum":
             self._sizes[replica_id] = event["size"]
             self.listeners[replica_id] = event["listeners"]
-        elif event["event"] == "told" and event["replica_id"] not in self.hurt:
+        elif event["event"] == "notified" and event["replica_id"] not in self.hurt:
             self.false_notices += 1
         return said
 
@@ -264,7 +264,7 @@ class Hand:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            raise RuntimeError(f"a process of this benchmark ended with exit code {self._process.wait()}")
+            raise RuntimeError(f"a helper process exited with code {self._process.wait()}")
         heard: dict[str, Any] = json.loads(line)
         return heard
 

@@ -22,7 +22,7 @@ ACCEPTED_SHARE_MIN = 0.9
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--kills", default=40, type=click.IntRange(1), show_default=True, help="Kills per condition.")
 @click.option("--members", default=4, show_default=True, help="Replicas in the job that is measured.")
 @click.option("--rate", default=50_000, show_default=True, help="Frames per second that the sender offers.")
@@ -58,10 +58,24 @@ def main(*, as_json: bool, kills: int, members: int, rate: int, seed: int) -> No
     ]
     p99 = quantile(flooded, 0.99)
     report.targets += [
-        Target.at_most("p99 delay compared with no flood, ms", DELAY_MS_MAX, p99 - quantile(quiet, 0.99)),
-        Target.at_most("p99 delay compared with the floor, ms", DELAY_MS_MAX, p99 - quantile(floor, 0.99)),
-        Target.at_most("p50 delay compared with no flood, ms", DELAY_MS_MAX, median(flooded) - median(quiet)),
-        Target.at_least("frames/s of the flood", rate * ACCEPTED_SHARE_MIN, median(rates)),
+        Target.at_most(
+            "the 99th-percentile notification delay in ms that the flood adds",
+            DELAY_MS_MAX,
+            p99 - quantile(quiet, 0.99),
+        ),
+        Target.at_most(
+            "the 99th-percentile notification delay in ms beyond that of flooding a plain socket",
+            DELAY_MS_MAX,
+            p99 - quantile(floor, 0.99),
+        ),
+        Target.at_most(
+            "the median notification delay in ms that the flood adds",
+            DELAY_MS_MAX,
+            median(flooded) - median(quiet),
+        ),
+        Target.at_least(
+            "the number of malformed frames accepted per second", rate * ACCEPTED_SHARE_MIN, median(rates)
+        ),
     ]
     report.show(as_json)
 

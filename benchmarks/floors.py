@@ -17,8 +17,8 @@ import zmq
 _HOLDER = """
 import sys, time
 from procguard.client.membership.process_watch import WatchedProcess
-line = WatchedProcess()
-print(line.memfd, flush=True)
+watched = WatchedProcess()
+print(watched.memfd, flush=True)
 time.sleep(1000)
 """
 _WAITER = """
@@ -176,7 +176,7 @@ def relays(survivors: int) -> Iterator[Callable[[], float]]:
 
         def tell() -> float:
             start = time.monotonic()
-            publisher.send(b"one of you has died")
+            publisher.send(b"a member has failed")
             return (max(float(_line(relay)) for relay in told) - start) * 1000
 
         yield tell

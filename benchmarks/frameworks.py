@@ -58,17 +58,25 @@ def measure(report: Report, framework: str, mib: float, turns: int) -> None:
         of_turn = [fmean(turn["times_ms"]) for turn in of_turns]
         samples = max(1, len(of_turn) // (1 if is_large else TURNS_A_SMALL_SAMPLE))
         step_ms[pair.kind] = [fmean(of_turn[start::samples]) for start in range(samples)]
-        cpu = f"{median([turn['cpu_ms'] for turn in of_turns]):.3g} ms of CPU a step"
+        cpu = f"{median([turn['cpu_ms'] for turn in of_turns]):.3g} ms of CPU per step"
         report.cases.append(Case.of(f"{name}, {pair.kind}", 2, step_ms[pair.kind], cpu))
     ratio = fmean(step_ms["procguard"]) / fmean(step_ms["ddp"])
-    report.targets.append(Target.at_most(f"{name}: step over DDP's", SHARE_OF_DDPS, ratio))
+    report.targets.append(
+        Target.at_most(
+            f"mean {framework.title()} step time relative to DDP with {mib:g} MiB of gradients",
+            SHARE_OF_DDPS,
+            ratio,
+        )
+    )
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--mib", "sizes_mib", type=float, multiple=True, default=SIZES_MIB, show_default=True)
-@click.option("--turns", default=20, show_default=True, help="Of half a second, for each contender.")
-@click.option("--framework", "names", type=click.Choice(FRAMEWORKS), multiple=True, help="Only this one.")
+@click.option("--turns", default=20, show_default=True, help="Half-second turns per job.")
+@click.option(
+    "--framework", "names", type=click.Choice(FRAMEWORKS), multiple=True, help="Default: all installed."
+)
 def main(*, as_json: bool, sizes_mib: Sequence[float], turns: int, names: Sequence[str]) -> None:
     """Compare the step time of a framework's Trainer under ProcGuard and under its own DDP."""
     report = new_report("frameworks")

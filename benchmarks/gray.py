@@ -102,12 +102,18 @@ def measure(report: Report, setup: Setup, fault: str, victims: Sequence[int]) ->
     most = max(outcome.attempts if outcome else NEVER for outcome in outcomes)
     report.targets += [
         {
-            "error": Target.at_most("error: attempted steps until training resumes", ATTEMPTS_MAX, most),
-            "cut": Target.at_most("cut: ms until training resumes", CUT_MS_MAX, slowest_ms),
-            "nan": Target.at_most("nan: trials without a quarantine", 0, outcomes.count(None)),
-            "straggler": Target.at_most("straggler: steps until it is named", STRAGGLER_STEPS_MAX, most),
+            "error": Target.at_most(
+                "the number of attempted steps until training resumes after repeated errors",
+                ATTEMPTS_MAX,
+                most,
+            ),
+            "cut": Target.at_most("the longest recovery in ms after a network cut", CUT_MS_MAX, slowest_ms),
+            "nan": Target.at_most("the number of NaN trials without a quarantine", 0, outcomes.count(None)),
+            "straggler": Target.at_most(
+                "the number of steps until a straggler is reported", STRAGGLER_STEPS_MAX, most
+            ),
         }[fault],
-        Target.at_most(f"{fault}: trials with wrong weights", 0, are_right.count(False)),
+        Target.at_most(f"the number of {fault} trials with wrong weights", 0, are_right.count(False)),
     ]
 
 
@@ -156,7 +162,9 @@ def measure_overhead(report: Report, mib: int) -> None:
         report.cases.append(Case.of(f"step, on_nonfinite={policy}", 2, [step["ms"] for step in steps], note))
     report.cases.append(Case.of("checks per step", 2, [step["checks_ms"] for step in steps], note))
     percent = 100 * median([step["checks_ms"] / step["ms"] for step in steps])
-    report.targets.append(Target.at_most("checks, percent of a step", OVERHEAD_PERCENT_MAX, percent))
+    report.targets.append(
+        Target.at_most("the percentage of a step spent in health checks", OVERHEAD_PERCENT_MAX, percent)
+    )
 
 
 @click.command()

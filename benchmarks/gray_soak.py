@@ -71,9 +71,9 @@ def main(*, as_json: bool, seconds: float, replicas: int, ranks: int, backend: s
     report.cases.append(Case.of("committed steps", replicas, [commits], note, "steps"))
     report.cases.append(Case.of("failed steps", replicas, [health.failed_steps], unit="steps"))
     report.cases.append(Case.of("time stalled", replicas, [health.stalled_s], unit="s"))
-    report.targets.append(Target.at_most("false quarantines", 0, health.quarantines))
-    report.targets.append(Target.at_most("trainers that exited", 0, exited))
-    report.targets.append(Target.at_least("committed steps", 1, commits))
+    report.targets.append(Target.at_most("the number of false quarantines", 0, health.quarantines))
+    report.targets.append(Target.at_most("the number of trainers that exited", 0, exited))
+    report.targets.append(Target.at_least("the number of committed steps", 1, commits))
     report.show(as_json)
     sys.exit(not all(target.met for target in report.targets))
 

@@ -138,10 +138,14 @@ def main(*, as_json: bool, seconds: float, ranks: int, per_core: int) -> None:
         finals, note = job.events("final"), f"in {seconds:g} s, with {busy} busy processes"
         report.cases.append(Case.of("committed steps", REPLICAS, [steps], note, "steps"))
         report.targets += [
-            Target.at_most("restarted processes", 0, len(job.events("start")) - processes),
-            Target.at_least("processes that finished", processes, len(finals)),
-            Target.at_least("step of the last periodic checkpoint", 1, max(f["saved"] or 0 for f in finals)),
-            Target.at_most("error of the weights, in 1e-9", 1, job.error(reference(steps)) / TOLERANCE),
+            Target.at_most("the number of restarted processes", 0, len(job.events("start")) - processes),
+            Target.at_least("the number of processes that finished", processes, len(finals)),
+            Target.at_least(
+                "the step of the last periodic checkpoint", 1, max(f["saved"] or 0 for f in finals)
+            ),
+            Target.at_most(
+                "the largest weight error in units of 1e-9", 1, job.error(reference(steps)) / TOLERANCE
+            ),
         ]
     report.show(as_json)
     sys.exit(not all(target.met for target in report.targets))

@@ -135,7 +135,7 @@ class Pair:
         fetcher = self._hired.hire("benchmarks.heal", "--fetch", "--kind", self.kind)
         healed = fetcher.order(metadata=self._source.order()["metadata"])
         if healed["sum"] != self._served["sum"]:
-            raise RuntimeError("what was fetched is not what was served")
+            raise RuntimeError("the fetched state differs from the served state")
         self._times.append(healed["took_s"])
         self._fetchers_peak_bytes = max(self._fetchers_peak_bytes, fetcher.over()["peak_bytes"])
 
@@ -150,7 +150,7 @@ class Pair:
             memory = f"most memory, {name}{suffix}"
             report.cases.append(Case.of(memory, SIDES, [peak / MEBIBYTE], unit="MiB RSS"))
             if self.kind != TORCHFT:
-                over = f"most memory over the state, {name}{suffix}"
+                over = f"peak memory of the {name} relative to the state size ({self.kind})"
                 report.targets.append(Target.at_most(over, MEMORY_SHARE, peak / state_bytes))
         return median(rates)
 
@@ -169,10 +169,12 @@ def heal(report: Report, size_bytes: int, rounds: int, kinds: Sequence[str]) -> 
         medians = {pair.kind: pair.report(report) for pair in pairs}
     for kind in [kind for kind in medians if kind != TORCHFT]:
         over = medians[kind] / median(floor)
-        report.targets.append(Target.at_least(f"heal GB/s over bare TCP's, {kind}", OVER_FLOOR, over))
+        report.targets.append(
+            Target.at_least(f"healing throughput relative to plain TCP ({kind})", OVER_FLOOR, over)
+        )
     if {TENSORS, TORCHFT} <= medians.keys():
         over = medians[TENSORS] / medians[TORCHFT]
-        report.targets.append(Target.at_least("heal GB/s over torchft's", OVER_TORCHFTS, over))
+        report.targets.append(Target.at_least("healing throughput relative to torchft", OVER_TORCHFTS, over))
 
 
 def installed_kinds() -> list[str]:
@@ -185,15 +187,15 @@ def rates_gb_per_s(size_bytes: int, times_s: Sequence[float]) -> list[float]:
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--mib", default=1024, show_default=True, help="Size of the state.")
-@click.option("--rounds", default=5, show_default=True, help="Times that it is fetched.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--mib", default=1024, show_default=True, help="Size of the state in MiB.")
+@click.option("--rounds", default=5, show_default=True, help="Transfers per kind.")
 @click.option(
     "--kind",
     "kinds",
     type=click.Choice([NUMPY, TENSORS, TORCHFT]),
     multiple=True,
-    help="Only this; may be repeated.  [default: all that are installed]",
+    help="Kind to measure; may be repeated.  [default: all that are installed]",
 )
 @click.option("--serve", "served_bytes", type=int, hidden=True)
 @click.option("--fetch", "fetches", is_flag=True, hidden=True)

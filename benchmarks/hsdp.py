@@ -59,14 +59,22 @@ def main(*, as_json: bool, width: int, turns: int, steps: int) -> None:
     growth = median(rss[-quarter:]) / median(rss[quarter : 2 * quarter])
     report.targets += [
         Target.at_most(
-            "step over torch's, p50", TIME_RATIO, median(times["procguard"]) / median(times["torch"])
-        ),
-        Target.at_most("peak memory over torch's", MEMORY_RATIO, ours["peak_mib"] / theirs["peak_mib"]),
-        Target.at_most(
-            f"{len(rss) * STEPS_PER_TURN} steps: memory, last over second quarter", GROWTH_RATIO, growth
+            "median step time relative to PyTorch's HSDP",
+            TIME_RATIO,
+            median(times["procguard"]) / median(times["torch"]),
         ),
         Target.at_most(
-            "loss difference from torch's, ppm", LOSS_DIFFERENCE, abs(ours["loss"] / theirs["loss"] - 1) * 1e6
+            "peak memory relative to PyTorch's HSDP", MEMORY_RATIO, ours["peak_mib"] / theirs["peak_mib"]
+        ),
+        Target.at_most(
+            f"memory in the last quarter of {len(rss) * STEPS_PER_TURN} steps relative to the second quarter",
+            GROWTH_RATIO,
+            growth,
+        ),
+        Target.at_most(
+            "the loss difference from PyTorch's HSDP in parts per million",
+            LOSS_DIFFERENCE,
+            abs(ours["loss"] / theirs["loss"] - 1) * 1e6,
         ),
     ]
     report.show(as_json)

@@ -137,7 +137,7 @@ def carry(
         percent = list(cpu_percent(process, windows.samples, windows.length_s))
         rss = process.memory_info().rss / MEBIBYTE
         check(members)
-        note = f"latest beat sent {crowd.over()['latest_ms']:.0f} ms late"
+        note = f"heartbeats sent up to {crowd.over()['max_delay_ms']:.0f} ms late"
         return Load(percent, [members / INTERVAL_S] * len(percent), rss, note)
 
 
@@ -248,13 +248,13 @@ def report_loads(report: Report, names: Sequence[str], members: int, turns: int,
         a_beat[name], rss_mib[name] = median(us), median(rss)
 
     def expect(what: str, bound: float, of: dict[str, float], other: str) -> None:
-        name = f"{members} members: {what}"
+        name = f"{what} with {members} replicas"
         report.targets.append(Target.at_most(name, bound, of[OURS] / of[other]))
 
-    expect("RSS over the floor's", RSS_OVER_FLOOR, rss_mib, FLOOR)
+    expect("lighthouse memory relative to a plain ZeroMQ socket", RSS_OVER_FLOOR, rss_mib, FLOOR)
     if TORCHFTS in loads:
-        expect("CPU a beat over torchft's", CPU_OVER_TORCHFTS, a_beat, TORCHFTS)
-        expect("RSS over torchft's", RSS_OVER_TORCHFTS, rss_mib, TORCHFTS)
+        expect("CPU time per heartbeat relative to torchft", CPU_OVER_TORCHFTS, a_beat, TORCHFTS)
+        expect("lighthouse memory relative to torchft", RSS_OVER_TORCHFTS, rss_mib, TORCHFTS)
 
 
 def report_torchft_imports(report: Report) -> None:
@@ -266,17 +266,17 @@ def report_torchft_imports(report: Report) -> None:
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--rounds", default=3, show_default=True, help="At saturation, in each turn.")
-@click.option("--beats", default=400_000, show_default=True, help="Beats in each of them.")
-@click.option("--turns", default=4, show_default=True, help="Starts of each that is loaded at 10 Hz.")
-@click.option("--windows", default=3, show_default=True, help="Samples in each of these turns.")
-@click.option("--window", "window_s", default=WINDOW_S, show_default=True, help="Seconds of a sample.")
-@click.option("--seasoned/--fresh", default=True, help="Measure memory once it grows no more; 10 s each.")
-@click.option("--members", default=1000, show_default=True, help="Of the large load at 10 Hz.")
-@click.option("--alone", is_flag=True, help="Not beside torchft.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--rounds", default=3, show_default=True, help="Saturation rounds per turn.")
+@click.option("--beats", default=400_000, show_default=True, help="Heartbeats per saturation round.")
+@click.option("--turns", default=4, show_default=True, help="Starts of each server under normal load.")
+@click.option("--windows", default=3, show_default=True, help="CPU samples per start.")
+@click.option("--window", "window_s", default=WINDOW_S, show_default=True, help="Seconds per sample.")
+@click.option("--seasoned/--fresh", default=True, help="Wait 10 s for memory to stop growing.")
+@click.option("--members", default=1000, show_default=True, help="Members in the large job.")
+@click.option("--alone", is_flag=True, help="Skip torchft.")
 @click.option("--keys", is_flag=True, help="Measure saturation and connections with CURVE too.")
-@click.option("--knocks", default=500, show_default=True, help="Connections made at once, with --keys.")
+@click.option("--knocks", default=500, show_default=True, help="Concurrent connections, with --keys.")
 def main(
     *,
     as_json: bool,

@@ -145,11 +145,19 @@ def main(*, as_json: bool, steps: int, kills: int, plot: Path) -> None:
         report.cases.append(Case.of(f"last loss, {name}", curve[0].replicas, [curve[-1].loss], unit="nats"))
     difference = max(abs(ours.loss / theirs.loss - 1) for ours, theirs in pairs)
     report.targets += [
-        Target.at_least("kills followed by a rejoin", kills, rejoins),
-        Target.at_most("steps with other samples", 0, sum(a.samples != b.samples for a, b in pairs)),
-        Target.at_most("largest loss difference, ppm", LOSS_DIFFERENCE_PPM, difference * 1e6),
+        Target.at_least("the number of kills followed by a rejoin", kills, rejoins),
         Target.at_most(
-            "step over torch's, p50", TIME_RATIO, median(times["ProcGuard"]) / median(times["torch DDP"])
+            "the number of steps whose samples differ from a single process",
+            0,
+            sum(a.samples != b.samples for a, b in pairs),
+        ),
+        Target.at_most(
+            "the largest loss difference in parts per million", LOSS_DIFFERENCE_PPM, difference * 1e6
+        ),
+        Target.at_most(
+            "median step time relative to DDP",
+            TIME_RATIO,
+            median(times["ProcGuard"]) / median(times["torch DDP"]),
         ),
     ]
     draw(curves, killed, plot)

@@ -119,7 +119,7 @@ class Told:
     def __call__(self, notice: Notice) -> None:
         at = time.monotonic()
         self.count += 1
-        self._voice.say("told", replica_id=notice.replica_id, at=at)
+        self._voice.say("notified", replica_id=notice.replica_id, at=at)
 
 
 class Member:
@@ -172,7 +172,7 @@ def fork(count: int) -> None:
 
 @click.command()
 @click.option("--memory-mib", default=0, help="Private memory to touch.")
-@click.option("--children", default=0, help="Fork so many that live on, the first before it joins.")
+@click.option("--children", default=0, help="Idle children to fork, the first before joining.")
 @click.option("--spin", is_flag=True, help="Spin in Python instead of blocking in a collective.")
 def main(memory_mib: int, children: int, spin: bool) -> None:
     """Run as a member until killed."""

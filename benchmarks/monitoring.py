@@ -85,7 +85,11 @@ def main(as_json: bool, seconds: float, worker: bool) -> None:
             Case.of(f"CPU time of the {part} per training time", RANKS, [100 * share], unit="%")
         )
     total = RANKS * shares["hook"] + shares["agent"]
-    report.targets.append(Target.at_most("monitoring of one node, % of a step", 100 * SHARE_MAX, 100 * total))
+    report.targets.append(
+        Target.at_most(
+            "one node's monitoring CPU time in percent of the training time", 100 * SHARE_MAX, 100 * total
+        )
+    )
     report.show(as_json)
 
 

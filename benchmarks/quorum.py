@@ -210,8 +210,8 @@ def until_all_had_ms(times: Sequence[Times]) -> float:
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--rounds", "count", default=100, show_default=True, help="Rounds of each kind.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--rounds", "count", default=100, show_default=True, help="Rounds per server.")
 @click.option("--members", multiple=True, type=int, help="Sizes.  [default: 2, 8, 32, 64]")
 @click.option("--one", nargs=2, type=(str, str), hidden=True)
 def main(
@@ -231,7 +231,9 @@ def main(
         report.cases += [Case.of(kind, size, times) for kind, times in measured.items()]
         if TORCHFT in measured:
             ratio = median(measured[OURS]) / median(measured[TORCHFT])
-            report.targets.append(Target.at_most(f"quorum of {size} over torchft's, p50", 1.0, ratio))
+            report.targets.append(
+                Target.at_most(f"median quorum latency relative to torchft with {size} replicas", 1.0, ratio)
+            )
     report.show(as_json)
 
 

@@ -197,7 +197,11 @@ def kills(report: Report, name: str, rounds: int, *, neighbour: bool = False, ch
         report.cases.append(Case.of(f"{what}, {name}", members, above))
         if target:
             more = median(above) - median(below)
-            report.targets.append(Target.at_most(f"{what}, {name}: p50 ms beyond the floor", target, more))
+            report.targets.append(
+                Target.at_most(
+                    f"median restart time in ms beyond that of a plain Popen ({name})", target, more
+                )
+            )
 
 
 def idle(count: int, window_s: float) -> dict[str, float]:
@@ -240,8 +244,14 @@ def idleness(report: Report, workers: int, window_s: float) -> None:
     measured = apart("--idle-apart", str(workers), str(window_s))
     report.cases.append(Case.of("idle", workers, [measured["cpu_s"]], unit="CPU s/minute"))
     report.cases.append(Case.of("idle", workers, [measured["rss_mib"]], unit="MiB RSS"))
-    report.targets.append(Target.at_most(f"idle, {workers}: CPU s a minute", CPU_TARGET_S, measured["cpu_s"]))
-    report.targets.append(Target.at_most(f"idle, {workers}: MiB RSS", RSS_TARGET_MIB, measured["rss_mib"]))
+    report.targets.append(
+        Target.at_most(
+            f"CPU time in seconds per minute with {workers} idle workers", CPU_TARGET_S, measured["cpu_s"]
+        )
+    )
+    report.targets.append(
+        Target.at_most(f"memory in MiB with {workers} idle workers", RSS_TARGET_MIB, measured["rss_mib"])
+    )
 
 
 def crowds(report: Report, workers: int, rounds: int) -> None:
@@ -249,16 +259,18 @@ def crowds(report: Report, workers: int, rounds: int) -> None:
     for what, target in [("start", START_TARGET_S), ("stop", STOP_TARGET_S)]:
         times = [one[f"{what}_s"] for one in measured]
         report.cases.append(Case.of(f"{what} all", workers, times, unit="s"))
-        report.targets.append(Target.at_most(f"{what} {workers}, max s", target, max(times)))
+        report.targets.append(
+            Target.at_most(f"the longest time in seconds to {what} {workers} workers", target, max(times))
+        )
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--kills", "rounds", default=100, show_default=True, help="Kills of each case.")
-@click.option("--idle", "idle_count", default=50, show_default=True, help="Workers that do nothing.")
-@click.option("--window", default=60.0, show_default=True, help="Seconds for which they do nothing.")
-@click.option("--crowd", "crowd_count", default=500, show_default=True, help="Workers at once.")
-@click.option("--crowds", "crowd_rounds", default=3, show_default=True, help="How often.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--kills", "rounds", default=100, show_default=True, help="Kills per case.")
+@click.option("--idle", "idle_count", default=50, show_default=True, help="Number of idle workers.")
+@click.option("--window", default=60.0, show_default=True, help="Seconds to measure the idle cost.")
+@click.option("--crowd", "crowd_count", default=500, show_default=True, help="Workers to start and stop.")
+@click.option("--crowds", "crowd_rounds", default=3, show_default=True, help="Runs of the --crowd case.")
 @click.option("--idle-apart", nargs=2, type=(int, float), hidden=True)
 @click.option("--crowd-apart", type=int, hidden=True)
 def main(

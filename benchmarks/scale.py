@@ -106,7 +106,7 @@ class Sample:
                     told.append(at)
             self._beats.send_due()
             if time.monotonic() > deadline:
-                raise TimeoutError(f"{len(waiting)} members did not hear of {victim.replica_id}'s death")
+                raise TimeoutError(f"{len(waiting)} members were not notified about {victim.replica_id}")
         return told
 
     def _replace(self, victim: CrowdMember, acknowledged: bool) -> None:
@@ -169,7 +169,7 @@ def measure(report: Report, size: int, windows: tuple[int, float], deaths: int) 
             times = sample.order(way=way, count=max(1, deaths // share))["times"]
             each = [ms for told in times for ms in told]
             told_ms[way] = median(each)
-            note = f"the last of {sampled - 1}: p50 {median([max(told) for told in times]):.3g}"
+            note = f"slowest of {sampled - 1} receivers: median {median([max(told) for told in times]):.3g}"
             report.cases.append(Case.of(f"{way} to notice", size, each, note))
         rss = lighthouse.process.memory_info().rss / MEBIBYTE
         report.cases.append(Case.of("10 Hz", size, [rss], unit="MiB RSS"))
@@ -178,11 +178,11 @@ def measure(report: Report, size: int, windows: tuple[int, float], deaths: int) 
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--members", multiple=True, type=int, help=f"Sizes.  [default: {', '.join(map(str, SIZES))}]")
-@click.option("--windows", default=5, show_default=True, help="Samples of the CPU.")
-@click.option("--window", "window_s", default=WINDOW_S, show_default=True, help="Seconds of a sample.")
-@click.option("--deaths", default=100, show_default=True, help="By obituary; by lost connection fewer.")
+@click.option("--windows", default=5, show_default=True, help="CPU samples per size.")
+@click.option("--window", "window_s", default=WINDOW_S, show_default=True, help="Seconds per sample.")
+@click.option("--deaths", default=100, show_default=True, help="Exit reports; a fifth as many disconnects.")
 @click.option("--sample", "address", hidden=True)
 def main(
     *,
@@ -202,7 +202,7 @@ def main(
     if FEW in told_ms and MANY in told_ms:
         for way in WAYS:
             event = "exit" if way == "obituary" else way
-            name = f"{event} notification time at {MANY} replicas relative to {FEW}"
+            name = f"{event} notification time with {MANY} replicas relative to {FEW}"
             report.targets.append(Target.at_most(name, 2, told_ms[MANY][way] / told_ms[FEW][way]))
     report.show(as_json)
 

@@ -66,20 +66,24 @@ def soak(report: Report, members: int, seconds: float, per_core: int) -> None:
             time.sleep(REST_S)
         after, failed = incarnations(lighthouse)
     hours = members * elapsed_s / SECONDS_PER_HOUR
-    note = f"beside {busy} busy processes, {per_core} a core"
+    note = f"with {busy} busy processes, {per_core} per core"
     report.cases.append(Case.of("soak", members, [hours], note, "replica-hours"))
     report.cases.append(Case.of("quorum of all, in the crowd", members, quorums_ms))
     survivors = sum(after.get(name) == life for name, life in before.items())
-    report.targets.append(Target.at_most("false failures, by the lighthouse", 0, failed - failed_before))
-    report.targets.append(Target.at_most("false failures, as members were told", 0, fleet.false_notices))
-    report.targets.append(Target.at_least("members in their first life at the end", members, survivors))
+    report.targets.append(
+        Target.at_most("the number of false failures that the lighthouse counted", 0, failed - failed_before)
+    )
+    report.targets.append(Target.at_most("the number of false failure notifications", 0, fleet.false_notices))
+    report.targets.append(
+        Target.at_least("the number of members that never had to rejoin", members, survivors)
+    )
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--seconds", default=60.0, show_default=True, help="How long.")
-@click.option("--members", default=16, show_default=True, help="Real ones, with their listeners.")
-@click.option("--per-core", default=4, show_default=True, help="Busy processes for each core.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--seconds", default=60.0, show_default=True, help="Duration of the run.")
+@click.option("--members", default=16, show_default=True, help="Member processes, each with a listener.")
+@click.option("--per-core", default=4, show_default=True, help="Busy processes per core.")
 def main(*, as_json: bool, seconds: float, members: int, per_core: int) -> None:
     """Count false failures under CPU oversubscription. Exits with 1 if a target is missed."""
     report = new_report("soak")

@@ -27,9 +27,9 @@ def took_ms(act: Callable[[], object]) -> float:
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--mib", default=1024, show_default=True, help="Size of the state.")
-@click.option("--checks", default=20, show_default=True, help="Times that it is summed.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--mib", default=1024, show_default=True, help="Size of the state in MiB.")
+@click.option("--checks", default=20, show_default=True, help="Number of checksums to time.")
 def main(*, as_json: bool, mib: int, checks: int) -> None:
     """Measure the cost of comparing the replicas' states."""
     words = (mib << 20) // 8 // ARRAYS
@@ -41,10 +41,12 @@ def main(*, as_json: bool, mib: int, checks: int) -> None:
         times.append(took_ms(lambda: check.sum_at(EVERY, lambda: state)))
     report = new_report("state_check")
     report.cases.append(Case.of("floor: add it up", 1, floor, f"{mib} MiB"))
-    a_step = f"{median(times) / EVERY:.2f} ms a step where it is checked every {EVERY}"
+    a_step = f"{median(times) / EVERY:.2f} ms per step if checked every {EVERY} steps"
     report.cases.append(Case.of("state check", 1, times, f"{mib} MiB; {a_step}"))
     ratio = median(times) / median(floor)
-    report.targets.append(Target.at_most("state check over adding up, p50", OVER_FLOOR, ratio))
+    report.targets.append(
+        Target.at_most("median checksum time relative to reading the state once", OVER_FLOOR, ratio)
+    )
     report.show(as_json)
 
 

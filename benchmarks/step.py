@@ -134,19 +134,19 @@ def measure(report: Report, kinds: Sequence[str], replicas: int, steps: int) -> 
             for job in jobs.values():
                 job.take_steps(min(steps, STEPS_A_TURN))
     for kind, job in jobs.items():
-        note = f"{median(job.cpu_ms):.3f} ms of CPU a step"
+        note = f"{median(job.cpu_ms):.3f} ms of CPU per step"
         report.cases.append(Case.of(f"step, {kind}", replicas, job.times_ms, note))
     if TORCHFT in jobs:
         ratio = median(jobs[OURS].times_ms) / median(jobs[TORCHFT].times_ms)
-        name = f"step of {replicas} over torchft's, p50"
+        name = f"median coordination time per step relative to torchft with a quorum of {replicas}"
         report.targets.append(Target.at_most(name, OVER_TORCHFTS, ratio))
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--steps", default=2000, show_default=True, help="Steps of each case.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--steps", default=2000, show_default=True, help="Steps per case.")
 @click.option("--members", type=int, multiple=True, default=SIZES, show_default=True, help="Replicas.")
-@click.option("--alone", is_flag=True, help="Not beside torchft.")
+@click.option("--alone", is_flag=True, help="Skip torchft.")
 @click.option("--one", nargs=4, type=(str, str, str, int), hidden=True)
 def main(
     *, as_json: bool, steps: int, members: Sequence[int], alone: bool, one: tuple[str, str, str, int] | None

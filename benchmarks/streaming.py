@@ -117,8 +117,12 @@ def main(*, as_json: bool, rows: int) -> None:
             )
             report.cases.append(Case.of(f"peak memory, {scale}x data", REPLICAS, peaks[-1:], note, "MiB USS"))
     report.targets += [
-        Target.at_most("samples lost or repeated", 0, errors),
-        Target.at_most("peak memory, 10x over 1x data", MEMORY_RATIO, peaks[1] / peaks[0]),
+        Target.at_most("the number of samples lost or repeated", 0, errors),
+        Target.at_most(
+            "peak memory with ten times the data relative to the smaller run",
+            MEMORY_RATIO,
+            peaks[1] / peaks[0],
+        ),
     ]
     report.show(as_json)
 

@@ -133,7 +133,7 @@ class Supervisor:
         try:
             return self._told.get(timeout=timeout_s)
         except queue.Empty:
-            raise TimeoutError(f"no word of a killed worker within {timeout_s:g} s") from None
+            raise TimeoutError(f"the worker's exit was not logged within {timeout_s:g} s") from None
 
     def kill(self) -> None:
         """Kill the supervisor with SIGKILL, so that it cannot stop its workers."""

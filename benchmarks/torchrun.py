@@ -103,8 +103,10 @@ def _line(process: psutil.Process) -> str:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--rounds", type=click.IntRange(1), default=20, show_default=True, help="Nodes that are lost.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option(
+    "--rounds", type=click.IntRange(1), default=20, show_default=True, help="Number of node losses."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 def main(*, rounds: int, as_json: bool) -> None:
     """Measure how quickly torchrun's agents detect a lost node and form the next round."""
     report = new_report("torchrun")
@@ -127,9 +129,12 @@ def main(*, rounds: int, as_json: bool) -> None:
                     node.close()
     for (word, by), values in found.items():
         report.cases.append(Case.of(f"{by.name}: {word}", 2, values))
-    for word, bound in ((TOLD, TOLD_TARGET_MS), (FORMED, FORMED_TARGET_MS)):
+    for word, goal, bound in (
+        (TOLD, "to detect a lost node", TOLD_TARGET_MS),
+        (FORMED, "to form the next round", FORMED_TARGET_MS),
+    ):
         values = [value for (each, _), some in found.items() if each == word for value in some]
-        report.targets.append(Target.at_most(f"{word}, max ms", bound, max(values)))
+        report.targets.append(Target.at_most(f"the longest time in ms {goal}", bound, max(values)))
     report.show(as_json)
 
 

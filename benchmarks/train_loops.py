@@ -81,13 +81,13 @@ def judge(variant: Variant, kills: Sequence[Kill], journals: Journals, findings:
         notices = notices_of(kill, kills, journals)
         times = [(notice["at"] - kill.at) * 1000 if notice else NEVER_MS for notice in notices]
         findings.told_ms += times
-        findings.causes |= {notice["cause"] if notice else "never told" for notice in notices}
+        findings.causes |= {notice["cause"] if notice else "never notified" for notice in notices}
         shown = ", ".join(f"{ms:.1f}" for ms in times)
-        click.echo(f"{variant.name}: killed replica {kill.group}, told after {shown} ms", err=True)
+        click.echo(f"{variant.name}: killed replica {kill.group}, notified after {shown} ms", err=True)
     findings.forks_ms += [e["ms"] for events in journals.values() for e in events if e["event"] == "fork"]
     for notice in false_notices(kills, journals):
         findings.false += 1
-        click.echo(f"{variant.name}: false notice {notice}", err=True)
+        click.echo(f"{variant.name}: false notification {notice}", err=True)
     differing = differing_steps(journals)
     findings.differing += len(differing)
     if differing:
@@ -104,17 +104,27 @@ def measure(report: Report, variant: Variant, runs: int, kills: int) -> None:
     if findings.told_ms:
         note = ", ".join(sorted(findings.causes))
         report.cases.append(Case.of(f"{name}: told", variant.groups, findings.told_ms, note))
-        report.targets.append(Target.at_most(f"{name}: told, max ms", TOLD_MS, max(findings.told_ms)))
-    report.targets.append(Target.at_most(f"{name}: false notices", 0, findings.false))
-    report.targets.append(Target.at_most(f"{name}: steps with differing weights", 0, findings.differing))
-    report.targets.append(Target.at_most(f"{name}: runs that stopped", 0, findings.stopped))
+        report.targets.append(
+            Target.at_most(
+                f"the longest notification time in ms ({name} variant)", TOLD_MS, max(findings.told_ms)
+            )
+        )
+    report.targets.append(
+        Target.at_most(f"the number of false notifications ({name} variant)", 0, findings.false)
+    )
+    report.targets.append(
+        Target.at_most(f"the number of steps with diverged weights ({name} variant)", 0, findings.differing)
+    )
+    report.targets.append(
+        Target.at_most(f"the number of runs that stopped early ({name} variant)", 0, findings.stopped)
+    )
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--variant", "names", type=click.Choice(list(VARIANTS)), multiple=True, help="May be repeated.")
-@click.option("--runs", default=1, show_default=True, help="Of each variant.")
-@click.option("--kills", default=3, show_default=True, help="In each run.")
+@click.option("--runs", default=1, show_default=True, help="Runs per variant.")
+@click.option("--kills", default=3, show_default=True, help="Kills per run.")
 def main(*, as_json: bool, names: Sequence[str], runs: int, kills: int) -> None:
     """Kill replicas of real training loops. Exits with 1 if a target is missed."""
     report = new_report("train_loops")

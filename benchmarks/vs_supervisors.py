@@ -100,7 +100,7 @@ class Watched:
             return self.starts.next()
         except TimeoutError as error:
             said = "".join(self.supervisor.last_lines)
-            raise TimeoutError(f"{self.supervisor.name}: {error}; it said:\n{said}") from None
+            raise TimeoutError(f"{self.supervisor.name}: {error}; its log:\n{said}") from None
 
     def copies(self, settle_s: float) -> int:
         """Kill and restart the supervisor, and return the number of copies of ``w0`` after ``settle_s``."""
@@ -158,7 +158,11 @@ def copies(report: Report, chosen: Sequence[Kind], settle_s: float) -> None:
         name = f"copies after its own SIGKILL: {kind.name}"
         report.cases.append(Case.of(name, 1, [count], unit="copies"))
         if kind.name == OURS:
-            report.targets.append(Target.at_most("copies after the guard's SIGKILL", 1, count))
+            report.targets.append(
+                Target.at_most(
+                    "the number of worker copies after the guard is killed and restarted", 1, count
+                )
+            )
 
 
 def idle(report: Report, chosen: Sequence[Kind], count: int, settle_s: float, window_s: float) -> None:
@@ -177,12 +181,12 @@ def idle(report: Report, chosen: Sequence[Kind], count: int, settle_s: float, wi
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option("--kills", "rounds", default=15, show_default=True, help="Of each, in each situation.")
-@click.option("--idle", "count", default=50, show_default=True, help="Workers that do nothing.")
-@click.option("--window", "window_s", default=60.0, show_default=True, help="Seconds for which they do it.")
-@click.option("--settle", "settle_s", default=5.0, show_default=True, help="Seconds for a start.")
-@click.option("--seed", default=1, show_default=True, help="Of the pauses.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--kills", "rounds", default=15, show_default=True, help="Kills per supervisor and case.")
+@click.option("--idle", "count", default=50, show_default=True, help="Number of idle workers.")
+@click.option("--window", "window_s", default=60.0, show_default=True, help="Seconds to measure idle cost.")
+@click.option("--settle", "settle_s", default=5.0, show_default=True, help="Seconds allowed for startup.")
+@click.option("--seed", default=1, show_default=True, help="Seed of the random pauses.")
 def main(*, as_json: bool, rounds: int, count: int, window_s: float, settle_s: float, seed: int) -> None:
     """Compare ProcGuard's guard with supervisord and circus, if they are installed."""
     report, chosen, random = new_report("vs_supervisors"), kinds(), Random(seed)

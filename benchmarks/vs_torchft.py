@@ -195,9 +195,11 @@ def add_readme_hangs(report: Report, trials: int) -> None:
         name = f"hang, README script, {ranks} per replica"
         report.cases.append(Case.of(f"{name}: recovered", readme_job.REPLICAS, [1000 * s for s in seconds]))
         report.targets.append(
-            Target.at_most(f"{name}: slowest recovery (s)", README_RECOVERY_S, max(seconds))
+            Target.at_most(f"the longest recovery in seconds ({name})", README_RECOVERY_S, max(seconds))
         )
-        report.targets.append(Target.at_most(f"{name}: error of the weights (1e-6)", 1, 1e6 * max(errors)))
+        report.targets.append(
+            Target.at_most(f"the largest weight error in units of 1e-6 ({name})", 1, 1e6 * max(errors))
+        )
 
 
 @click.command(context_settings={"show_default": True})

@@ -122,7 +122,9 @@ def main(as_json: bool, kills: int) -> None:
     ratio = median(results[WARM].restarts_ms) / median(results[TORCHRUN].restarts_ms)
     differing = sum(result.weights != reference.weights for result in results.values())
     report.targets.append(Target.at_most("median restart time relative to torchrun", RATIO_MAX, ratio))
-    report.targets.append(Target.at_most("jobs whose weights differ from an uninterrupted run", 0, differing))
+    report.targets.append(
+        Target.at_most("the number of jobs whose weights differ from an uninterrupted run", 0, differing)
+    )
     report.show(as_json)
 
 

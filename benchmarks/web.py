@@ -168,7 +168,13 @@ def commands(report: Report, rounds: int) -> None:
     for name, times in (("kill", signals), ("stop", stops)):
         report.cases.append(Case.of(f"{name} to signalled", 1, times))
         p50 = quantile(times, 0.5)
-        report.targets.append(Target.at_most(f"{name} to signalled, p50 ms", SIGNALLED_TARGET_MS, p50))
+        report.targets.append(
+            Target.at_most(
+                f"the median time in ms for a {name} command to reach a remote worker",
+                SIGNALLED_TARGET_MS,
+                p50,
+            )
+        )
 
 
 class PlayedLauncher:
@@ -268,12 +274,16 @@ def crowd(report: Report, count: int, window_s: float) -> None:
             looked_at = list(cpu_percent(process, WINDOWS, window_s))
         with closing(Visitor(url)) as visitor:
             known = json.loads(visitor.ask("GET", "/api/remote-workers"))["workers"]
-        assert sum(one["connected"] for one in known) == count, "some have fallen silent"
+        assert sum(one["connected"] for one in known) == count, "some remote agents have disconnected"
     report.cases.append(Case.of("launchers", count, idle, unit="% of a core"))
     report.cases.append(Case.of("launchers, one open page", count, looked_at, unit="% of a core"))
     report.cases.append(Case.of("launchers", count, [rss_mib], unit="MiB RSS"))
     p50 = quantile(idle, 0.5)
-    report.targets.append(Target.at_most(f"{count} launchers, p50 % of a core", CPU_TARGET_PERCENT, p50))
+    report.targets.append(
+        Target.at_most(
+            f"median CPU use in percent of a core with {count} remote agents", CPU_TARGET_PERCENT, p50
+        )
+    )
 
 
 @contextmanager
@@ -319,13 +329,13 @@ def deaths(report: Report, rounds: int) -> None:
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--commands", "rounds", default=100, show_default=True, help="Commands of each kind.")
 @click.option(
-    "--kills", default=100, show_default=True, help="Kills of local workers, with and without visitors."
+    "--kills", default=100, show_default=True, help="Kills of local workers, with and without HTTP clients."
 )
-@click.option("--launchers", default=200, show_default=True, help="Launchers on one manager.")
-@click.option("--window", default=10.0, show_default=True, help="Seconds for which CPU is measured, 5 times.")
+@click.option("--launchers", default=200, show_default=True, help="Simulated remote agents.")
+@click.option("--window", default=10.0, show_default=True, help="Seconds per CPU sample (5 samples).")
 def main(*, as_json: bool, rounds: int, kills: int, launchers: int, window: float) -> None:
     """Measure remote command latency, and the cost of remote agents and HTTP clients."""
     report = new_report("web")

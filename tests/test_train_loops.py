@@ -36,4 +36,5 @@ def test_survivors_are_notified_while_the_killed_trainers_loader_workers_run() -
     (told,) = report["cases"]
     assert (told["n"], told["note"]) == (2, "killed by SIGKILL"), errors
     missed = [target["name"] for target in report["targets"] if not target["met"]]
-    assert set(missed) <= {"workers: told, max ms"}, errors  # a loaded machine may miss this target
+    latency = "the longest notification time in ms (workers variant)"  # a loaded machine may miss it
+    assert set(missed) <= {latency}, errors

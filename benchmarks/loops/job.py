@@ -51,7 +51,7 @@ class Trainer:
         """Return whether the current process has committed a step with ``groups`` replicas."""
         starts = self.starts
         if len(starts) > self.starts_wanted:
-            raise TrainingStopped(f"replica {self.group}, rank {self.rank} ended by itself")
+            raise TrainingStopped(f"replica {self.group}, rank {self.rank} exited unexpectedly")
         if len(starts) < self.starts_wanted:
             return False
         life = self.events[starts[-1] :]
@@ -105,9 +105,11 @@ class Job:
             if ended := [
                 group for group, process in enumerate(self._processes) if process.poll() is not None
             ]:
-                raise TrainingStopped(f"replicas {ended} ended by themselves\n{self._logs()}")
+                raise TrainingStopped(f"replicas {ended} exited unexpectedly\n{self._logs()}")
             if time.monotonic() > deadline:
-                raise TrainingStopped(f"no step of all within {TRAINS_TIMEOUT_S:g} s\n{self._logs()}")
+                raise TrainingStopped(
+                    f"no step with all replicas within {TRAINS_TIMEOUT_S:g} s\n{self._logs()}"
+                )
             time.sleep(LOOK_EVERY_S)
 
     def kill(self, group: int, rank: int) -> Kill:

@@ -48,7 +48,7 @@ class Journal:
         """Record a failure notification. Pass this to ``Manager.on_failure``."""
         at = time.monotonic()
         self.write(
-            "told",
+            "notified",
             at=at,
             replica_id=notice.replica_id,
             incarnation=list(notice.incarnation),

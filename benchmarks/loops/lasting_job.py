@@ -137,7 +137,7 @@ class LastingJob:
         deadline = time.monotonic() + START_S
         while not all(trainer.trains_with(len(self._trainers)) for trainer in self._trainers):
             if time.monotonic() > deadline:
-                raise TrainingStopped(f"no step of all within {START_S:g} s\n{self._log_of('0')}")
+                raise TrainingStopped(f"no step with all replicas within {START_S:g} s\n{self._log_of('0')}")
             time.sleep(LOOK_EVERY_S)
 
     def go_on(self, until: float) -> None:

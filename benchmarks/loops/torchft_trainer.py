@@ -35,7 +35,7 @@ class Told(logging.Handler):
         if found := self.PATTERN.match(record.getMessage()):
             replica_id, cause, *incarnation = found.groups()
             self._journal.write(
-                "told", replica_id=replica_id, incarnation=[*map(int, incarnation)], cause=cause
+                "notified", replica_id=replica_id, incarnation=[*map(int, incarnation)], cause=cause
             )
 
 
@@ -56,8 +56,8 @@ class CommittingOptimizer(Optimizer):
 
 
 @click.command()
-@click.option("--journal", type=click.Path(path_type=Path), required=True, help="Folder to write to.")
-@click.option("--workers", default=2, show_default=True, help="Processes of the DataLoader.")
+@click.option("--journal", type=click.Path(path_type=Path), required=True, help="Journal directory.")
+@click.option("--workers", default=2, show_default=True, help="DataLoader workers.")
 def main(*, journal: Path, workers: int) -> None:
     """Train as one replica until killed."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")

@@ -41,11 +41,11 @@ def fork_all_the_time(journal: Journal) -> None:
 
 
 @click.command()
-@click.option("--journal", type=click.Path(path_type=Path), required=True, help="Folder to write to.")
-@click.option("--workers", default=2, show_default=True, help="Processes of the DataLoader.")
-@click.option("--start-method", type=click.Choice(["fork", "spawn", "forkserver"]), help="Of those.")
-@click.option("--loader-first", is_flag=True, help="Start them before the Manager is made.")
-@click.option("--forking-thread", is_flag=True, help="Let a thread fork all the time.")
+@click.option("--journal", type=click.Path(path_type=Path), required=True, help="Journal directory.")
+@click.option("--workers", default=2, show_default=True, help="DataLoader workers.")
+@click.option("--start-method", type=click.Choice(["fork", "spawn", "forkserver"]), help="For the workers.")
+@click.option("--loader-first", is_flag=True, help="Start the workers before creating the Manager.")
+@click.option("--forking-thread", is_flag=True, help="Run a thread that forks continuously.")
 def main(
     *, journal: Path, workers: int, start_method: str | None, loader_first: bool, forking_thread: bool
 ) -> None:

@@ -24,7 +24,7 @@ def told(kill: Kill, kills: Sequence[Kill], events: Sequence[Event]) -> Event | 
         (other.at for other in kills if other.group == kill.group and other.at > kill.at), default=None
     )
     for event in events:
-        if event["event"] == "told" and event["replica_id"] == str(kill.group) and event["at"] > kill.at:
+        if event["event"] == "notified" and event["replica_id"] == str(kill.group) and event["at"] > kill.at:
             return event if until is None or event["at"] < until else None
     return None
 
@@ -43,7 +43,7 @@ def false_notices(kills: Sequence[Kill], journals: Journals) -> list[Event]:
     killed: set[tuple[str, tuple[int, ...]]] = set()
     for kill in kills:
         killed |= {_who(notice) for notice in notices_of(kill, kills, journals) if notice}
-    notices = [event for events in journals.values() for event in events if event["event"] == "told"]
+    notices = [event for events in journals.values() for event in events if event["event"] == "notified"]
     return [notice for notice in notices if _who(notice) not in killed]
 
 

@@ -15,7 +15,7 @@ def test_a_small_run_reports_step_time_and_memory() -> None:
     found = cases(report)
     for kind in ("torch", "procguard"):
         assert {(f"step, 4 MiB, {kind}", 2, "ms"), (f"memory, 4 MiB, {kind}", 2, "MiB RSS")} <= found
-    assert "4 MiB: step over torch's, p50" in {target["name"] for target in report["targets"]}
+    assert report["targets"][0]["name"] == "median step time relative to DDP with 4 MiB of gradients"
 
 
 def test_a_short_soak_reports_memory() -> None:

@@ -11,4 +11,4 @@ from tests.benchmarks.running import cases, report_of
 def test_rate_target_is_reported():
     report = report_of("flood", "--kills=1", "--members=2", "--rate=2000")
     assert {("the flood", 2, "frames/s"), ("crash, under the flood", 2, "ms")} <= cases(report)
-    assert {target["name"]: target["target"] for target in report["targets"]}["frames/s of the flood"] == 1800
+    assert [target["target"] for target in report["targets"] if "frames" in target["name"]] == [1800]

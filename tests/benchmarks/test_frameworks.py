@@ -14,4 +14,6 @@ def test_a_small_run_compares_step_time_with_ddp(framework: str) -> None:
     pytest.importorskip(framework, reason=f"not installed: pip install 'procguard[{framework}]'")
     report = report_of("frameworks", "--mib=0.25", "--turns=1", f"--framework={framework}")
     assert cases(report) == {(f"{framework}, 0.25 MiB, {kind}", 2, "ms") for kind in ("ddp", "procguard")}
-    assert [target["name"] for target in report["targets"]] == [f"{framework}, 0.25 MiB: step over DDP's"]
+    assert [target["name"] for target in report["targets"]] == [
+        f"mean {framework.title()} step time relative to DDP with 0.25 MiB of gradients"
+    ]

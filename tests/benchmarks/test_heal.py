@@ -28,7 +28,7 @@ def test_a_small_run_compares_tensor_healing_with_torchft() -> None:
         for kind in ("tensors", "torchft")
         for name, unit in ((f"heal, {kind}", "GB/s"), (f"most memory, source, {kind}", "MiB RSS"))
     } <= cases(report)
-    assert "heal GB/s over torchft's" in {target["name"] for target in report["targets"]}
+    assert "healing throughput relative to torchft" in {target["name"] for target in report["targets"]}
 
 
 def test_the_checksum_changes_with_the_state() -> None:

@@ -34,4 +34,5 @@ def test_a_small_run_compares_ingest_with_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
     report = report_of("ingest", *SMALL)
     assert {("10 Hz, torchft", members, unit) for members in (1, 10) for unit in LOADS} <= cases(report)
-    assert "10 members: CPU a beat over torchft's" in {target["name"] for target in report["targets"]}
+    targets = {target["name"] for target in report["targets"]}
+    assert "CPU time per heartbeat relative to torchft with 10 replicas" in targets

@@ -22,4 +22,6 @@ def test_a_small_run_compares_step_time_with_torchft() -> None:
     report = report_of("step", "--steps=5", "--members=2")
     kinds = (OURS, ASKING, TORCHFT, TORCHFT_ON_OURS)
     assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in kinds}
-    assert [target["name"] for target in report["targets"]] == ["step of 2 over torchft's, p50"]
+    assert [target["name"] for target in report["targets"]] == [
+        "median coordination time per step relative to torchft with a quorum of 2"
+    ]

@@ -19,5 +19,5 @@ def test_a_small_run_reports_the_guards_cases() -> None:
         ("idle: ProcGuard", 2, "CPU s/minute"),
         ("idle: ProcGuard", 2, "MiB RSS"),
     }
-    (one_copy,) = [target for target in report["targets"] if target["name"].startswith("copies")]
+    (one_copy,) = [target for target in report["targets"] if "copies" in target["name"]]
     assert one_copy["met"]

@@ -17,7 +17,7 @@ FIRST, SECOND = [1, 1], [1, 4]
 
 
 def told(at: float, replica: int, incarnation: list[int]) -> Event:
-    return {"at": at, "event": "told", "replica_id": str(replica), "incarnation": incarnation}
+    return {"at": at, "event": "notified", "replica_id": str(replica), "incarnation": incarnation}
 
 
 def step(at: float, number: int, **facts: Any) -> Event:
