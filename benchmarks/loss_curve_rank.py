@@ -30,6 +30,8 @@ POLL_S = 0.005
 STEPS_PER_TURN = 5
 STEPS_DOWN = 5
 """The survivors train this many steps before a killed replica is restarted."""
+SLOW_STEP_S = 1.0
+"""Their delay per step until it has rejoined. They cannot just wait, because it catches up between steps."""
 
 
 class Run(NamedTuple):
@@ -150,7 +152,8 @@ def train_replica(run: Run, replica: int, turns: Barrier | None = None) -> None:
         replica_id=str(replica),
     )
     (run.directory / f"joined-{os.getpid()}").touch()
-    await_all_replicas(run)
+    while count(run, "joined") < REPLICAS:
+        time.sleep(POLL_S)
     if turns is not None:
         turns.wait()
     steps_down, has_committed = 0, True
@@ -170,24 +173,20 @@ def train_replica(run: Run, replica: int, turns: Barrier | None = None) -> None:
         model.clip_grad_norm_(MAX_NORM)
         # A replica can miss a commit and heal instead, so each attempt is recorded before its outcome.
         attempt = {"step": manager.current_step(), "members": [str(each[:2]) for each in manager.members()]}
-        record(run, str(replica), **attempt, samples=samples, loss=total * batches.weight)
+        if weight := batches.weight:  # a rehearsal or a healing step runs placeholder batches
+            record(run, str(replica), **attempt, samples=samples, loss=total * weight)
         if has_committed := optimizer.step():
             quorum, ms = manager.state_dict()["committed_in"], (time.perf_counter() - began) * 1000
             record(run, f"commits-{replica}", **attempt, quorum=quorum, ms=ms)
             steps_down = steps_down + 1 if manager.num_participants() < REPLICAS else 0
             if steps_down >= STEPS_DOWN:
                 (run.directory / f"restart-{count(run, 'killed')}").touch()
-                await_all_replicas(run)
+                time.sleep(SLOW_STEP_S)
     manager.shutdown()
 
 
 def count(run: Run, event: str) -> int:
     return len(list(run.directory.glob(f"{event}-*")))
-
-
-def await_all_replicas(run: Run) -> None:
-    while count(run, "joined") < REPLICAS + count(run, "killed"):
-        time.sleep(POLL_S)
 
 
 def kill_if_due(run: Run, replica: int, step: int) -> None:

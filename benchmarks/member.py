@@ -160,7 +160,7 @@ class Member:
                 self._group.complete()
             elif line.strip() == "leave":
                 self._voice.say("leaving", at=time.monotonic())
-                self._manager.shutdown()
+                self._manager.shutdown(finished=False)  # otherwise the lighthouse records the job as finished
 
 
 def fork(count: int) -> None:

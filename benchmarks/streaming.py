@@ -74,7 +74,7 @@ def train(directory: Path, address: str, replica: int, kill_step: int) -> None:
                 if replica and manager.current_step() >= kill_step:
                     os.kill(os.getpid(), signal.SIGKILL)
                 (model(batch["id"][:, None].float()).mean() / len(batches)).backward()
-                samples += batch["id"].tolist()
+                samples += batch["id"].tolist() if batches.weight else []  # placeholders have no weight
             step, replicas = manager.current_step(), manager.num_participants()
             if optimizer.step():
                 mib = 0 if step % SAMPLE_EVERY_STEPS else private_mib()
