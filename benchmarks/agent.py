@@ -32,11 +32,11 @@ from benchmarks.timeouts import COLLECTIVE_TIMEOUT, DEFAULT, SETTINGS, TUNED
 from benchmarks.trials import POLL_S, Trial, run_trials
 from procguard.system.servers import HeldPort
 
-OURS, TORCHRUN, TORCHRUN_ON_OURS = "procguard-run", "torchrun", "torchrun on ProcGuard"
+PROCGUARD, TORCHRUN, TORCHRUN_ON_PROCGUARD = "procguard-run", "torchrun", "torchrun on ProcGuard"
 LAUNCHERS = {
-    OURS: ("procguard.agent",),
+    PROCGUARD: ("procguard.agent",),
     TORCHRUN: ("torch.distributed.run", "--rdzv-backend=c10d"),
-    TORCHRUN_ON_OURS: ("torch.distributed.run", "--rdzv-backend=procguard"),
+    TORCHRUN_ON_PROCGUARD: ("torch.distributed.run", "--rdzv-backend=procguard"),
 }
 FAULTS = (
     "node frozen",
@@ -73,8 +73,8 @@ class Scenario(NamedTuple):
 class Node:
     """An agent and its worker. With c10d, node 0 hosts the rendezvous store."""
 
-    def __init__(self, scenario: Scenario, index: int, nodes: int, endpoint: str, folder: Path) -> None:
-        journal, self.log = folder / f"{index}.jsonl", folder / f"{index}.log"
+    def __init__(self, scenario: Scenario, index: int, nodes: int, endpoint: str, directory: Path) -> None:
+        journal, self.log = directory / f"{index}.jsonl", directory / f"{index}.log"
         self.journal = Reader(journal)
         conf, script = [f"is_host={index == 0}"], [str(WORKER), str(journal)]
         if scenario.settings == TUNED:
@@ -82,7 +82,7 @@ class Node:
             script.append(str(COLLECTIVE_TIMEOUT[TUNED].total_seconds()))
         flags = [f"--rdzv-endpoint={endpoint}", "--rdzv-id=benchmark", f"--rdzv-conf={','.join(conf)}"]
         flags += [f"--nnodes=1:{nodes}", "--max-restarts=100", "--local-addr=127.0.0.1"]
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", "TMPDIR": str(folder)}
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "TMPDIR": str(directory)}
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", *LAUNCHERS[scenario.launcher], *flags, *script],
@@ -142,13 +142,13 @@ def inject(fault: str, nodes: list[Node]) -> None:
 
 def start_job(stack: ExitStack, scenario: Scenario, size: int) -> list[Node]:
     """Start all nodes and wait for their first all-reduce."""
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     if scenario.launcher == TORCHRUN:
         with closing(HeldPort()) as held:
             endpoint = f"127.0.0.1:{held.port}"
     else:
         endpoint = stack.enter_context(lighthouse())
-    nodes = [Node(scenario, index, size, endpoint, folder) for index in range(size)]
+    nodes = [Node(scenario, index, size, endpoint, directory) for index in range(size)]
     for node in nodes:
         stack.callback(node.kill)
     deadline = time.monotonic() + START_S
@@ -190,7 +190,7 @@ def add(
     reduced = [result.reduced if result else None for result in results]
     report.cases.append(Case.of_trials(f"{name}: started", size, started, limit_s))
     report.cases.append(Case.of_trials(f"{name}: first all-reduce", size, reduced, limit_s))
-    if scenario.launcher == OURS and (bound := TARGETS_MS.get(scenario.fault)):
+    if scenario.launcher == PROCGUARD and (bound := TARGETS_MS.get(scenario.fault)):
         late = sum(ms is None or ms > bound for ms in started)
         report.targets.append(
             Target.at_most(f"the number of restarts slower than {bound} ms ({name})", 0, late)
@@ -209,7 +209,11 @@ def add(
     default=(FROZEN, AGENT_KILLED, WORKER_KILLED),
 )
 @click.option(
-    "--launcher", "launchers", type=click.Choice(list(LAUNCHERS)), multiple=True, default=(OURS, TORCHRUN)
+    "--launcher",
+    "launchers",
+    type=click.Choice(list(LAUNCHERS)),
+    multiple=True,
+    default=(PROCGUARD, TORCHRUN),
 )
 @click.option("--settings", type=click.Choice(SETTINGS), multiple=True, default=SETTINGS)
 @click.option("--limit", "limit_s", default=75.0, help="Seconds to observe a job after the fault.")

@@ -41,14 +41,14 @@ from procguard.wire.snapshot_messages import SnapshotRequest
 JOB_ID = "default"
 INTERVAL_S = 0.1
 """The heartbeat interval of one member."""
-STEPS_A_BEAT = 10
+STEPS_PER_HEARTBEAT = 10
 """Each member simulates 100 steps per second."""
 ANSWER_TIMEOUT_S = 60.0
-JOIN_AT_ONCE = 100
-NAP_S_MAX = 0.01
-SEASON_BEATS = 2 * 256
-SEASON_SPEED = 5
-QUEUE_ENDLESS = 0
+JOIN_BATCH_SIZE = 100
+POLL_S_MAX = 0.01
+WARM_UP_HEARTBEATS = 2 * 256
+WARM_UP_SPEEDUP = 5
+UNLIMITED_QUEUE = 0
 
 
 class CrowdMember:
@@ -63,7 +63,7 @@ class CrowdMember:
         self.replica_id = replica_id
         self.dealer = self._connect(zmq.DEALER, address)
         self.sub: Socket | None = None
-        self._aside = False
+        self._uses_subscriber = False
         self.renew()
 
     def renew(self) -> None:
@@ -71,7 +71,7 @@ class CrowdMember:
         self.token = secrets.token_bytes(16)
         self._topic = b""
         self.welcome: Welcome | None = None
-        self.beat = b""
+        self.heartbeat = b""
         """The encoded heartbeat, or empty if this member sends none."""
 
     def hello(self) -> None:
@@ -95,7 +95,7 @@ class CrowdMember:
         )
 
     def listen(self) -> None:
-        """Subscribe to notifications. The lighthouse answers the next Hello once the subscription is active."""
+        """Subscribe to notifications. The next Hello is answered once the subscription is active."""
         assert self.welcome is not None
         if self.sub is not None:
             self.sub.close(linger=0)
@@ -104,7 +104,7 @@ class CrowdMember:
         for topic in (notice_topic(JOB_ID), self._topic):
             self.sub.send(b"\1" + topic)
 
-    def welcomed(self) -> None:
+    def await_welcome(self) -> None:
         """Receive the Welcome that answers a Hello."""
         answer = self.answer()
         assert isinstance(answer, Welcome), answer
@@ -115,8 +115,8 @@ class CrowdMember:
     def _take_steps(self) -> None:
         """Advance the step in the heartbeat. In a standing quorum, only heartbeats report progress."""
         assert self.welcome is not None
-        self._step += STEPS_A_BEAT
-        self.beat = encode(
+        self._step += STEPS_PER_HEARTBEAT
+        self.heartbeat = encode(
             Heartbeat(
                 token=self.token,
                 incarnation=self.welcome.incarnation,
@@ -131,11 +131,11 @@ class CrowdMember:
     def send(self, message: Message) -> None:
         self.dealer.send(encode(message))
 
-    def send_beat(self) -> None:
+    def send_heartbeat(self) -> None:
         """Send a heartbeat, alternating between the two connections as a listener does."""
         self._take_steps()
-        self._aside = not self._aside and self.sub is not None
-        (self.sub if self._aside and self.sub else self.dealer).send(self.beat)
+        self._uses_subscriber = not self._uses_subscriber and self.sub is not None
+        (self.sub if self._uses_subscriber and self.sub else self.dealer).send(self.heartbeat)
 
     def answer(self) -> Message:
         """Return the lighthouse's next reply."""
@@ -143,13 +143,13 @@ class CrowdMember:
             raise TimeoutError(f"{self.replica_id}: no answer for {ANSWER_TIMEOUT_S} s")
         return decode(self.dealer.recv())
 
-    def fall_silent(self) -> None:
+    def drop_subscription(self) -> None:
         """Close the notification connection, which the lighthouse treats as the loss of the listener."""
         assert self.sub is not None
         self.sub.close(linger=0)
         self.sub = None
 
-    def hear_beacons(self) -> Socket:
+    def subscribe_to_beacons(self) -> Socket:
         """Return a separate connection on which to receive the lighthouse's beacons."""
         assert self.welcome is not None
         beacons = self._connect(zmq.XSUB, f"{self._host}:{self.welcome.notice_port}")
@@ -157,7 +157,7 @@ class CrowdMember:
         return beacons
 
     def _connect(self, kind: int, address: str) -> Socket:
-        connection = open_socket(self._context, kind, CLIENT | {zmq.SNDHWM: QUEUE_ENDLESS}, self._keys)
+        connection = open_socket(self._context, kind, CLIENT | {zmq.SNDHWM: UNLIMITED_QUEUE}, self._keys)
         connection.connect(f"tcp://{address}")
         return connection
 
@@ -172,23 +172,23 @@ def crowd_context() -> Context:
 
 def join(members: Sequence[CrowdMember], listening: bool) -> None:
     """Register the members in batches. With ``listening``, also subscribe them to notifications."""
-    for start in range(0, len(members), JOIN_AT_ONCE):
-        some = members[start : start + JOIN_AT_ONCE]
-        for member in some:
+    for start in range(0, len(members), JOIN_BATCH_SIZE):
+        batch = members[start : start + JOIN_BATCH_SIZE]
+        for member in batch:
             member.hello()
-        for member in some:
-            member.welcomed()
+        for member in batch:
+            member.await_welcome()
         if listening:
-            for member in some:
+            for member in batch:
                 member.listen()
                 member.hello()
-            for member in some:
-                member.welcomed()
-        for member in members[: start + len(some)]:
-            member.dealer.send(member.beat)
+            for member in batch:
+                member.await_welcome()
+        for member in members[: start + len(batch)]:
+            member.dealer.send(member.heartbeat)
 
 
-class Beats:
+class HeartbeatSender:
     """Sends the heartbeats of all members, in phase with the lighthouse's beacons, as listeners do.
 
     Sending them one after another simulates the time that a beacon takes to reach all members of a real job.
@@ -198,48 +198,48 @@ class Beats:
         self._members = members
         self._interval_s = interval_s
         self._due_at = time.monotonic()
-        self._beacons = members[0].hear_beacons() if members else None
+        self._beacons = members[0].subscribe_to_beacons() if members else None
         self.rounds = 0
-        self.latest_s = 0.0
+        self.max_delay_s = 0.0
         """The longest delay of a heartbeat. If it exceeds the interval, the load was lower than intended."""
 
     def send_due(self) -> None:
         now = time.monotonic()
-        if self._is_beacon_there():
+        if self._drain_beacons():
             self._due_at = now if self._due_at - now <= 0.9 * self._interval_s else self._due_at
         if now < self._due_at:
             return
         for member in self._members:
-            if member.beat:
-                member.send_beat()
-        self.latest_s = max(self.latest_s, time.monotonic() - self._due_at)
+            if member.heartbeat:
+                member.send_heartbeat()
+        self.max_delay_s = max(self.max_delay_s, time.monotonic() - self._due_at)
         self._due_at += self._interval_s
         self.rounds += 1
 
-    def go_on(self, until: Callable[[], bool]) -> None:
+    def run(self, until: Callable[[], bool]) -> None:
         while not until():
             self.send_due()
-            wait_s = min(max(self._due_at - time.monotonic(), 0.0), NAP_S_MAX)
+            wait_s = min(max(self._due_at - time.monotonic(), 0.0), POLL_S_MAX)
             if self._beacons is not None:
                 self._beacons.poll(ceil(wait_s * 1000))
             else:
                 time.sleep(wait_s)
 
-    def _is_beacon_there(self) -> bool:
-        is_there = False
+    def _drain_beacons(self) -> bool:
+        has_beacon = False
         while self._beacons is not None and self._beacons.poll(0):
             self._beacons.recv()
-            is_there = True
-        return is_there
+            has_beacon = True
+        return has_beacon
 
 
-def season(members: Sequence[CrowdMember]) -> None:
+def warm_up(members: Sequence[CrowdMember]) -> None:
     """Send heartbeats at five times the normal rate until the lighthouse's memory stops growing.
 
     libzmq stores each connection's messages in chunks of 256, and keeps one spare chunk.
     """
-    beats = Beats(members, INTERVAL_S / SEASON_SPEED)
-    beats.go_on(until=lambda: beats.rounds >= SEASON_BEATS)
+    beats = HeartbeatSender(members, INTERVAL_S / WARM_UP_SPEEDUP)
+    beats.run(until=lambda: beats.rounds >= WARM_UP_HEARTBEATS)
 
 
 def flood(members: Sequence[CrowdMember], beats: int) -> tuple[float, float]:
@@ -248,10 +248,10 @@ def flood(members: Sequence[CrowdMember], beats: int) -> tuple[float, float]:
     A connection preserves order, so the reply to a final request proves that all heartbeats were processed.
     """
     started_at = time.monotonic()
-    lines = [(member.dealer.send, member.beat) for member in members]
+    lines = [(member.dealer.send, member.heartbeat) for member in members]
     for _ in range(beats):
-        for send, beat in lines:
-            send(beat)
+        for send, heartbeat in lines:
+            send(heartbeat)
     for member in members:
         member.send(Resync(token=member.token, epoch=0, seq=0))
     for member in members:
@@ -259,21 +259,23 @@ def flood(members: Sequence[CrowdMember], beats: int) -> tuple[float, float]:
     return started_at, time.monotonic()
 
 
-def knock(context: Context, address: str, count: int, keys: MemberKeys | None) -> tuple[float, float]:
+def open_connections(
+    context: Context, address: str, count: int, keys: MemberKeys | None
+) -> tuple[float, float]:
     """Open ``count`` connections concurrently and await a reply on each. Return the start and end times."""
     started_at = time.monotonic()
-    strangers = [CrowdMember(context, address, "stranger", keys) for _ in range(count)]
-    for stranger in strangers:
-        stranger.send(SnapshotRequest(JOB_ID))
-    for stranger in strangers:
-        stranger.answer()
+    clients = [CrowdMember(context, address, "client", keys) for _ in range(count)]
+    for client in clients:
+        client.send(SnapshotRequest(JOB_ID))
+    for client in clients:
+        client.answer()
     ended_at = time.monotonic()
-    for stranger in strangers:
-        stranger.dealer.close(linger=0)
+    for client in clients:
+        client.dealer.close(linger=0)
     return started_at, ended_at
 
 
-def say(**facts: Any) -> None:
+def emit(**facts: Any) -> None:
     print(json.dumps(facts), flush=True)
 
 
@@ -297,30 +299,30 @@ def main(
     knocking: bool,
     key_file: Path | None,
 ) -> None:
-    """Simulate COUNT members, whose IDs begin with NAMES. By default they send heartbeats until stdin closes."""
+    """Simulate COUNT members with the ID prefix NAMES. By default, send heartbeats until stdin closes."""
     context = crowd_context()
     keys = read_member(key_file) if key_file else None
     if knocking:
-        say(ready=count)
+        emit(ready=count)
         for _ in sys.stdin:
-            started_at, ended_at = knock(context, address, count, keys)
-            say(started_at=started_at, ended_at=ended_at)
+            started_at, ended_at = open_connections(context, address, count, keys)
+            emit(started_at=started_at, ended_at=ended_at)
         return
     members = [CrowdMember(context, address, f"{names}{n:05d}", keys) for n in range(count)]
     join(members, listening)
     if seasoned:
-        season(members)
-    say(ready=count)
+        warm_up(members)
+    emit(ready=count)
     if beats is not None:
         for _ in sys.stdin:
             started_at, ended_at = flood(members, beats)
-            say(started_at=started_at, ended_at=ended_at)
+            emit(started_at=started_at, ended_at=ended_at)
         return
     end = threading.Thread(target=sys.stdin.read, daemon=True)
     end.start()
-    beats_sent = Beats(members)
-    beats_sent.go_on(until=lambda: not end.is_alive())
-    say(max_delay_ms=beats_sent.latest_s * 1000)
+    sender = HeartbeatSender(members)
+    sender.run(until=lambda: not end.is_alive())
+    emit(max_delay_ms=sender.max_delay_s * 1000)
 
 
 if __name__ == "__main__":

@@ -19,18 +19,18 @@ from benchmarks.report import Case, Report, Target, median, new_report
 from benchmarks.torchft_coordination import torchft_lighthouse
 
 SIZES_MIB = (25, 100, 400)
-STEPS_A_TURN = 5
+STEPS_PER_TURN = 5
 WARM_UP_STEPS = 5
-SHARE_OF_TORCHS = 1.05
-GRADIENTS_ON_TOP = 1.1
+TIME_RATIO_MAX = 1.05
+EXTRA_GRADIENT_COPIES = 1.1
 
 
 class Pair:
     """The two rank processes of one library, each started as ``python -m module arguments RANK``."""
 
-    def __init__(self, hands: Hands, kind: str, module: str, *arguments: str) -> None:
+    def __init__(self, helpers: Hands, kind: str, module: str, *arguments: str) -> None:
         self.kind = kind
-        self._ranks: list[Hand] = [hands.hire(module, *arguments, str(rank)) for rank in (0, 1)]
+        self._ranks: list[Hand] = [helpers.hire(module, *arguments, str(rank)) for rank in (0, 1)]
         self.times_ms: list[float] = []
         self.rss_mib: list[float] = []
 
@@ -38,32 +38,32 @@ class Pair:
         """Train on both ranks, and return rank 0's measurements."""
         for rank in self._ranks:
             rank.say(f'{{"steps": {steps}}}')
-        told, _ = [rank.hear() for rank in self._ranks]
-        self.times_ms += told["times_ms"]
-        self.rss_mib.append(told["rss_mib"])
-        return told
+        measured, _ = [rank.hear() for rank in self._ranks]
+        self.times_ms += measured["times_ms"]
+        self.rss_mib.append(measured["rss_mib"])
+        return measured
 
 
-def contenders(stack: ExitStack, kinds: Sequence[str], mib: int) -> list[Pair]:
+def start_libraries(stack: ExitStack, kinds: Sequence[str], mib: int) -> list[Pair]:
     """Start two ranks for each library."""
-    hands = stack.enter_context(Hands())
+    helpers = stack.enter_context(Hands())
     addresses = {"torch": f"{stack.enter_context(tempfile.TemporaryDirectory())}/store"}
     if "torchft" in kinds:
         addresses["torchft"] = stack.enter_context(torchft_lighthouse()).address
     addresses["procguard"] = stack.enter_context(lighthouse("--min-replicas", "2"))
-    return [Pair(hands, kind, "benchmarks.ddp_rank", kind, addresses[kind], str(mib)) for kind in kinds]
+    return [Pair(helpers, kind, "benchmarks.ddp_rank", kind, addresses[kind], str(mib)) for kind in kinds]
 
 
 def measure(report: Report, kinds: Sequence[str], mib: int, turns: int) -> None:
     """Measure all libraries with one gradient size."""
     with ExitStack() as stack:
-        pairs = contenders(stack, kinds, mib)
+        pairs = start_libraries(stack, kinds, mib)
         for pair in pairs:
             pair.train(WARM_UP_STEPS)
             pair.times_ms.clear()
         for _ in range(turns):
             for pair in pairs:
-                pair.train(STEPS_A_TURN)
+                pair.train(STEPS_PER_TURN)
     for pair in pairs:
         report.cases.append(Case.of(f"step, {mib} MiB, {pair.kind}", 2, pair.times_ms))
     for pair in pairs:
@@ -71,7 +71,7 @@ def measure(report: Report, kinds: Sequence[str], mib: int, turns: int) -> None:
     by_kind = {pair.kind: pair for pair in pairs}
     ours = by_kind.pop("procguard")
     for kind, other in by_kind.items():
-        bound = SHARE_OF_TORCHS if kind == "torch" else 1.0
+        bound = TIME_RATIO_MAX if kind == "torch" else 1.0
         ratio = median(ours.times_ms) / median(other.times_ms)
         library = "DDP" if kind == "torch" else kind
         report.targets.append(
@@ -80,9 +80,9 @@ def measure(report: Report, kinds: Sequence[str], mib: int, turns: int) -> None:
             )
         )
     if "torch" in by_kind:
-        most_mib = max(by_kind["torch"].rss_mib) + GRADIENTS_ON_TOP * mib
+        limit_mib = max(by_kind["torch"].rss_mib) + EXTRA_GRADIENT_COPIES * mib
         report.targets.append(
-            Target.at_most(f"memory in MiB with {mib} MiB of gradients", round(most_mib), max(ours.rss_mib))
+            Target.at_most(f"memory in MiB with {mib} MiB of gradients", round(limit_mib), max(ours.rss_mib))
         )
 
 
@@ -93,7 +93,7 @@ def soak(report: Report, steps: int, mib: int) -> None:
     heap may keep room for more than one copy.
     """
     with ExitStack() as stack:
-        (ours,) = contenders(stack, ["procguard"], mib)
+        (ours,) = start_libraries(stack, ["procguard"], mib)
         while len(ours.times_ms) < steps:
             ours.train(steps // 20)
     report.cases.append(Case.of(f"memory, {steps} steps of {mib} MiB", 2, ours.rss_mib, unit="MiB RSS"))
@@ -104,7 +104,7 @@ def soak(report: Report, steps: int, mib: int) -> None:
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--mib", "sizes_mib", type=int, multiple=True, default=SIZES_MIB, show_default=True)
-@click.option("--turns", default=8, show_default=True, help=f"Turns of {STEPS_A_TURN} steps per library.")
+@click.option("--turns", default=8, show_default=True, help=f"Turns of {STEPS_PER_TURN} steps per library.")
 @click.option(
     "--beside",
     "peers",

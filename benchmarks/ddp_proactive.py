@@ -34,17 +34,17 @@ HEARTBEAT_TIMEOUT_MS = 1000
 PROGRESS_TIMEOUT_S = 2.0
 """The trainers' progress timeout."""
 SLACK_MS = 500
-TOLD_MS = 10
+NOTIFICATION_MS = 10
 START_S = 30.0
 """The time allowed for two trainers to import torch and reach the step of the fault."""
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 """A survivor that has not resumed after this time counts as not recovered."""
 
 Event = dict[str, Any]
 
 
 PROGRAM = "examples/ddp_proactive/train_ddp_proactive.py"
-CONTENDERS = {"proactive": True, "waiting": False}
+MODES = {"proactive": True, "waiting": False}
 """Maps each mode to whether proactive recovery is enabled."""
 
 
@@ -52,10 +52,10 @@ class Replica:
     """One replica group under torchrun."""
 
     def __init__(
-        self, group: int, folder: Path, address: str, options: Sequence[str], *, proactive: bool
+        self, group: int, directory: Path, address: str, options: Sequence[str], *, proactive: bool
     ) -> None:
-        self.journal = folder / f"{group}.jsonl"
-        self._log = (folder / f"{group}.log").open("w+")
+        self.journal = directory / f"{group}.jsonl"
+        self._log = (directory / f"{group}.log").open("w+")
         torchrun = [
             "torch.distributed.run",
             f"--master_port={_free_port()}",
@@ -81,9 +81,9 @@ class Replica:
         return [event for line in lines if (event := json.loads(line))["event"] == kind]
 
     def wait(self) -> None:
-        """Wait for the replica to exit, up to a timeout. Raises ``RuntimeError`` with its log if it failed."""
+        """Wait a limited time for the exit. Raises ``RuntimeError`` with the log if the replica failed."""
         with suppress(subprocess.TimeoutExpired):
-            self._process.wait(START_S + PATIENCE_S)
+            self._process.wait(START_S + TIMEOUT_S)
         if self._process.returncode not in (0, None):
             self._log.seek(0)
             raise RuntimeError(f"a survivor exited with {self._process.returncode}:\n{self._log.read()}")
@@ -125,30 +125,34 @@ def run(how: str, timeout_s: float, *, proactive: bool) -> tuple[float | None, f
 def _times(victim: Replica, survivor: Replica) -> tuple[float | None, float | None]:
     (ending,) = victim.events("ending")
     steps = [event for event in survivor.events("step") if event["committed"] and event["at"] > ending["at"]]
-    told = [(event["at"] - ending["at"]) * 1000 for event in survivor.events("told")]
-    return (told[0] if told else None), ((steps[0]["at"] - ending["at"]) * 1000 if steps else None)
+    notified = [(event["at"] - ending["at"]) * 1000 for event in survivor.events("told")]
+    return (notified[0] if notified else None), ((steps[0]["at"] - ending["at"]) * 1000 if steps else None)
 
 
-def measure(report: Report, how: str, contender: str, rounds: int, timeout_s: float) -> None:
+def measure(report: Report, how: str, mode: str, rounds: int, timeout_s: float) -> None:
     """Run one scenario ``rounds`` times, and add the results to the report."""
-    times = [run(how, timeout_s, proactive=CONTENDERS[contender]) for _ in range(rounds)]
-    told = [ms for ms, _ in times if ms is not None]
-    name = f"{how}, {contender}"
-    if told:
-        report.cases.append(Case.of(f"{name}: told", REPLICAS, told))
-    resumed = [ms if ms is not None else PATIENCE_S * 1000 for _, ms in times]
-    note = "" if told else "the survivor was not notified"
+    times = [run(how, timeout_s, proactive=MODES[mode]) for _ in range(rounds)]
+    notified = [ms for ms, _ in times if ms is not None]
+    name = f"{how}, {mode}"
+    if notified:
+        report.cases.append(Case.of(f"{name}: told", REPLICAS, notified))
+    resumed = [ms if ms is not None else TIMEOUT_S * 1000 for _, ms in times]
+    note = "" if notified else "the survivor was not notified"
     if never := sum(ms is None for _, ms in times):
-        note = f"{never} of {rounds} not within {PATIENCE_S:g} s"
+        note = f"{never} of {rounds} not within {TIMEOUT_S:g} s"
     report.cases.append(Case.of(f"{name}: resumed", REPLICAS, resumed, note))
-    if contender == "proactive":
-        report.targets += targets_of(how, told, resumed)
+    if mode == "proactive":
+        report.targets += targets_of(how, notified, resumed)
 
 
-def targets_of(how: str, told: Sequence[float], resumed: Sequence[float]) -> list[Target]:
+def targets_of(how: str, notified: Sequence[float], resumed: Sequence[float]) -> list[Target]:
     """Return the targets for a fault with proactive recovery."""
     if how == "kill":
-        return [Target.at_most("the longest time in ms to notify the survivor of a kill", TOLD_MS, max(told))]
+        return [
+            Target.at_most(
+                "the longest time in ms to notify the survivor of a kill", NOTIFICATION_MS, max(notified)
+            )
+        ]
     if how == "stop":
         return [
             Target.at_most(
@@ -173,8 +177,8 @@ def main(*, as_json: bool, rounds: int, hows: Sequence[str], timeout: float) -> 
     """Measure how quickly the survivor resumes after each kind of fault in replica 0."""
     report = new_report("ddp_proactive")
     for how in hows or HOWS:
-        for contender in CONTENDERS:
-            measure(report, how, contender, rounds, timeout)
+        for mode in MODES:
+            measure(report, how, mode, rounds, timeout)
     report.show(as_json)
 
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import click
 
-from benchmarks.managers import OURS, PATIENCE, TORCHFT, new_manager
+from benchmarks.managers import PROCGUARD, TIMEOUT, TORCHFT, new_manager
 
 os.environ["OMP_NUM_THREADS"] = "1"  # two ranks share the machine
 WIDTH = 1024
@@ -45,7 +45,7 @@ def torchft(model: Any, rank: int, address: str) -> Trainer:
     from torchft import DistributedDataParallel, Optimizer, ProcessGroupGloo
 
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # torchft logs about ten lines per step
-    group = ProcessGroupGloo(timeout=PATIENCE)
+    group = ProcessGroupGloo(timeout=TIMEOUT)
     manager = new_manager(TORCHFT, group, address, f"rank{rank}", 2, model.load_state_dict, model.state_dict)
     wrapped = DistributedDataParallel(manager, model, gradient_as_bucket_view=True)
     return wrapped, Optimizer(manager, torch.optim.SGD(wrapped.parameters(), lr=1e-3))
@@ -57,7 +57,7 @@ def procguard(model: Any, rank: int, address: str) -> Trainer:
     from procguard.adapters.torch import DistributedDataParallel, Optimizer, ProcessGroupGloo
 
     manager = new_manager(
-        OURS, ProcessGroupGloo(), address, f"rank{rank}", 2, model.load_state_dict, model.state_dict
+        PROCGUARD, ProcessGroupGloo(), address, f"rank{rank}", 2, model.load_state_dict, model.state_dict
     )
     wrapped = DistributedDataParallel(manager, model)
     return wrapped, Optimizer(manager, torch.optim.SGD(wrapped.parameters(), lr=1e-3))
@@ -70,7 +70,7 @@ KINDS: dict[str, Callable[[Any, int, str], Trainer]] = {
 }
 
 
-def keep_to_a_core(rank: int) -> None:
+def pin_to_core(rank: int) -> None:
     """Pin this rank to one core, as CPU launchers do. Otherwise step times vary by about 50%."""
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, {cores[rank % len(cores)]})
@@ -99,7 +99,7 @@ def memory_mib(field: str) -> float:
 @click.argument("rank", type=int)
 def main(kind: str, address: str, mib: int, rank: int) -> None:
     """Train the number of steps that each line on stdin requests."""
-    keep_to_a_core(rank)
+    pin_to_core(rank)
     import torch
 
     configure_allocator()

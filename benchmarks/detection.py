@@ -27,17 +27,17 @@ from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, median, new_
 
 HEARTBEAT_TIMEOUT_MS = 1000.0
 BIG_MIB = 2048
-YOUNG_S = 2.0
+STARTUP_S = 2.0
 CHILDREN = ("--children", "4")
-HELLO_S = 0.1
+REGISTRATION_S = 0.1
 """A member that the lighthouse does not list this long after its kill never registered."""
 SETTLE_S = 0.5
 """The delay from the quorum to the fault, in which listeners start and members block in a collective."""
-HOPS_A_PAIR = 20
+HOPS_PER_PAIR = 20
 """Samples per pair of processes. A hop takes about 50% longer if the pair shares a core."""
-RELAYS_A_KILL = 3
+RELAYS_PER_KILL = 3
 
-Hurt = Callable[[Fleet, str], float]
+Fault = Callable[[Fleet, str], float]
 
 
 def crash(fleet: Fleet, victim: str) -> float:
@@ -52,7 +52,7 @@ def stop(fleet: Fleet, victim: str) -> float:
     return at
 
 
-def silence(fleet: Fleet, victim: str) -> float:
+def freeze_host(fleet: Fleet, victim: str) -> float:
     """Simulate a lost host. Suspend the listener first, so that it cannot report the suspended trainer."""
     listeners = [child.pid for child in psutil.Process(fleet.trainers[victim].pid).children()]
     at = time.monotonic()
@@ -67,7 +67,7 @@ def leave(fleet: Fleet, victim: str) -> float:
     return 0.0
 
 
-class Floor:
+class Baseline:
     """Baseline samples of the time that the kernel and ZeroMQ need to notify one survivor."""
 
     def __init__(self) -> None:
@@ -76,12 +76,12 @@ class Floor:
 
     def sample(self) -> None:
         self.wakes_ms += floors.mutex_wakes_ms(1)
-        self.hops_ms += floors.zmq_hops_ms(HOPS_A_PAIR)
+        self.hops_ms += floors.zmq_hops_ms(HOPS_PER_PAIR)
 
 
 def measure(
     fleet: Fleet,
-    hurt: Hurt,
+    inject: Fault,
     count: int,
     before: Callable[[], object] = lambda: None,
     victim_memory_mib: int = 0,
@@ -98,18 +98,18 @@ def measure(
         victim = fleet.fill(memory)
         before()
         time.sleep(SETTLE_S)
-        fleet.hurt.add(victim)
-        at = hurt(fleet, victim)
-        told = fleet.told(victim)
+        fleet.victims.add(victim)
+        at = inject(fleet, victim)
+        notified_at = fleet.await_notifications(victim)
         at = at or fleet.left_at
-        times = [(when - at) * 1000 for when in told.values()]
+        times = [(when - at) * 1000 for when in notified_at.values()]
         each += times
         last.append(max(times))
         end(fleet, victim)
     return each, last
 
 
-def measure_young(running: Lighthouse, fleet: Fleet, count: int, random: Random) -> list[float]:
+def measure_startup_crashes(running: Lighthouse, fleet: Fleet, count: int, random: Random) -> list[float]:
     """Kill members during their first two seconds, and return the slowest survivor's latency for each.
 
     The two seconds begin just before the member creates its Manager, and its forked children survive. A kill
@@ -118,13 +118,13 @@ def measure_young(running: Lighthouse, fleet: Fleet, count: int, random: Random)
     each: list[float] = []
     fleet.fill()
     while count:
-        victim = fleet.begin(CHILDREN)
-        time.sleep(random.uniform(0.0, YOUNG_S))
-        fleet.hurt.add(victim)
+        victim = fleet.start_member(CHILDREN)
+        time.sleep(random.uniform(0.0, STARTUP_S))
+        fleet.victims.add(victim)
         at = crash(fleet, victim)
-        time.sleep(HELLO_S)
+        time.sleep(REGISTRATION_S)
         if victim in running.members():
-            each.append((max(fleet.told(victim).values()) - at) * 1000)
+            each.append((max(fleet.await_notifications(victim).values()) - at) * 1000)
             count -= 1
         with suppress(ProcessLookupError):
             os.killpg(fleet.trainers[victim].pid, signal.SIGKILL)
@@ -132,11 +132,11 @@ def measure_young(running: Lighthouse, fleet: Fleet, count: int, random: Random)
     return each
 
 
-def relay_into(times_ms: list[float], tell: Callable[[], float]) -> None:
+def relay_into(times_ms: list[float], publish: Callable[[], float]) -> None:
     """Sample the relay baseline. Each message follows an idle period, as a failure notification does."""
-    for _ in range(RELAYS_A_KILL):
-        time.sleep(SETTLE_S / RELAYS_A_KILL)
-        times_ms.append(tell())
+    for _ in range(RELAYS_PER_KILL):
+        time.sleep(SETTLE_S / RELAYS_PER_KILL)
+        times_ms.append(publish())
 
 
 def end(fleet: Fleet, victim: str) -> None:
@@ -159,7 +159,7 @@ class Bench:
         self,
         name: str,
         size: int,
-        hurt: Hurt,
+        inject: Fault,
         count: int,
         *flags: str,
         before: Callable[[], object] = lambda: None,
@@ -168,16 +168,16 @@ class Bench:
         with lighthouse() as address, ExitStack() as stack:
             fleet = Fleet(address, size, flags)
             stack.callback(fleet.close)
-            each, last = measure(fleet, hurt, count, before, victim_memory_mib)
+            each, last = measure(fleet, inject, count, before, victim_memory_mib)
             self.false_notices += fleet.false_notices
         self.report.cases.append(Case.of(name, size, last, "slowest survivor of each fault"))
         return each, last
 
-    def run_young(self, size: int, count: int, seed: int) -> list[float]:
+    def run_startup_crashes(self, size: int, count: int, seed: int) -> list[float]:
         with lighthouse_process() as running, ExitStack() as stack:
             fleet = Fleet(running.address, size)
             stack.callback(fleet.close)
-            each = measure_young(running, fleet, count, Random(seed))
+            each = measure_startup_crashes(running, fleet, count, Random(seed))
             self.false_notices += fleet.false_notices
         self.report.cases.append(Case.of("crash, young, children live", size + 1, each, f"seed {seed}"))
         return each
@@ -197,7 +197,7 @@ def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young
     """Measure the time from a member's failure to each survivor's on_failure callback."""
     bench = Bench(new_report("detection"))
     report = bench.report
-    early = bench.run_young(members - 1, kills, seed)
+    early = bench.run_startup_crashes(members - 1, kills, seed)
     bench.expect("the longest time in ms to detect a crash during startup", 400, max(early))
     if young:
         report.show(as_json)
@@ -209,7 +209,7 @@ def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young
         name = f"closed connection{suffix}"
         report.cases.append(Case.of(name, 2, floors.connection_ends_ms(mib, few)))
 
-    floor = Floor()
+    floor = Baseline()
     small, _ = bench.run("crash", members, crash, 2 * kills, before=floor.sample)
     report.cases.append(Case.of("floor: robust mutex wake", 2, floor.wakes_ms))
     report.cases.append(Case.of("floor: one ZMQ hop", 2, floor.hops_ms))
@@ -218,7 +218,7 @@ def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young
     )
     bench.run("crash-spinning", members, crash, max(MEDIAN_SAMPLES, kills // 3), "--spin")
     stopped, _ = bench.run("stop", members, stop, few)
-    silent, _ = bench.run("silent", members, silence, few)
+    silent, _ = bench.run("silent", members, freeze_host, few)
     left, _ = bench.run("leave", members, leave, max(MEDIAN_SAMPLES, kills // 2))
     bench.expect("the longest time in ms to detect a crash", 10, max(small))
     bench.expect(
@@ -231,8 +231,8 @@ def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young
     bench.expect("the longest time in ms to detect a graceful shutdown", 10, max(left))
     if many:
         relays_ms: list[float] = []
-        with floors.relays(many - 1) as tell:
-            relay = partial(relay_into, relays_ms, tell)
+        with floors.relays(many - 1) as publish:
+            relay = partial(relay_into, relays_ms, publish)
             bench.run("crash", many, crash, kills, before=relay)
         report.cases.append(Case.of("floor: the last of all is told", many, relays_ms))
     bench.expect("the number of false failure notifications", 0, bench.false_notices)

@@ -68,34 +68,35 @@ class Trial(NamedTuple):
 
 
 class Result(NamedTuple):
-    """``verdicts`` has each node's last diagnosis, and ``named`` the ranks that any diagnosis blamed."""
+    """``diagnoses`` has each node's last diagnosis, and ``named`` the ranks that any diagnosis blamed."""
 
     trial: Trial
-    verdicts: list[Event]
+    diagnoses: list[Event]
     named: set[int]
 
     @property
     def has_rank(self) -> bool:
-        return all(verdict.get("ranks") == [self.trial.culprit] for verdict in self.verdicts)
+        return all(diagnosis.get("ranks") == [self.trial.culprit] for diagnosis in self.diagnoses)
 
     @property
     def has_line(self) -> bool:
         lines = (
-            re.findall(r"\(fault_\d+\.py:(\d+)\)", verdict.get("summary", "")) for verdict in self.verdicts
+            re.findall(r"\(fault_\d+\.py:(\d+)\)", diagnosis.get("summary", ""))
+            for diagnosis in self.diagnoses
         )
         return self.trial.line is None or all(found[:1] == [str(self.trial.line)] for found in lines)
 
     @property
-    def has_innocent(self) -> bool:
+    def blames_healthy_rank(self) -> bool:
         return bool(self.named - {self.trial.culprit})
 
     @property
     def is_right(self) -> bool:
-        return self.has_rank and self.has_line and not self.has_innocent
+        return self.has_rank and self.has_line and not self.blames_healthy_rank
 
     def __str__(self) -> str:
         name, layout, culprit, _ = self.trial
-        summaries = dict.fromkeys(verdict.get("summary", "(no diagnosis)") for verdict in self.verdicts)
+        summaries = dict.fromkeys(diagnosis.get("summary", "(no diagnosis)") for diagnosis in self.diagnoses)
         fault = f"{name} (rank {culprit} of {sum(layout)}, line {self.trial.line or '-'})"
         return f"{'right' if self.is_right else 'WRONG'}  {fault}: {' | '.join(summaries)}"
 
@@ -154,7 +155,7 @@ def _supervise(agents: Sequence[subprocess.Popen[bytes]], trials: Sequence[Trial
                 return
             continue
         trial = trials[attempt - 1]
-        has_warned = FAULTS[trial.name].may_only_warn and _result(trial, attempt, nodes).verdicts[0]
+        has_warned = FAULTS[trial.name].may_only_warn and _result(trial, attempt, nodes).diagnoses[0]
         if has_warned or time.monotonic() > deadline:
             *_, last = ({}, *(e for events in nodes for e in events if e.get("global_rank") == trial.culprit))
             if last.get("state") == "START" and last["agent_restarts"] == attempt:
@@ -234,7 +235,9 @@ def main(as_json: bool, seed: int, only: tuple[str, ...], timeout: float, keep: 
             sum(each.has_line for each in lined),
         ),
         Target.at_most(
-            "the number of diagnoses that blame a healthy rank", 0, sum(each.has_innocent for each in results)
+            "the number of diagnoses that blame a healthy rank",
+            0,
+            sum(each.blames_healthy_rank for each in results),
         ),
     ]
     report.show(as_json)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import click
 
+from benchmarks.loops.analysis import differing_steps
 from benchmarks.loops.descendants import ended_at_last
 from benchmarks.loops.failures import (
     KILL,
@@ -26,49 +27,48 @@ from benchmarks.loops.failures import (
     failures,
     goodput,
     in_order,
+    median_step_s,
     steps_lost,
-    usual_s,
 )
 from benchmarks.loops.job import TrainingStopped
-from benchmarks.loops.lasting_job import LastingJob
-from benchmarks.loops.verdict import differing_steps
+from benchmarks.loops.restarting_job import RestartingJob
 from benchmarks.report import Case, Report, Target, new_report
 from benchmarks.timeouts import SETTINGS
 
 GROUPS = 4
-OURS, TORCHFT = "procguard", "torchft"
+PROCGUARD, TORCHFT = "procguard", "torchft"
 BASELINE_S = 3.0
 
 
 def measure(
     report: Report,
-    contender: str,
+    library: str,
     settings: str,
     schedule: Sequence[Failure],
     every_s: float,
     step_time_s: float,
 ) -> None:
     """Run one job through the fault schedule."""
-    with tempfile.TemporaryDirectory() as folder, ended_at_last():
-        job = LastingJob(contender, settings, Path(folder), GROUPS, step_time_s)
+    with tempfile.TemporaryDirectory() as directory, ended_at_last():
+        job = RestartingJob(library, settings, Path(directory), GROUPS, step_time_s)
         job.await_training()
         ready = time.monotonic()
         start = end = ready + max(BASELINE_S, 10 * step_time_s)
-        job.go_on(start)
+        job.run_until(start)
         for failure in schedule:
-            job.strike(failure)
+            job.inject(failure)
             end += every_s
-            job.go_on(end)
+            job.run_until(end)
         journals = job.journals()
     steps = in_order(journals)
-    usual = usual_s([step["at"] for step in advances(steps) if ready < step["at"] < start])
+    step_s = median_step_s([step["at"] for step in advances(steps) if ready < step["at"] < start])
     lost = steps_lost([step for step in steps if start < step["at"] < end])
-    name = f"{contender}, {settings}"
-    note = f"{len(schedule)} faults; {lost} steps discarded or repeated; {1000 * usual:.0f} ms per step"
+    name = f"{library}, {settings}"
+    note = f"{len(schedule)} faults; {lost} steps discarded or repeated; {1000 * step_s:.0f} ms per step"
     report.cases.append(
-        Case.of(f"goodput, {name}", GROUPS, [goodput(steps, start, end, usual, GROUPS)], note, "%")
+        Case.of(f"goodput, {name}", GROUPS, [goodput(steps, start, end, step_s, GROUPS)], note, "%")
     )
-    if contender == OURS:
+    if library == PROCGUARD:
         report.targets.append(
             Target.at_most(
                 f"the number of steps with diverged weights ({settings} timeouts)",
@@ -86,7 +86,9 @@ def measure(
 @click.option("--step-time-ms", default=100, help="Sleep per step, standing in for a larger model.")
 @click.option("--seed", default=1, help="Seed of the fault schedule.")
 @click.option("--settings", type=click.Choice(SETTINGS), multiple=True, default=SETTINGS)
-@click.option("--by", type=click.Choice([OURS, TORCHFT]), multiple=True, help="Measure only this library.")
+@click.option(
+    "--by", type=click.Choice([PROCGUARD, TORCHFT]), multiple=True, help="Measure only this library."
+)
 def main(
     *,
     as_json: bool,
@@ -100,13 +102,13 @@ def main(
 ) -> None:
     """Measure goodput under repeated faults."""
     report = new_report("end_to_end")
-    contenders = by or ([OURS, TORCHFT] if find_spec("torchft") else [OURS])
+    libraries = by or ([PROCGUARD, TORCHFT] if find_spec("torchft") else [PROCGUARD])
     schedule = failures(seed, count, GROUPS, kinds)
-    for chosen, contender in product(settings, contenders):
+    for chosen, library in product(settings, libraries):
         try:
-            measure(report, contender, chosen, schedule, every_s, step_time_ms / 1000)
+            measure(report, library, chosen, schedule, every_s, step_time_ms / 1000)
         except TrainingStopped as error:
-            raise click.ClickException(f"{contender}, {chosen}: {error}") from None
+            raise click.ClickException(f"{library}, {chosen}: {error}") from None
     report.show(as_json)
 
 

@@ -25,13 +25,13 @@ from procguard.wire.snapshot_messages import MemberState
 DEADLINE_S = 120.0
 QUIET_S = 0.3
 """After this long without an event, the members have finished forming their quorum."""
-START_AT_ONCE = 8
+START_BATCH_SIZE = 8
 
 
 class Trainer:
     """One member process."""
 
-    def __init__(self, replica_id: str, lighthouse: str, arguments: Sequence[str], heard: Heard) -> None:
+    def __init__(self, replica_id: str, lighthouse: str, arguments: Sequence[str], heard: EventQueue) -> None:
         self.replica_id = replica_id
         self._process = subprocess.Popen(
             [sys.executable, "-m", "benchmarks.member", *arguments],
@@ -52,17 +52,17 @@ class Trainer:
         self._process.stdin.write(word + "\n")
         self._process.stdin.flush()
 
-    def end(self) -> None:
+    def kill(self) -> None:
         self._process.kill()
         self._process.wait()
 
-    def _read(self, heard: Heard) -> None:
+    def _read(self, heard: EventQueue) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
             heard.put(self.replica_id, json.loads(line))
 
 
-class Heard:
+class EventQueue:
     """A queue of the events that members have printed, in order of arrival."""
 
     def __init__(self) -> None:
@@ -92,12 +92,12 @@ class Fleet:
         self.listeners: dict[str, list[int]] = {}
         self.false_notices = 0
         self.left_at = 0.0
-        self.hurt: set[str] = set()
+        self.victims: set[str] = set()
         """The members that received a fault. A notification about any other member is a false positive."""
         self._size = size
         self._lighthouse = lighthouse
         self._arguments = arguments
-        self._heard = Heard()
+        self._events = EventQueue()
         self._sizes: dict[str, int] = {}
         """The size of the last quorum that each member reported."""
         self._started = 0
@@ -106,24 +106,24 @@ class Fleet:
         """Start the missing members and wait for a full quorum. Return the ID of the last one started."""
         chosen = self._arguments if arguments is None else arguments
         while len(self.trainers) < self._size:
-            count = min(START_AT_ONCE, self._size - len(self.trainers))
+            count = min(START_BATCH_SIZE, self._size - len(self.trainers))
             for _ in range(count):
                 self._started += 1
                 name = f"m{self._started:05d}"
-                self.trainers[name] = Trainer(name, self._lighthouse, chosen, self._heard)
+                self.trainers[name] = Trainer(name, self._lighthouse, chosen, self._events)
             self._await("ready", count)
         self._regroup()
         return name
 
-    def begin(self, arguments: Sequence[str]) -> str:
+    def start_member(self, arguments: Sequence[str]) -> str:
         """Start one more member, and return its ID just before it creates its Manager."""
         self._started += 1
         name = f"m{self._started:05d}"
-        self.trainers[name] = Trainer(name, self._lighthouse, arguments, self._heard)
+        self.trainers[name] = Trainer(name, self._lighthouse, arguments, self._events)
         self._await("joining", 1)
         return name
 
-    def told(self, victim: str) -> dict[str, float]:
+    def await_notifications(self, victim: str) -> dict[str, float]:
         """Wait until all survivors are notified about the victim, and return the times by replica ID."""
         times: dict[str, float] = {}
         while len(times) < len(self.trainers) - 1:
@@ -134,7 +134,7 @@ class Fleet:
 
     def remove(self, victim: str) -> None:
         """Kill a member if it is still running, and reap it."""
-        self.trainers.pop(victim).end()
+        self.trainers.pop(victim).kill()
 
     def close(self) -> None:
         for name in list(self.trainers):
@@ -154,7 +154,7 @@ class Fleet:
         while {self._sizes.get(name) for name in self.trainers} != {self._size}:
             if time.monotonic() > started + DEADLINE_S:
                 raise TimeoutError(f"no quorum of {self._size} within {DEADLINE_S} s: {self._sizes}")
-            if self._hear(quiet_s) is None:
+            if self._receive(quiet_s) is None:
                 quiet_s *= 2  # a loaded machine needs longer to form a quorum
                 self._sizes.clear()
                 for trainer in self.trainers.values():
@@ -166,25 +166,25 @@ class Fleet:
             count -= event["event"] == kind
 
     def _next(self) -> tuple[str, dict[str, Any]]:
-        said = self._hear(DEADLINE_S)
-        if said is None:
+        received = self._receive(DEADLINE_S)
+        if received is None:
             raise TimeoutError(f"no member printed an event for {DEADLINE_S} s")
-        return said
+        return received
 
-    def _hear(self, timeout_s: float) -> tuple[str, dict[str, Any]] | None:
+    def _receive(self, timeout_s: float) -> tuple[str, dict[str, Any]] | None:
         """Return the next event, after recording any quorum size, departure or false positive in it."""
-        said = self._heard.next(timeout_s)
-        if said is None:
+        received = self._events.next(timeout_s)
+        if received is None:
             return None
-        replica_id, event = said
+        replica_id, event = received
         if event["event"] == "leaving":
             self.left_at = event["at"]
         elif event["event"] == "in_quorum":
             self._sizes[replica_id] = event["size"]
             self.listeners[replica_id] = event["listeners"]
-        elif event["event"] == "notified" and event["replica_id"] not in self.hurt:
+        elif event["event"] == "notified" and event["replica_id"] not in self.victims:
             self.false_notices += 1
-        return said
+        return received
 
 
 class Lighthouse(NamedTuple):
@@ -279,7 +279,7 @@ class Hand:
         self._process.stdin.close()
         return self.hear()
 
-    def end(self) -> None:
+    def kill(self) -> None:
         self._process.kill()
         self._process.wait()
         for stream in (self._process.stdin, self._process.stdout):
@@ -292,17 +292,17 @@ class Hands:
     """A context manager that starts helper processes and kills them on exit."""
 
     def __init__(self) -> None:
-        self._hired: list[Hand] = []
+        self._started: list[Hand] = []
 
     def hire(self, module: str, *arguments: str) -> Hand:
         """Start ``python -m module arguments``."""
-        hand = Hand(module, *arguments)
-        self._hired.append(hand)
-        return hand
+        helper = Hand(module, *arguments)
+        self._started.append(helper)
+        return helper
 
     def __enter__(self) -> Hands:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        for hand in self._hired:
-            hand.end()
+        for helper in self._started:
+            helper.kill()

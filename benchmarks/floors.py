@@ -107,7 +107,7 @@ while True:
 
 _REST_S = 0.1
 """The idle time between messages, so that each one meets sleeping processes, as a failure does."""
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 """The size of each receive call. It was the fastest of the sizes from 64 KiB to 1 GiB."""
 
 
@@ -168,18 +168,18 @@ def relays(survivors: int) -> Iterator[Callable[[], float]]:
     with zmq.Context() as context, context.socket(zmq.XPUB) as publisher, ExitStack() as stack:
         publisher.setsockopt(zmq.XPUB_VERBOSE, 1)  # report every subscriber, not only the first
         address = f"tcp://127.0.0.1:{publisher.bind_to_random_port('tcp://127.0.0.1')}"
-        told = [stack.enter_context(_python(_RELAY, address)) for _ in range(survivors)]
-        for relay in told:
+        receivers = [stack.enter_context(_python(_RELAY, address)) for _ in range(survivors)]
+        for relay in receivers:
             stack.callback(relay.kill)
-        for _ in told:
+        for _ in receivers:
             publisher.recv()
 
-        def tell() -> float:
+        def publish() -> float:
             start = time.monotonic()
             publisher.send(b"a member has failed")
-            return (max(float(_line(relay)) for relay in told) - start) * 1000
+            return (max(float(_line(relay)) for relay in receivers) - start) * 1000
 
-        yield tell
+        yield publish
 
 
 @contextmanager
@@ -207,7 +207,7 @@ def tcp_transfers_s(size_bytes: int, count: int) -> list[float]:
                 with socket.create_connection(address) as connection, memoryview(memory) as view:
                     received = 0
                     while received < size_bytes:
-                        received += connection.recv_into(view[received : received + _PIECE_BYTES])
+                        received += connection.recv_into(view[received : received + _CHUNK_BYTES])
                 memory.close()
                 times.append(time.monotonic() - start)
         finally:
@@ -218,11 +218,11 @@ def tcp_transfers_s(size_bytes: int, count: int) -> list[float]:
 @contextmanager
 def bare_rounds(members: int, answer_bytes: int) -> Iterator[str]:
     """Run a ROUTER that replies to all members once each has sent a request. Yields its address."""
-    with _python(_ROUNDS, str(members), str(answer_bytes)) as answerer:
+    with _python(_ROUNDS, str(members), str(answer_bytes)) as server:
         try:
-            yield f"127.0.0.1:{_line(answerer)}"
+            yield f"127.0.0.1:{_line(server)}"
         finally:
-            answerer.kill()
+            server.kill()
 
 
 def _python(code: str, *arguments: str) -> subprocess.Popen[str]:

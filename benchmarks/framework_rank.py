@@ -18,7 +18,7 @@ from typing import Any
 
 import click
 
-from benchmarks.ddp_rank import BATCH, WIDTH, configure_allocator, keep_to_a_core, memory_mib
+from benchmarks.ddp_rank import BATCH, WIDTH, configure_allocator, memory_mib, pin_to_core
 
 os.environ["OMP_NUM_THREADS"] = "1"  # two ranks share the machine
 MIB = 1 << 20
@@ -34,14 +34,14 @@ class Turns:
         self._times_ms: list[float] = []
         self._began = self._cpu_s = 0.0
 
-    def step_over(self) -> None:
+    def end_step(self) -> None:
         if self._left:
             self._times_ms.append((time.perf_counter() - self._began) * 1000)
             self._left -= 1
             if not self._left:
                 cpu_ms = (time.process_time() - self._cpu_s) * 1000 / len(self._times_ms)
-                told = {"times_ms": self._times_ms, "cpu_ms": cpu_ms, "rss_mib": memory_mib("VmRSS")}
-                click.echo(json.dumps(told))
+                measured = {"times_ms": self._times_ms, "cpu_ms": cpu_ms, "rss_mib": memory_mib("VmRSS")}
+                click.echo(json.dumps(measured))
                 self._times_ms = []
         if not self._left:
             line = sys.stdin.readline()
@@ -72,8 +72,8 @@ def with_lightning(kind: str, mib: float, turns: Turns) -> None:
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return self.layers(batch).square().mean()
 
-        def on_train_batch_end(self, *told: Any) -> None:
-            turns.step_over()
+        def on_train_batch_end(self, *measured: Any) -> None:
+            turns.end_step()
 
         def configure_optimizers(self) -> Any:
             return torch.optim.SGD(self.parameters(), lr=1e-3)
@@ -114,11 +114,11 @@ def with_transformers(kind: str, mib: float, turns: Turns) -> None:
         def forward(self, batch: Any) -> Any:
             return {"loss": self.layers(batch).square().mean()}
 
-    class Ends(TrainerCallback):
+    class StepTimer(TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             if kind == "ddp" and not trainer.model_wrapped.gradient_as_bucket_view:
                 raise RuntimeError("the Trainer ignored gradient_as_bucket_view=True")
-            turns.step_over()
+            turns.end_step()
 
     arguments = TrainingArguments(
         max_steps=STEPS_MAX,
@@ -133,7 +133,7 @@ def with_transformers(kind: str, mib: float, turns: Turns) -> None:
     )
     module = Module()
     samples = [{"batch": sample} for sample in torch.randn(SAMPLES, module.layers[0].in_features)]
-    given: dict[str, Any] = {"train_dataset": samples, "callbacks": [Ends()]}
+    given: dict[str, Any] = {"train_dataset": samples, "callbacks": [StepTimer()]}
     if kind == "procguard":
         ProcGuardTrainer(module, arguments, min_replica_size=2, **given).train()
     else:
@@ -153,7 +153,7 @@ FRAMEWORKS = {"lightning": with_lightning, "transformers": with_transformers}
 @click.argument("rank")
 def main(framework: str, kind: str, address: str, mib: float, rank: str) -> None:
     """Train the number of steps that each line on stdin requests."""
-    keep_to_a_core(int(rank))
+    pin_to_core(int(rank))
     if kind == "procguard":
         os.environ |= {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": rank}
     else:  # the environment that torchrun would set

@@ -26,10 +26,10 @@ FRAMEWORKS = ("lightning", "transformers")
 SIZES_MIB = (24.0, 0.25)
 LARGE_MIB = 4.0
 WARM_UP_STEPS = 10
-STEPS_A_TURN, SMALL_STEPS_A_TURN = 10, 200
+STEPS_PER_TURN, SMALL_STEPS_PER_TURN = 10, 200
 """About half a second each, because a turn starts with the other job's data in the CPU caches."""
-TURNS_A_SMALL_SAMPLE = 4
-SHARE_OF_DDPS = 1.05
+TURNS_PER_SMALL_SAMPLE = 4
+TIME_RATIO_MAX = 1.05
 
 
 def free_address() -> str:
@@ -42,29 +42,29 @@ def measure(report: Report, framework: str, mib: float, turns: int) -> None:
     """Measure both jobs with one gradient size."""
     with ExitStack() as stack:
         addresses = {"ddp": free_address(), "procguard": stack.enter_context(lighthouse("--min-replicas=2"))}
-        hands = stack.enter_context(Hands())
+        helpers = stack.enter_context(Hands())
         pairs = [
-            Pair(hands, kind, "benchmarks.framework_rank", framework, kind, address, str(mib))
+            Pair(helpers, kind, "benchmarks.framework_rank", framework, kind, address, str(mib))
             for kind, address in addresses.items()
         ]
         for pair in pairs:
             pair.train(WARM_UP_STEPS)
         is_large = mib >= LARGE_MIB
-        steps, turns = (STEPS_A_TURN, turns) if is_large else (SMALL_STEPS_A_TURN, 2 * turns)
-        told = [[pair.train(steps) for pair in pairs] for _ in range(turns)]
+        steps, turns = (STEPS_PER_TURN, turns) if is_large else (SMALL_STEPS_PER_TURN, 2 * turns)
+        measured = [[pair.train(steps) for pair in pairs] for _ in range(turns)]
     name = f"{framework}, {mib:g} MiB"
     step_ms = {}
-    for pair, of_turns in zip(pairs, zip(*told, strict=True), strict=True):
-        of_turn = [fmean(turn["times_ms"]) for turn in of_turns]
-        samples = max(1, len(of_turn) // (1 if is_large else TURNS_A_SMALL_SAMPLE))
-        step_ms[pair.kind] = [fmean(of_turn[start::samples]) for start in range(samples)]
-        cpu = f"{median([turn['cpu_ms'] for turn in of_turns]):.3g} ms of CPU per step"
+    for pair, pair_turns in zip(pairs, zip(*measured, strict=True), strict=True):
+        turn_means = [fmean(turn["times_ms"]) for turn in pair_turns]
+        samples = max(1, len(turn_means) // (1 if is_large else TURNS_PER_SMALL_SAMPLE))
+        step_ms[pair.kind] = [fmean(turn_means[start::samples]) for start in range(samples)]
+        cpu = f"{median([turn['cpu_ms'] for turn in pair_turns]):.3g} ms of CPU per step"
         report.cases.append(Case.of(f"{name}, {pair.kind}", 2, step_ms[pair.kind], cpu))
     ratio = fmean(step_ms["procguard"]) / fmean(step_ms["ddp"])
     report.targets.append(
         Target.at_most(
             f"mean {framework.title()} step time relative to DDP with {mib:g} MiB of gradients",
-            SHARE_OF_DDPS,
+            TIME_RATIO_MAX,
             ratio,
         )
     )

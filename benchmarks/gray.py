@@ -18,7 +18,7 @@ import click
 import torch
 
 from benchmarks.gray_job import Job, Network, Setup, Trainer, finish_step, running, until
-from benchmarks.managers import KINDS, OURS, TORCHFT
+from benchmarks.managers import KINDS, PROCGUARD, TORCHFT
 from benchmarks.report import Case, Report, Target, median, new_report
 from procguard.adapters.torch import DistributedDataParallel
 from procguard.adapters.torch.nonfinite import FiniteCheck
@@ -45,7 +45,7 @@ def faulty_loop(fault: str, victim: int, trainer: Trainer) -> None:
     manager, is_victim = trainer.manager, trainer.replica == victim
     while True:
         manager.start_quorum()
-        active = fault if is_victim and (trainer.folder / "fault").exists() else ""
+        active = fault if is_victim and (trainer.directory / "fault").exists() else ""
         time.sleep(STEP_S * (STRAGGLER_FACTOR if active == "straggler" else 1))
         if active == "error":
             manager.report_error(RuntimeError("uncorrectable ECC error"))
@@ -63,7 +63,7 @@ def trial(setup: Setup, fault: str, victim: int) -> tuple[Outcome | None, bool]:
         first, began_at = job.steps(healthy)[-1], time.monotonic()
         if job.network:
             job.network.cut(victim)
-        (job.folder / "fault").touch()
+        (job.directory / "fault").touch()
 
         def steps() -> list[Any]:
             return [step for step in job.steps(healthy) if step["at"] > began_at]
@@ -96,7 +96,7 @@ def measure(report: Report, setup: Setup, fault: str, victims: Sequence[int]) ->
     report.cases.append(Case.of_trials(name, setup.replicas, times_ms, LIMIT_S, note))
     if attempts := [outcome.attempts for outcome in outcomes if outcome]:
         report.cases.append(Case.of(f"{name}: attempts", setup.replicas, attempts, unit="steps"))
-    if setup.system != OURS:
+    if setup.system != PROCGUARD:
         return
     slowest_ms = max(outcome.ms if outcome else NEVER for outcome in outcomes)
     most = max(outcome.attempts if outcome else NEVER for outcome in outcomes)
@@ -195,7 +195,7 @@ def main(
         elif case == "cut" and not Network.is_available():
             click.echo("Skipping the network cut, which needs root and the ip command", err=True)
         else:
-            measure(report, Setup(OURS, backend, ranks=ranks), case, victims)
+            measure(report, Setup(PROCGUARD, backend, ranks=ranks), case, victims)
             if torchft and TORCHFT in KINDS and case != "straggler":  # torchft does not report stragglers
                 measure(report, Setup(TORCHFT), case, victims[:1])
     report.show(as_json)

@@ -26,7 +26,7 @@ import numpy as np
 import torch
 
 from benchmarks.loops.journal import Event, Journal, Reader, path_of
-from benchmarks.managers import OURS, TORCHFT
+from benchmarks.managers import PROCGUARD, TORCHFT
 from benchmarks.timeouts import COLLECTIVE_TIMEOUT, DEFAULT, LIGHTHOUSE_TIMEOUTS, TUNED
 from procguard.adapters.collective import RingProcessGroup
 from procguard.adapters.torch import ProcessGroupGloo
@@ -44,7 +44,7 @@ SUBNET = "198.18.0"
 
 
 class Setup(NamedTuple):
-    system: str = OURS
+    system: str = PROCGUARD
     backend: str = "gloo"
     replicas: int = 4
     ranks: int = 1
@@ -58,7 +58,7 @@ class Trainer(NamedTuple):
     replica: int
     state: dict[str, Any]
     journal: Journal
-    folder: Path
+    directory: Path
 
 
 class Network:
@@ -110,7 +110,7 @@ class Job:
         self, setup: Setup, loop: Callable[[Trainer], None], stack: ExitStack, **options: Any
     ) -> None:
         self.setup, self._stack = setup, stack
-        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self.network = Network(setup.replicas, stack) if setup.has_network else None
         self._host, self._port = f"{SUBNET}.1" if self.network else "127.0.0.1", _free_ports()
         self._fork(self._serve)
@@ -119,7 +119,7 @@ class Job:
             for replica in range(setup.replicas)
             for rank in range(setup.ranks)
         ]
-        self._readers = [Reader(path_of(self.folder, replica, 0)) for replica in range(setup.replicas)]
+        self._readers = [Reader(path_of(self.directory, replica, 0)) for replica in range(setup.replicas)]
 
     def steps(self, replica: int) -> list[Event]:
         return [event for event in self._readers[replica].read() if event["event"] == "step"]
@@ -137,12 +137,12 @@ class Job:
 
         if not until(trains, START_TIMEOUT_S):
             raise RuntimeError(
-                f"the replicas did not train together:\n{(self.folder / 'log').read_text()[-3000:]}"
+                f"the replicas did not train together:\n{(self.directory / 'log').read_text()[-3000:]}"
             )
 
     def _fork(self, target: Callable[..., None], *arguments: Any) -> Any:
         def run() -> None:
-            log = os.open(self.folder / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+            log = os.open(self.directory / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
             os.dup2(log, 1)
             os.dup2(log, 2)
             target(*arguments)
@@ -163,7 +163,7 @@ class Job:
             )
             while server:
                 time.sleep(60)
-        flags = f"--bind {self._host} --port {self._port} --insecure --state-dir {self.folder / 'state'}"
+        flags = f"--bind {self._host} --port {self._port} --insecure --state-dir {self.directory / 'state'}"
         os.execv(sys.executable, [sys.executable, "-m", "procguard.lighthouse.cli", *flags.split()])
 
     def _train(
@@ -177,14 +177,14 @@ class Job:
         os.environ.update(MASTER_ADDR=host, MASTER_PORT=str(replica + 1))
         logging.basicConfig(level=logging.WARNING, format=f"{replica}.{rank} %(message)s")
         torch.set_num_threads(1)
-        is_ring = setup.backend == "ring" and setup.system == OURS
+        is_ring = setup.backend == "ring" and setup.system == PROCGUARD
         state = {"weights": np.zeros(1000) if is_ring else torch.zeros(1000)}
         shared: dict[str, Any] = {
             "load_state_dict": state.update,
             "state_dict": lambda: state,
             "min_replica_size": MIN_REPLICAS,
         }
-        if setup.system == OURS:
+        if setup.system == PROCGUARD:
             pg = RingProcessGroup() if is_ring else ProcessGroupGloo()
             address = f"{self._host}:{self._port}"
             manager = Manager(
@@ -192,7 +192,7 @@ class Job:
             )
         else:
             manager = self._torchft_manager(host, replica, shared)
-        loop(Trainer(manager, replica, state, Journal(self.folder), self.folder))
+        loop(Trainer(manager, replica, state, Journal(self.directory), self.directory))
 
     def _torchft_manager(self, host: str, replica: int, shared: dict[str, Any]) -> Any:
         import torchft
@@ -210,7 +210,7 @@ class Job:
             lighthouse_addr=f"http://{self._host}:{self._port}",
             **shared,
         )
-        manager.store_of_the_group = store
+        manager.group_store = store
         return manager
 
 

@@ -15,7 +15,7 @@ import click
 
 from benchmarks.gray_job import Setup, Trainer, finish_step, running
 from benchmarks.report import Case, Target, new_report
-from benchmarks.soak import crowd
+from benchmarks.soak import busy_processes
 
 STEP_CPU_S = (0.005, 0.04)
 OUTLIER_SHARE, OUTLIER_FACTOR = 0.03, 10
@@ -41,7 +41,7 @@ def uneven_loop(trainer: Trainer) -> None:
                 compute(EVALUATION_CPU_S)
         if trainer.replica == 1 and step % SAVE_EVERY == 0:
             compute(SAVE_CPU_S)
-            with (trainer.folder / "checkpoint").open("wb") as file:
+            with (trainer.directory / "checkpoint").open("wb") as file:
                 file.write(bytes(CHECKPOINT_BYTES))
                 os.fsync(file.fileno())
 
@@ -60,7 +60,7 @@ def main(*, as_json: bool, seconds: float, replicas: int, ranks: int, backend: s
     ) as job:
         job.await_commits(1)
         before = len(job.steps(0))
-        with crowd(per_core) as busy:
+        with busy_processes(per_core) as busy:
             time.sleep(seconds)
         health, steps = job.view().health, job.steps(0)[before:]
         exited = sum(not trainer.is_alive() for trainer in job.trainers)

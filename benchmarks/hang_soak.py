@@ -18,7 +18,7 @@ import psutil
 from benchmarks.loops.descendants import ended_at_last
 from benchmarks.readme_job import REPLICAS, Job, running
 from benchmarks.report import Case, Target, new_report
-from benchmarks.soak import crowd
+from benchmarks.soak import busy_processes
 
 DISTURBANCES = (("one", 25), ("all", 40), ("suspend", 30), ("one", 8), ("one", 90), ("all", 20), ("all", 20))
 """Which ranks are delayed, and for how many seconds."""
@@ -124,7 +124,7 @@ def main(*, as_json: bool, seconds: float, ranks: int, per_core: int) -> None:
     report, processes = new_report("hang_soak"), REPLICAS * ranks
     with ended_at_last(), running(SETUP + LOOP, ranks) as job:
         await_steps_together(job, processes)
-        with crowd(per_core) as busy:
+        with busy_processes(per_core) as busy:
             end = time.monotonic() + seconds
             for who, length_s in cycle(DISTURBANCES):
                 if time.monotonic() >= end:

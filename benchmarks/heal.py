@@ -22,7 +22,7 @@ import click
 import numpy as np
 
 from benchmarks import floors
-from benchmarks.crowd import say
+from benchmarks.crowd import emit
 from benchmarks.fleet import Hands
 from benchmarks.report import Case, Report, Target, median, new_report
 from procguard.client.checkpoint.transport import HTTPTransport
@@ -32,13 +32,13 @@ MEBIBYTE = 1 << 20
 LAYERS = 64
 STEP = 7
 TIMEOUT = timedelta(seconds=60)
-SIDES = 2
+MEMBERS = 2
 """One source and one receiver."""
 SUM_EVERY = 1 << 10
 FLOAT_BYTES = 4
-MEMORY_SHARE = 1.3
+MEMORY_RATIO_MAX = 1.3
 """The peak memory allowed on either side, relative to the state size."""
-OVER_FLOOR, OVER_TORCHFTS = 1.0, 1.1
+MIN_RATIO_TO_BASELINE, MIN_RATIO_TO_TORCHFT = 1.0, 1.1
 NUMPY, TENSORS, TORCHFT = "numpy", "tensors", "torchft"
 
 
@@ -89,13 +89,13 @@ def serve(size_bytes: int, kind: str) -> None:
     transport = transport_of(kind)
     empty = memory_bytes("VmRSS")
     state = state_of(size_bytes, tensors=kind != NUMPY)
-    say(bytes=sum(layer.nbytes for layer in state["weights"].values()), sum=checksum(state))
+    emit(bytes=sum(layer.nbytes for layer in state["weights"].values()), sum=checksum(state))
     for _ in sys.stdin:
         metadata = transport.metadata()
         transport.send_checkpoint([1], STEP, state, TIMEOUT)
-        say(metadata=metadata)
+        emit(metadata=metadata)
     transport.shutdown()
-    say(peak_bytes=memory_bytes("VmHWM") - empty)
+    emit(peak_bytes=memory_bytes("VmHWM") - empty)
 
 
 def fetch(kind: str) -> None:
@@ -107,10 +107,10 @@ def fetch(kind: str) -> None:
         started_at = time.monotonic()
         state = transport.recv_checkpoint(0, json.loads(line)["metadata"], STEP, TIMEOUT)
         took_s = time.monotonic() - started_at
-        say(took_s=took_s, sum=checksum(state))
+        emit(took_s=took_s, sum=checksum(state))
         del state
     transport.shutdown()
-    say(peak_bytes=memory_bytes("VmHWM") - empty)
+    emit(peak_bytes=memory_bytes("VmHWM") - empty)
 
 
 def checksum(state: dict[str, Any]) -> float:
@@ -122,17 +122,17 @@ def checksum(state: dict[str, Any]) -> float:
 class Pair:
     """A source and its receivers, for one kind of state and transport."""
 
-    def __init__(self, hired: Hands, kind: str, size_bytes: int) -> None:
+    def __init__(self, helpers: Hands, kind: str, size_bytes: int) -> None:
         self.kind = kind
-        self._source = hired.hire("benchmarks.heal", "--serve", str(size_bytes), "--kind", kind)
+        self._source = helpers.hire("benchmarks.heal", "--serve", str(size_bytes), "--kind", kind)
         self._served = self._source.hear()
-        self._hired = hired
+        self._helpers = helpers
         self._times: list[float] = []
         self._fetchers_peak_bytes = 0
 
     def heal(self) -> None:
         """Time one transfer. The receiver is a new process with untouched memory, as after a restart."""
-        fetcher = self._hired.hire("benchmarks.heal", "--fetch", "--kind", self.kind)
+        fetcher = self._helpers.hire("benchmarks.heal", "--fetch", "--kind", self.kind)
         healed = fetcher.order(metadata=self._source.order()["metadata"])
         if healed["sum"] != self._served["sum"]:
             raise RuntimeError("the fetched state differs from the served state")
@@ -144,37 +144,41 @@ class Pair:
         state_bytes, suffix = self._served["bytes"], f", {self.kind}"
         rates = rates_gb_per_s(state_bytes, self._times)
         note = f"{state_bytes / MEBIBYTE:.0f} MiB"
-        report.cases.append(Case.of(f"heal{suffix}", SIDES, rates, note, "GB/s"))
+        report.cases.append(Case.of(f"heal{suffix}", MEMBERS, rates, note, "GB/s"))
         peaks = {"source": self._source.over()["peak_bytes"], "fetcher": self._fetchers_peak_bytes}
         for name, peak in peaks.items():
             memory = f"most memory, {name}{suffix}"
-            report.cases.append(Case.of(memory, SIDES, [peak / MEBIBYTE], unit="MiB RSS"))
+            report.cases.append(Case.of(memory, MEMBERS, [peak / MEBIBYTE], unit="MiB RSS"))
             if self.kind != TORCHFT:
-                over = f"peak memory of the {name} relative to the state size ({self.kind})"
-                report.targets.append(Target.at_most(over, MEMORY_SHARE, peak / state_bytes))
+                label = f"peak memory of the {name} relative to the state size ({self.kind})"
+                report.targets.append(Target.at_most(label, MEMORY_RATIO_MAX, peak / state_bytes))
         return median(rates)
 
 
 def heal(report: Report, size_bytes: int, rounds: int, kinds: Sequence[str]) -> None:
     """Time ``rounds`` transfers of each kind, alternating with the baseline, and report them."""
     floor_s = []
-    with Hands() as hired:
-        pairs = [Pair(hired, kind, size_bytes) for kind in kinds]
+    with Hands() as helpers:
+        pairs = [Pair(helpers, kind, size_bytes) for kind in kinds]
         for _ in range(rounds):
             floor_s += floors.tcp_transfers_s(size_bytes, 1)
             for pair in pairs:
                 pair.heal()
         floor = rates_gb_per_s(size_bytes, floor_s)
-        report.cases.append(Case.of("floor: bare TCP", SIDES, floor, f"{size_bytes >> 20} MiB", "GB/s"))
+        report.cases.append(Case.of("floor: bare TCP", MEMBERS, floor, f"{size_bytes >> 20} MiB", "GB/s"))
         medians = {pair.kind: pair.report(report) for pair in pairs}
     for kind in [kind for kind in medians if kind != TORCHFT]:
-        over = medians[kind] / median(floor)
+        ratio = medians[kind] / median(floor)
         report.targets.append(
-            Target.at_least(f"healing throughput relative to plain TCP ({kind})", OVER_FLOOR, over)
+            Target.at_least(
+                f"healing throughput relative to plain TCP ({kind})", MIN_RATIO_TO_BASELINE, ratio
+            )
         )
     if {TENSORS, TORCHFT} <= medians.keys():
-        over = medians[TENSORS] / medians[TORCHFT]
-        report.targets.append(Target.at_least("healing throughput relative to torchft", OVER_TORCHFTS, over))
+        ratio = medians[TENSORS] / medians[TORCHFT]
+        report.targets.append(
+            Target.at_least("healing throughput relative to torchft", MIN_RATIO_TO_TORCHFT, ratio)
+        )
 
 
 def installed_kinds() -> list[str]:

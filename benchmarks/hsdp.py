@@ -38,10 +38,10 @@ def main(*, as_json: bool, width: int, turns: int, steps: int) -> None:
     """Compare prepare() over FSDP2 with torch's own HSDP."""
     report = new_report("hsdp")
     results: dict[str, list[dict[str, Any]]] = {kind: [] for kind in KINDS}
-    with tempfile.TemporaryDirectory() as directory, lighthouse() as address, Hands() as hands:
+    with tempfile.TemporaryDirectory() as directory, lighthouse() as address, Hands() as helpers:
         shared = directory, address, str(width)
         jobs = {
-            kind: [hands.hire("benchmarks.hsdp_rank", kind, *shared, str(i)) for i in range(PROCESSES)]
+            kind: [helpers.hire("benchmarks.hsdp_rank", kind, *shared, str(i)) for i in range(PROCESSES)]
             for kind in KINDS
         }
         for _ in range(1 + turns):  # the first turn is a warmup

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from benchmarks.ddp_rank import configure_allocator, keep_to_a_core, memory_mib
+from benchmarks.ddp_rank import configure_allocator, memory_mib, pin_to_core
 
 REPLICAS = RANKS = 2
 LAYERS, HEADS, TOKENS = 4, 4, 64
@@ -55,7 +55,7 @@ def build(kind: str, directory: str, address: str, width: int, index: int) -> tu
 @click.argument("index", type=int)
 def main(kind: str, directory: str, address: str, width: int, index: int) -> None:
     """For each line {"steps": N} on standard input, train N steps and print times and memory."""
-    keep_to_a_core(index)
+    pin_to_core(index)
     import torch
 
     configure_allocator()

@@ -26,25 +26,25 @@ from benchmarks import floors
 from benchmarks.crowd import INTERVAL_S
 from benchmarks.fleet import Hands, lighthouse_process
 from benchmarks.report import Case, Report, Target, median, new_report
-from benchmarks.torchft_coordination import IS_INSTALLED, beats_at, torchft_lighthouse
+from benchmarks.torchft_coordination import IS_INSTALLED, heartbeat_stats, torchft_lighthouse
 from procguard.transport.zmq.key_files import make_directory
 
 FLOOD_MEMBERS = 20
 """The number of connections in the saturation case."""
-SMALL_SHARE = 10
+SMALL_JOB_DIVISOR = 10
 """The small job has this many times fewer members than the large one."""
 TURNS = 2
 """How often the baseline and the lighthouse alternate in the saturation case."""
 WARM_UP_S = 1.0
 WINDOW_S = 2.0
-RSS_OVER_FLOOR = 2.0
-CPU_OVER_TORCHFTS, RSS_OVER_TORCHFTS = 0.5, 0.45
+RSS_RATIO_TO_BASELINE = 2.0
+CPU_RATIO_TO_TORCHFT, RSS_RATIO_TO_TORCHFT = 0.5, 0.45
 CPU_TICK_S = 0.01
 """The resolution of the kernel's CPU time. A sample is much longer."""
 MEBIBYTE = 1 << 20
 
 
-class Drained(NamedTuple):
+class SaturationResult(NamedTuple):
     """The results of the saturation case, one per round."""
 
     per_s: list[float]
@@ -58,24 +58,26 @@ def cpu_s(process: psutil.Process) -> float:
     return float(times.user + times.system)
 
 
-def drain(
-    result: Drained, address: str, process: psutil.Process, rounds: int, beats: int, *keys: str
+def saturate(
+    result: SaturationResult, address: str, process: psutil.Process, rounds: int, beats: int, *keys: str
 ) -> None:
     """Saturate the server at ``address`` with heartbeats ``rounds`` times, and append to ``result``."""
     each = max(1, beats // FLOOD_MEMBERS)
-    with Hands() as hired:
-        crowd = hired.hire("benchmarks.crowd", address, "f", str(FLOOD_MEMBERS), "--flood", str(each), *keys)
+    with Hands() as helpers:
+        crowd = helpers.hire(
+            "benchmarks.crowd", address, "f", str(FLOOD_MEMBERS), "--flood", str(each), *keys
+        )
         crowd.hear()
         for _ in range(rounds):
             before = cpu_s(process)
-            told = crowd.order()
+            reply = crowd.order()
             used = max(cpu_s(process) - before, CPU_TICK_S)
             count = each * FLOOD_MEMBERS
-            result.per_s.append(count / (told["ended_at"] - told["started_at"]))
+            result.per_s.append(count / (reply["ended_at"] - reply["started_at"]))
             result.cpu_s_per_100k.append(used * 100_000 / count)
 
 
-class Knocked(NamedTuple):
+class ConnectionResult(NamedTuple):
     """The results of the connection case, one per round."""
 
     per_s: list[float]
@@ -83,16 +85,18 @@ class Knocked(NamedTuple):
     """The lighthouse's CPU time per connection."""
 
 
-def knock(address: str, process: psutil.Process, rounds: int, count: int, *keys: str) -> Knocked:
+def open_connections(
+    address: str, process: psutil.Process, rounds: int, count: int, *keys: str
+) -> ConnectionResult:
     """Open ``count`` concurrent connections to ``address`` in each round, and wait for a reply on each."""
-    result = Knocked([], [])
-    with Hands() as hired:
-        crowd = hired.hire("benchmarks.crowd", address, "k", str(count), "--knocking", *keys)
+    result = ConnectionResult([], [])
+    with Hands() as helpers:
+        crowd = helpers.hire("benchmarks.crowd", address, "k", str(count), "--knocking", *keys)
         crowd.hear()
         for _ in range(rounds):
             before = cpu_s(process)
-            told = crowd.order()
-            result.per_s.append(count / (told["ended_at"] - told["started_at"]))
+            reply = crowd.order()
+            result.per_s.append(count / (reply["ended_at"] - reply["started_at"]))
             result.cpu_ms.append(max(cpu_s(process) - before, CPU_TICK_S) * 1000 / count)
     return result
 
@@ -116,12 +120,12 @@ class Load(NamedTuple):
     note: str
 
     @property
-    def cpu_us_a_beat(self) -> list[float]:
+    def cpu_us_per_heartbeat(self) -> list[float]:
         samples = zip(self.cpu_percent, self.beats_per_s, strict=True)
         return [percent * 10_000 / per_s for percent, per_s in samples]
 
 
-def carry(
+def measure_load(
     address: str,
     process: psutil.Process,
     members: int,
@@ -129,9 +133,9 @@ def carry(
     check: Callable[[int], object] = lambda members: None,
 ) -> Load:
     """Measure ``process`` under normal load. ``check`` raises an error if the server lost a member."""
-    season = ["--seasoned"] if windows.seasoned else []
-    with Hands() as hired:
-        crowd = hired.hire("benchmarks.crowd", address, "m", str(members), *season)
+    warm_up_flags = ["--seasoned"] if windows.seasoned else []
+    with Hands() as helpers:
+        crowd = helpers.hire("benchmarks.crowd", address, "m", str(members), *warm_up_flags)
         crowd.hear()
         time.sleep(WARM_UP_S)
         percent = list(cpu_percent(process, windows.samples, windows.length_s))
@@ -141,29 +145,29 @@ def carry(
         return Load(percent, [members / INTERVAL_S] * len(percent), rss, note)
 
 
-def carry_bare(members: int, windows: Windows) -> Load:
+def measure_baseline_load(members: int, windows: Windows) -> Load:
     with floors.bare_drain() as (address, pid):
-        return carry(address, psutil.Process(pid), members, windows)
+        return measure_load(address, psutil.Process(pid), members, windows)
 
 
-def carry_ours(members: int, windows: Windows) -> Load:
+def measure_procguard_load(members: int, windows: Windows) -> Load:
     with lighthouse_process() as running:
-        return carry(running.address, running.process, members, windows, running.expect_alive)
+        return measure_load(running.address, running.process, members, windows, running.expect_alive)
 
 
-def carry_torchfts(members: int, windows: Windows) -> Load:
+def measure_torchft_load(members: int, windows: Windows) -> Load:
     """Measure torchft's lighthouse under normal load.
 
     torchft's members wait for each reply, so they send fewer heartbeats on a busy machine. The actual rate is
     read from its status page between samples.
     """
-    with torchft_lighthouse() as running, Hands() as hired:
-        crowd = hired.hire("benchmarks.torchft_coordination", "beat", running.address, str(members))
+    with torchft_lighthouse() as running, Hands() as helpers:
+        crowd = helpers.hire("benchmarks.torchft_coordination", "beat", running.address, str(members))
         crowd.hear()
         time.sleep(WARM_UP_S)
         percent, per_s = [], []
         for sample in cpu_percent(running.process, windows.samples, windows.length_s):
-            beats = beats_at(running.address)
+            beats = heartbeat_stats(running.address)
             if beats.members != members:
                 raise RuntimeError(f"torchft's lighthouse knows {beats.members} of {members} members")
             percent.append(sample)
@@ -172,8 +176,12 @@ def carry_torchfts(members: int, windows: Windows) -> Load:
         return Load(percent, per_s, rss, f"{median(per_s):.0f} beats/s")
 
 
-FLOOR, OURS, TORCHFTS = "floor: bare ROUTER", "10 Hz", "10 Hz, torchft"
-CARRIERS = {FLOOR: carry_bare, OURS: carry_ours, TORCHFTS: carry_torchfts}
+FLOOR, PROCGUARD, TORCHFT = "floor: bare ROUTER", "10 Hz", "10 Hz, torchft"
+LOAD_MEASUREMENTS = {
+    FLOOR: measure_baseline_load,
+    PROCGUARD: measure_procguard_load,
+    TORCHFT: measure_torchft_load,
+}
 
 
 def cpu_percent(process: psutil.Process, windows: int, window_s: float) -> Iterator[float]:
@@ -198,37 +206,37 @@ def on_one_core(process: psutil.Process) -> Iterator[None]:
         os.sched_setaffinity(0, ours)
 
 
-def report_drain(report: Report, name: str, drained: Drained, note: str = "") -> None:
-    report.cases.append(Case.of(name, FLOOD_MEMBERS, drained.per_s, note, "beats/s"))
-    report.cases.append(Case.of(name, FLOOD_MEMBERS, drained.cpu_s_per_100k, note, "CPU s/100k beats"))
+def report_rate(report: Report, name: str, saturation: SaturationResult, note: str = "") -> None:
+    report.cases.append(Case.of(name, FLOOD_MEMBERS, saturation.per_s, note, "beats/s"))
+    report.cases.append(Case.of(name, FLOOD_MEMBERS, saturation.cpu_s_per_100k, note, "CPU s/100k beats"))
 
 
 def report_saturation(report: Report, rounds: int, beats: int) -> None:
-    floor, ours = Drained([], []), Drained([], [])
+    floor, ours = SaturationResult([], []), SaturationResult([], [])
     for _ in range(TURNS):
         with floors.bare_drain() as (address, pid), on_one_core(process := psutil.Process(pid)):
-            drain(floor, address, process, rounds, beats)
+            saturate(floor, address, process, rounds, beats)
         with lighthouse_process() as lighthouse, on_one_core(lighthouse.process):
-            drain(ours, lighthouse.address, lighthouse.process, rounds, beats)
-    report_drain(report, "floor: bare ROUTER drain", floor)
-    report_drain(report, "saturation", ours, "one core for all its threads")
+            saturate(ours, lighthouse.address, lighthouse.process, rounds, beats)
+    report_rate(report, "floor: bare ROUTER drain", floor)
+    report_rate(report, "saturation", ours, "one core for all its threads")
 
 
 def report_keys(report: Report, rounds: int, beats: int, knocks: int) -> None:
-    drained = Drained([], [])
+    saturation = SaturationResult([], [])
     with tempfile.TemporaryDirectory() as folder:
         directory = Path(folder) / "keys"
         make_directory(directory, ["all"], [])
         member = f"--keys={directory / 'members' / 'all.key'}"
         with lighthouse_process(f"--keys={directory}") as locked, on_one_core(locked.process):
-            drain(drained, locked.address, locked.process, rounds, beats, member)
-            with_keys = knock(locked.address, locked.process, rounds, knocks, member)
-    report_drain(report, "saturation with CURVE", drained, "one core for all its threads")
+            saturate(saturation, locked.address, locked.process, rounds, beats, member)
+            with_keys = open_connections(locked.address, locked.process, rounds, knocks, member)
+    report_rate(report, "saturation with CURVE", saturation, "one core for all its threads")
     with lighthouse_process() as plain, on_one_core(plain.process):
-        without = knock(plain.address, plain.process, rounds, knocks)
-    for name, knocked in (("connections", without), ("connections with CURVE", with_keys)):
-        report.cases.append(Case.of(name, knocks, knocked.per_s, "all at once", "connections/s"))
-        report.cases.append(Case.of(name, knocks, knocked.cpu_ms, "of the lighthouse", "CPU ms each"))
+        without = open_connections(plain.address, plain.process, rounds, knocks)
+    for name, connections in (("connections", without), ("connections with CURVE", with_keys)):
+        report.cases.append(Case.of(name, knocks, connections.per_s, "all at once", "connections/s"))
+        report.cases.append(Case.of(name, knocks, connections.cpu_ms, "of the lighthouse", "CPU ms each"))
 
 
 def report_loads(report: Report, names: Sequence[str], members: int, turns: int, windows: Windows) -> None:
@@ -236,25 +244,27 @@ def report_loads(report: Report, names: Sequence[str], members: int, turns: int,
     loads: dict[str, list[Load]] = {name: [] for name in names}
     for turn in range(turns):
         for name, each in loads.items():
-            each.append(CARRIERS[name](members, windows._replace(seasoned=windows.seasoned and not turn)))
-    a_beat, rss_mib = {}, {}
+            each.append(
+                LOAD_MEASUREMENTS[name](members, windows._replace(seasoned=windows.seasoned and not turn))
+            )
+    cpu_per_heartbeat, rss_mib = {}, {}
     for name, each in loads.items():
         percent = [sample for load in each for sample in load.cpu_percent]
-        us = [sample for load in each for sample in load.cpu_us_a_beat]
+        us = [sample for load in each for sample in load.cpu_us_per_heartbeat]
         rss = [each[0].rss_mib]
         report.cases.append(Case.of(name, members, percent, each[-1].note, "% of a core"))
         report.cases.append(Case.of(name, members, us, unit="CPU us/beat"))
         report.cases.append(Case.of(name, members, rss, unit="MiB RSS"))
-        a_beat[name], rss_mib[name] = median(us), median(rss)
+        cpu_per_heartbeat[name], rss_mib[name] = median(us), median(rss)
 
     def expect(what: str, bound: float, of: dict[str, float], other: str) -> None:
         name = f"{what} with {members} replicas"
-        report.targets.append(Target.at_most(name, bound, of[OURS] / of[other]))
+        report.targets.append(Target.at_most(name, bound, of[PROCGUARD] / of[other]))
 
-    expect("lighthouse memory relative to a plain ZeroMQ socket", RSS_OVER_FLOOR, rss_mib, FLOOR)
-    if TORCHFTS in loads:
-        expect("CPU time per heartbeat relative to torchft", CPU_OVER_TORCHFTS, a_beat, TORCHFTS)
-        expect("lighthouse memory relative to torchft", RSS_OVER_TORCHFTS, rss_mib, TORCHFTS)
+    expect("lighthouse memory relative to a plain ZeroMQ socket", RSS_RATIO_TO_BASELINE, rss_mib, FLOOR)
+    if TORCHFT in loads:
+        expect("CPU time per heartbeat relative to torchft", CPU_RATIO_TO_TORCHFT, cpu_per_heartbeat, TORCHFT)
+        expect("lighthouse memory relative to torchft", RSS_RATIO_TO_TORCHFT, rss_mib, TORCHFT)
 
 
 def report_torchft_imports(report: Report) -> None:
@@ -297,10 +307,10 @@ def main(
     if keys:
         report_keys(report, rounds, beats, knocks)
     sampled = Windows(windows, window_s, seasoned)
-    names = (FLOOR, OURS) if alone or not IS_INSTALLED else (FLOOR, OURS, TORCHFTS)
-    report_loads(report, names, max(1, members // SMALL_SHARE), turns, sampled)
+    names = (FLOOR, PROCGUARD) if alone or not IS_INSTALLED else (FLOOR, PROCGUARD, TORCHFT)
+    report_loads(report, names, max(1, members // SMALL_JOB_DIVISOR), turns, sampled)
     report_loads(report, names, members, turns, sampled)
-    if TORCHFTS in names:
+    if TORCHFT in names:
         report_torchft_imports(report)
     report.show(as_json)
 

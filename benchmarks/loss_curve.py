@@ -27,7 +27,7 @@ from benchmarks.report import Case, Target, median, new_report
 
 PLOT = Path(__file__).parent.parent / "docs" / "img" / "loss-curve.svg"
 LOSS_DIFFERENCE_PPM, TIME_RATIO = 100.0, 1.05
-PATIENT = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
+LONG_HEARTBEAT_TIMEOUTS = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
 
 
 class Step(NamedTuple):
@@ -117,7 +117,7 @@ def main(*, as_json: bool, steps: int, kills: int, plot: Path) -> None:
     if interval < 2 * STEPS_DOWN:
         raise click.UsageError(f"{kills} kills need at least --steps {2 * STEPS_DOWN * (kills + 1)}")
     report = new_report("loss_curve")
-    with tempfile.TemporaryDirectory() as directory, lighthouse(*PATIENT) as address:
+    with tempfile.TemporaryDirectory() as directory, lighthouse(*LONG_HEARTBEAT_TIMEOUTS) as address:
         alone, steady, failing = (Run(Path(directory, name), steps, address) for name in ("a", "b", "c"))
         failing = failing._replace(kills=tuple(interval * (number + 1) for number in range(kills)))
         for run in (alone, steady, failing):

@@ -11,9 +11,9 @@ from benchmarks.fleet import lighthouse
 from benchmarks.timeouts import DEFAULT, LIGHTHOUSE_TIMEOUTS, lighthouse_flags
 from benchmarks.torchft_coordination import IS_INSTALLED, torchft_lighthouse
 
-OURS, TORCHFT, TORCHFT_ON_OURS = "ProcGuard", "torchft", "torchft on ProcGuard"
-KINDS = (OURS, TORCHFT, TORCHFT_ON_OURS) if IS_INSTALLED else (OURS,)
-PATIENCE = timedelta(seconds=60)
+PROCGUARD, TORCHFT, TORCHFT_ON_PROCGUARD = "ProcGuard", "torchft", "torchft on ProcGuard"
+KINDS = (PROCGUARD, TORCHFT, TORCHFT_ON_PROCGUARD) if IS_INSTALLED else (PROCGUARD,)
+TIMEOUT = timedelta(seconds=60)
 
 
 @contextmanager
@@ -35,12 +35,12 @@ def new_manager(
     min_replicas: int,
     load_state_dict: Callable[[Any], None],
     state_dict: Callable[[], Any],
-    timeout: timedelta = PATIENCE,
+    timeout: timedelta = TIMEOUT,
     init_sync: bool = True,
-    **ours_alone: Any,
+    **procguard_options: Any,
 ) -> Any:
     """Join as a replica group of one rank. Additional keyword arguments apply only to ProcGuard's Manager."""
-    if kind == OURS:
+    if kind == PROCGUARD:
         from procguard.client import Manager
 
         return Manager(
@@ -52,9 +52,9 @@ def new_manager(
             init_sync=init_sync,
             lighthouse_addr=address,
             replica_id=replica_id,
-            **ours_alone,
+            **procguard_options,
         )
-    if kind == TORCHFT_ON_OURS:
+    if kind == TORCHFT_ON_PROCGUARD:
         from procguard.adapters import torchft
 
         torchft.install()
@@ -76,5 +76,5 @@ def new_manager(
         world_size=1,
         lighthouse_addr=f"http://{address}",
     )
-    manager.store_of_the_group = store  # keeps the store alive as long as the Manager
+    manager.group_store = store  # keeps the store alive as long as the Manager
     return manager

@@ -32,7 +32,7 @@ MEBIBYTE = 1 << 20
 TOUCH_BYTES = 4096
 
 
-class EndlessWork:
+class BlockingWork:
     """A pending collective whose peers never arrive."""
 
     def __init__(self, future: Future[Any]) -> None:
@@ -46,7 +46,7 @@ class EndlessWork:
         return self._future
 
 
-class EndlessGroup:
+class BlockingGroup(ProcessGroup):
     """A process group in which every collective blocks until it is aborted."""
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class EndlessGroup:
             aborted = self._aborted >= self._quorum_id
         if aborted:
             self.abort(self._quorum_id)
-        return EndlessWork(future)
+        return BlockingWork(future)
 
     def abort(self, quorum_id: int) -> None:
         with self._lock:
@@ -96,70 +96,69 @@ class EndlessGroup:
         self.abort(self._quorum_id)
 
 
-class Voice:
+class EventPrinter:
     """Prints JSON events on stdout. Lines from different threads do not interleave."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
 
-    def say(self, event: str, **facts: Any) -> None:
+    def emit(self, event: str, **facts: Any) -> None:
         line = json.dumps({"event": event, **facts})
         with self._lock:
             sys.stdout.write(line + "\n")
             sys.stdout.flush()
 
 
-class Told:
+class FailureCallback:
     """The ``on_failure`` callback. It counts notifications and prints the time of each."""
 
-    def __init__(self, voice: Voice) -> None:
-        self._voice = voice
+    def __init__(self, printer: EventPrinter) -> None:
+        self._printer = printer
         self.count = 0
 
     def __call__(self, notice: Notice) -> None:
         at = time.monotonic()
         self.count += 1
-        self._voice.say("notified", replica_id=notice.replica_id, at=at)
+        self._printer.emit("notified", replica_id=notice.replica_id, at=at)
 
 
 class Member:
     """Runs steps indefinitely, blocking in each until a failure or a ``regroup`` command."""
 
-    def __init__(self, voice: Voice, spin: bool) -> None:
-        self._voice = voice
+    def __init__(self, printer: EventPrinter, spin: bool) -> None:
+        self._printer = printer
         self._spin = spin
         self._regroup = False
-        self._group = EndlessGroup()
+        self._group = BlockingGroup()
         state: dict[str, Any] = {}
-        pg: ProcessGroup = self._group
-        self._manager = Manager(pg, state.update, lambda: state, min_replica_size=1, init_sync=False)
-        self._told = Told(voice)
-        self._manager.on_failure(self._told)
+        self._manager = Manager(self._group, state.update, lambda: state, min_replica_size=1, init_sync=False)
+        self._notifications = FailureCallback(printer)
+        self._manager.on_failure(self._notifications)
 
-    def live(self) -> None:
+    def run(self) -> None:
         manager = self._manager
-        self._voice.say("ready")
+        self._printer.emit("ready")
         while True:
-            heard = self._told.count
+            seen_count = self._notifications.count
             manager.start_quorum()
             size = manager.num_participants()
             self._regroup = False  # a command that arrived during the wait was for the previous quorum
-            self._voice.say("in_quorum", size=size, listeners=manager.listening_pids())
+            self._printer.emit("in_quorum", size=size, listeners=manager.listening_pids())
             if self._spin:
-                while self._told.count == heard and not self._regroup:
+                while self._notifications.count == seen_count and not self._regroup:
                     pass
             else:
                 manager.allreduce([]).wait()
             manager.should_commit()
 
-    def obey(self) -> None:
+    def read_commands(self) -> None:
         """Run the commands on stdin."""
         for line in sys.stdin:
             if line.strip() == "regroup":
                 self._regroup = True
                 self._group.complete()
             elif line.strip() == "leave":
-                self._voice.say("leaving", at=time.monotonic())
+                self._printer.emit("leaving", at=time.monotonic())
                 self._manager.shutdown(finished=False)  # otherwise the lighthouse records the job as finished
 
 
@@ -182,12 +181,12 @@ def main(memory_mib: int, children: int, spin: bool) -> None:
     ballast = bytearray(memory_mib * MEBIBYTE)
     for offset in range(0, len(ballast), TOUCH_BYTES):
         ballast[offset] = 1
-    voice = Voice()
-    voice.say("joining")
-    member = Member(voice, spin)
+    printer = EventPrinter()
+    printer.emit("joining")
+    member = Member(printer, spin)
     fork(children - 1)
-    threading.Thread(target=member.obey, daemon=True).start()
-    member.live()
+    threading.Thread(target=member.read_commands, daemon=True).start()
+    member.run()
 
 
 if __name__ == "__main__":

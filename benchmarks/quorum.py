@@ -30,7 +30,7 @@ from benchmarks import floors, torchft_coordination
 from benchmarks.fleet import Hands, lighthouse
 from benchmarks.report import Case, Target, median, new_report
 from benchmarks.torchft_coordination import torchft_lighthouse
-from benchmarks.torchft_server import compiled_part, log_dropped
+from benchmarks.torchft_server import compiled_part, stderr_silenced
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.messages import Hello, Participant, Process, Rank
@@ -38,7 +38,7 @@ from procguard.wire.messages import Hello, Participant, Process, Rank
 SIZES = (2, 8, 32, 64)
 SMALL = 8
 """Jobs below this size are started several times, because the result depends on process placement."""
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 WARM_UP = 10
 """Unmeasured initial rounds on each server."""
 ROUND_S_MIN = 0.04
@@ -46,11 +46,11 @@ ROUND_S_PER_MEMBER = 0.003
 """Leaves time for all members to finish a round and become idle before the next, even on two cores."""
 START_S = 1.0
 """The delay from sending the schedule to the first round."""
-NEWCOMER = "m000"
+REJOINING_MEMBER = "m000"
 ADDRESS, STORE = "127.0.0.1:40000", f"http://127.0.0.1:40001/checkpoint/{'x' * 43}"
 BYTES_PER_MEMBER = 135
 """The size of one member's request. The reply contains the requests of all members."""
-OURS, TORCHFT, BARE = "ProcGuard", "torchft", "floor: bare ROUTER and DEALER"
+PROCGUARD, TORCHFT, BARE = "ProcGuard", "torchft", "floor: bare ROUTER and DEALER"
 
 
 class Member(Protocol):
@@ -60,12 +60,12 @@ class Member(Protocol):
         """Rejoin with a new replica ID."""
         ...
 
-    def ask(self, round_: int) -> None:
+    def request_quorum(self, round_: int) -> None:
         """Request the next quorum and wait for it."""
         ...
 
 
-class OurMember:
+class ProcGuardMember:
     """A member that uses the same lighthouse client as a trainer."""
 
     def __init__(self, address: str, name: str) -> None:
@@ -75,7 +75,7 @@ class OurMember:
 
     def rename(self, name: str) -> None:
         if self._client is not None:
-            self._client.leave(0, PATIENCE_S)
+            self._client.leave(0, TIMEOUT_S)
             self._client.close()
         host, _, port = self._address.rpartition(":")
         process = Process(host="quorum", boot_id="", pid=1, start_time=0)
@@ -84,12 +84,12 @@ class OurMember:
         self._client = LighthouseClient(
             transport, hello, self._address, on_new_incarnation=lambda welcome: None
         )
-        self._client.join(PATIENCE_S)
+        self._client.join(TIMEOUT_S)
         self._name = name
 
-    def ask(self, round_: int) -> None:
+    def request_quorum(self, round_: int) -> None:
         assert self._client is not None
-        asks = Participant(
+        participant = Participant(
             replica_id=self._name,
             incarnation=self._client.welcome.incarnation,
             round=round_,
@@ -102,23 +102,23 @@ class OurMember:
             data=b"",
             ranks=(Rank(ADDRESS, STORE),),
         )
-        self._client.quorum(asks, PATIENCE_S)
+        self._client.quorum(participant, TIMEOUT_S)
 
 
 class TorchftMember:
     """A member that uses torchft's client, which identifies itself in each request."""
 
     def __init__(self, address: str, name: str) -> None:
-        with log_dropped():
+        with stderr_silenced():
             client = compiled_part().LighthouseClient
-            self._client = client(f"http://{address}", timedelta(seconds=PATIENCE_S))
+            self._client = client(f"http://{address}", timedelta(seconds=TIMEOUT_S))
         self._name = name
 
     def rename(self, name: str) -> None:
         self._name = name
 
-    def ask(self, round_: int) -> None:
-        limit = timedelta(seconds=PATIENCE_S)
+    def request_quorum(self, round_: int) -> None:
+        limit = timedelta(seconds=TIMEOUT_S)
         self._client.quorum(self._name, limit, ADDRESS, STORE, round_, 1)
 
 
@@ -132,39 +132,39 @@ class BareMember:
     def rename(self, name: str) -> None:
         """Do nothing, because this member has no ID."""
 
-    def ask(self, round_: int) -> None:
+    def request_quorum(self, round_: int) -> None:
         self._dealer.send(bytes(BYTES_PER_MEMBER))
         self._dealer.recv()
 
 
-KINDS: dict[str, type[Any]] = {OURS: OurMember, TORCHFT: TorchftMember, BARE: BareMember}
+KINDS: dict[str, type[Any]] = {PROCGUARD: ProcGuardMember, TORCHFT: TorchftMember, BARE: BareMember}
 
 
 class Times(NamedTuple):
     """When one member requested and received one quorum, in monotonic time."""
 
-    asked_at: float
-    had_at: float
+    requested_at: float
+    received_at: float
 
 
-def take_part(name: str, addresses: dict[str, str]) -> None:
+def run_member(name: str, addresses: dict[str, str]) -> None:
     """Run one member: connect, read the schedule from stdin, follow it, and print the times."""
     members: dict[str, Member] = {kind: KINDS[kind](address, name) for kind, address in addresses.items()}
     gc.freeze()
     print(json.dumps({"ready": name}), flush=True)
-    table = json.loads(sys.stdin.readline())
+    schedule = json.loads(sys.stdin.readline())
     times: dict[str, list[Times]] = {kind: [] for kind in members}
-    due = table["start"]
-    for round_ in range(1, table["rounds"] + 1):
+    due = schedule["start"]
+    for round_ in range(1, schedule["rounds"] + 1):
         for kind, member in members.items():
             time.sleep(max(0.0, due - time.monotonic()))
-            if name == NEWCOMER:
+            if name == REJOINING_MEMBER:
                 member.rename(f"{name}-{round_ % 2}")
-                time.sleep(max(0.0, due + table["round_s"] / 2 - time.monotonic()))
-            asked_at = time.monotonic()
-            member.ask(round_)
-            times[kind].append(Times(asked_at, time.monotonic()))
-            due += table["round_s"]
+                time.sleep(max(0.0, due + schedule["round_s"] / 2 - time.monotonic()))
+            requested_at = time.monotonic()
+            member.request_quorum(round_)
+            times[kind].append(Times(requested_at, time.monotonic()))
+            due += schedule["round_s"]
     print(json.dumps({"times": times}), flush=True)
 
 
@@ -178,35 +178,34 @@ def measure(size: int, count: int) -> dict[str, list[float]]:
 def measure_once(size: int, count: int) -> dict[str, list[float]]:
     """Start the servers and members once, and return each server's latencies for ``count`` rounds."""
     round_s = ROUND_S_MIN + ROUND_S_PER_MEMBER * size
-    patience = ["--thread-heartbeat-timeout-ms", "86400000", "--min-replicas", str(size)]
+    flags = ["--thread-heartbeat-timeout-ms", "86400000", "--min-replicas", str(size)]
     with ExitStack() as stack:
-        addresses = {OURS: stack.enter_context(lighthouse(*patience))}
+        addresses = {PROCGUARD: stack.enter_context(lighthouse(*flags))}
         if torchft_coordination.IS_INSTALLED:
             # With no join timeout, torchft does not wait for the ID that was replaced in the previous round.
-            theirs = torchft_lighthouse(size, join_timeout_ms=0, heartbeat_timeout_ms=int(1000 * PATIENCE_S))
+            theirs = torchft_lighthouse(size, join_timeout_ms=0, heartbeat_timeout_ms=int(1000 * TIMEOUT_S))
             addresses[TORCHFT] = stack.enter_context(theirs).address
         bare = floors.bare_rounds(size, size * BYTES_PER_MEMBER)
         addresses[BARE] = stack.enter_context(bare)
-        hands = stack.enter_context(Hands())
+        helpers = stack.enter_context(Hands())
         names = [f"m{n:03d}" for n in range(size)]
-        members = [hands.hire("benchmarks.quorum", "--one", name, json.dumps(addresses)) for name in names]
+        members = [helpers.hire("benchmarks.quorum", "--one", name, json.dumps(addresses)) for name in names]
         for member in members:
             member.hear()
-        table = {"start": time.monotonic() + START_S, "round_s": round_s, "rounds": WARM_UP + count}
+        schedule = {"start": time.monotonic() + START_S, "round_s": round_s, "rounds": WARM_UP + count}
         for member in members:
-            member.say(json.dumps(table))
-        told = [member.hear()["times"] for member in members]
+            member.say(json.dumps(schedule))
+        results = [member.hear()["times"] for member in members]
     return {
         kind: [
-            until_all_had_ms([Times(*each[kind][n]) for each in told])
-            for n in range(WARM_UP, WARM_UP + count)
+            latency_ms([Times(*each[kind][n]) for each in results]) for n in range(WARM_UP, WARM_UP + count)
         ]
         for kind in addresses
     }
 
 
-def until_all_had_ms(times: Sequence[Times]) -> float:
-    return (max(t.had_at for t in times) - max(t.asked_at for t in times)) * 1000
+def latency_ms(times: Sequence[Times]) -> float:
+    return (max(t.received_at for t in times) - max(t.requested_at for t in times)) * 1000
 
 
 @click.command()
@@ -223,14 +222,14 @@ def main(
 ) -> None:
     """Measure the time from the last request until all members have a quorum with a new member."""
     if one:
-        take_part(one[0], json.loads(one[1]))
+        run_member(one[0], json.loads(one[1]))
         return
     report = new_report("quorum")
     for size in members or SIZES:
         measured = measure(size, count)
         report.cases += [Case.of(kind, size, times) for kind, times in measured.items()]
         if TORCHFT in measured:
-            ratio = median(measured[OURS]) / median(measured[TORCHFT])
+            ratio = median(measured[PROCGUARD]) / median(measured[TORCHFT])
             report.targets.append(
                 Target.at_most(f"median quorum latency relative to torchft with {size} replicas", 1.0, ratio)
             )

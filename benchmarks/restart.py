@@ -50,7 +50,7 @@ while True:
     time.sleep(max(0, due - time.monotonic()))
 """
 """A worker that prints 10,000 lines per second, 100 at a time."""
-NEIGHBOUR = "neighbour"
+NEIGHBOR = "neighbour"
 SETTLE_S = 0.05
 """The delay before each kill, so that the interpreter has finished starting."""
 IDLE_COMMAND = ["sleep", "1000"]
@@ -63,11 +63,11 @@ START_TARGET_S = 10
 STOP_TARGET_S = 5
 
 
-class FirstLines:
+class Timestamps:
     """A FIFO to which workers write monotonic timestamps. ``next`` waits for one and returns it."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "first-lines"
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "first-lines"
         os.mkfifo(self.path)
         # Open both ends, so that reads never see EOF.
         self._file = open(os.open(self.path, os.O_RDWR), "rb", buffering=0)  # noqa: SIM115 - closed by close
@@ -79,10 +79,10 @@ class FirstLines:
         self._file.close()
 
 
-class Bare:
+class BareWorker:
     """The baseline: one process, supervised with only ``Popen`` and a pidfd."""
 
-    def __init__(self, program: str, lines: FirstLines) -> None:
+    def __init__(self, program: str, lines: Timestamps) -> None:
         self._command = [sys.executable, "-I", "-S", "-c", program]
         self._environment = {**os.environ, "FIRST_LINE": str(lines.path)}
         self._lines = lines
@@ -97,12 +97,12 @@ class Bare:
         killed_at = time.monotonic()
         os.kill(self._process.pid, SIGKILL)
         poll.poll()
-        noticed_at = time.monotonic()
+        detected_at = time.monotonic()
         self._process.wait()
         self._start()
         first_line_at = self._lines.next()
         os.close(pidfd)
-        return (noticed_at - killed_at) * 1000, (first_line_at - killed_at) * 1000
+        return (detected_at - killed_at) * 1000, (first_line_at - killed_at) * 1000
 
     def close(self) -> None:
         self._process.kill()
@@ -118,18 +118,18 @@ class Bare:
         )
 
 
-class Held:
+class ManagedWorker:
     """One process under a ``ProcessManager``, with a thread that restarts it."""
 
-    def __init__(self, manager: ProcessManager, worker_id: str, program: str, lines: FirstLines) -> None:
+    def __init__(self, manager: ProcessManager, worker_id: str, program: str, lines: Timestamps) -> None:
         self._manager, self._worker_id, self._lines = manager, worker_id, lines
-        self._noticed: queue.SimpleQueue[float] = queue.SimpleQueue()
-        self._deaths: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._detected: queue.SimpleQueue[float] = queue.SimpleQueue()
+        self._exits: queue.SimpleQueue[bool] = queue.SimpleQueue()
         manager.register_worker_config(
             worker_id,
             {"command": [sys.executable, "-I", "-S", "-c", program], "env": {"FIRST_LINE": str(lines.path)}},
         )
-        manager.subscribe(self._hear)
+        manager.subscribe(self._on_event)
         self._restarter = threading.Thread(target=self._restart)
         self._restarter.start()
         manager.start_worker(worker_id)
@@ -142,55 +142,55 @@ class Held:
         killed_at = time.monotonic()
         os.kill(pid, SIGKILL)
         first_line_at = self._lines.next()
-        return (self._noticed.get() - killed_at) * 1000, (first_line_at - killed_at) * 1000
+        return (self._detected.get() - killed_at) * 1000, (first_line_at - killed_at) * 1000
 
     def close(self) -> None:
-        self._deaths.put(False)
+        self._exits.put(False)
         self._restarter.join()
         self._manager.stop_worker(self._worker_id, force=True)
 
-    def _hear(self, event: WorkerEvent) -> None:
+    def _on_event(self, event: WorkerEvent) -> None:
         if isinstance(event, WorkerEnded) and event.worker_id == self._worker_id:
-            self._noticed.put(time.monotonic())
-            self._deaths.put(True)
+            self._detected.put(time.monotonic())
+            self._exits.put(True)
 
     def _restart(self) -> None:
-        while self._deaths.get():
+        while self._exits.get():
             self._manager.start_worker(self._worker_id)
 
 
 @contextmanager
-def scene(*, neighbour: bool) -> Iterator[tuple[ProcessManager, FirstLines]]:
+def manager_and_fifo(*, neighbor: bool) -> Iterator[tuple[ProcessManager, Timestamps]]:
     """Yield a ``ProcessManager`` and the FIFO, optionally with another worker that prints continuously."""
-    with tempfile.TemporaryDirectory() as folder, ProcessManager(Path(folder, "state")) as manager:
-        if neighbour:
+    with tempfile.TemporaryDirectory() as directory, ProcessManager(Path(directory, "state")) as manager:
+        if neighbor:
             manager.register_worker_config(
-                NEIGHBOUR, {"command": [sys.executable, "-c", PRINTS], "stop_timeout": 1.0}
+                NEIGHBOR, {"command": [sys.executable, "-c", PRINTS], "stop_timeout": 1.0}
             )
-            manager.start_worker(NEIGHBOUR)
-        lines = FirstLines(Path(folder))
+            manager.start_worker(NEIGHBOR)
+        lines = Timestamps(Path(directory))
         try:
             yield manager, lines
         finally:
             lines.close()
 
 
-def kills(report: Report, name: str, rounds: int, *, neighbour: bool = False, child: bool = False) -> None:
+def kills(report: Report, name: str, rounds: int, *, neighbor: bool = False, child: bool = False) -> None:
     """Measure one scenario, alternating between the baseline and the ``ProcessManager``."""
     program = FIRST_LINE + (CHILD_HOLDS_STDOUT if child else "") + PAUSE
     floor: list[tuple[float, float]] = []
     ours: list[tuple[float, float]] = []
-    with scene(neighbour=neighbour) as (manager, lines):
-        bare = Bare(FIRST_LINE + PAUSE, lines)
-        held = Held(manager, "w0", program, lines)
+    with manager_and_fifo(neighbor=neighbor) as (manager, lines):
+        bare = BareWorker(FIRST_LINE + PAUSE, lines)
+        managed = ManagedWorker(manager, "w0", program, lines)
         for _ in range(rounds):
             time.sleep(SETTLE_S)
             floor.append(bare.round())
             time.sleep(SETTLE_S)
-            ours.append(held.round())
+            ours.append(managed.round())
         bare.close()
-        held.close()
-    members = 2 if neighbour else 1
+        managed.close()
+    members = 2 if neighbor else 1
     for what, index, target in [("noticed", 0, None), ("first line", 1, FIRST_LINE_TARGET_MS)]:
         below, above = [pair[index] for pair in floor], [pair[index] for pair in ours]
         report.cases.append(Case.of(f"floor: {what}, {name}", members, below))
@@ -232,7 +232,7 @@ def start_many(manager: ProcessManager, count: int) -> None:
         manager.start_worker(f"w{number}")
 
 
-def apart(*flags: str) -> Mapping[str, float]:
+def run_isolated(*flags: str) -> Mapping[str, float]:
     """Run one measurement in a fresh process, selected by hidden flags, and return its result."""
     command = [sys.executable, "-m", "benchmarks.restart", *flags]
     ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
@@ -240,8 +240,8 @@ def apart(*flags: str) -> Mapping[str, float]:
     return answer
 
 
-def idleness(report: Report, workers: int, window_s: float) -> None:
-    measured = apart("--idle-apart", str(workers), str(window_s))
+def report_idle(report: Report, workers: int, window_s: float) -> None:
+    measured = run_isolated("--idle-apart", str(workers), str(window_s))
     report.cases.append(Case.of("idle", workers, [measured["cpu_s"]], unit="CPU s/minute"))
     report.cases.append(Case.of("idle", workers, [measured["rss_mib"]], unit="MiB RSS"))
     report.targets.append(
@@ -254,8 +254,8 @@ def idleness(report: Report, workers: int, window_s: float) -> None:
     )
 
 
-def crowds(report: Report, workers: int, rounds: int) -> None:
-    measured = [apart("--crowd-apart", str(workers)) for _ in range(rounds)]
+def report_start_stop(report: Report, workers: int, rounds: int) -> None:
+    measured = [run_isolated("--crowd-apart", str(workers)) for _ in range(rounds)]
     for what, target in [("start", START_TARGET_S), ("stop", STOP_TARGET_S)]:
         times = [one[f"{what}_s"] for one in measured]
         report.cases.append(Case.of(f"{what} all", workers, times, unit="s"))
@@ -293,10 +293,10 @@ def main(
         return
     report = new_report("restart")
     kills(report, "alone", rounds)
-    kills(report, "neighbour prints 10,000 lines/s", rounds, neighbour=True)
+    kills(report, "neighbour prints 10,000 lines/s", rounds, neighbor=True)
     kills(report, "its child's child holds stdout", rounds, child=True)
-    idleness(report, idle_count, window)
-    crowds(report, crowd_count, crowd_rounds)
+    report_idle(report, idle_count, window)
+    report_start_stop(report, crowd_count, crowd_rounds)
     report.show(as_json)
 
 

@@ -21,7 +21,7 @@ from queue import SimpleQueue
 import click
 import zmq
 
-from benchmarks.crowd import Beats, CrowdMember, crowd_context, join, say
+from benchmarks.crowd import CrowdMember, HeartbeatSender, crowd_context, emit, join
 from benchmarks.fleet import Hands, lighthouse_process
 from benchmarks.ingest import MEBIBYTE, WARM_UP_S, WINDOW_S, cpu_percent
 from benchmarks.report import Case, Report, Target, median, new_report
@@ -33,23 +33,23 @@ SIZES = (10, FEW, MANY, 2000)
 """The largest crowd saturates two cores by itself, so its times mostly reflect the load generator."""
 SAMPLED = 10
 """The number of members whose notification times are recorded."""
-BETWEEN_S = 0.11
+FAILURE_INTERVAL_S = 0.11
 """The time between failures. It is not a multiple of the beacon interval, so all phases are sampled."""
 POLL_MS = 1
 DEADLINE_S = 30.0
-WAYS = {"obituary": 1, "lost connection": 5}
+FAILURE_KINDS = {"obituary": 1, "lost connection": 5}
 """The divisor of ``--deaths`` for each kind of failure. A lost connection is slow, so it gets fewer samples.
 """
 
 
-class Sample:
+class SampledMembers:
     """The members that are failed in turn and whose notification times are recorded."""
 
     def __init__(self, address: str) -> None:
         self._address = address
         self._context = crowd_context()
         self._members: list[CrowdMember] = []
-        self._beats = Beats(self._members)
+        self._heartbeats = HeartbeatSender(self._members)
 
     def grow(self, count: int) -> None:
         """Add ``count`` members."""
@@ -59,55 +59,55 @@ class Sample:
         ]
         join(more, listening=True)
         self._members += more
-        self._beats = Beats(self._members)
+        self._heartbeats = HeartbeatSender(self._members)
 
-    def live(self, until: Callable[[], bool]) -> None:
-        self._beats.go_on(until)
+    def run_until(self, until: Callable[[], bool]) -> None:
+        self._heartbeats.run(until)
 
-    def deaths_ms(self, way: str, count: int) -> list[list[float]]:
+    def latencies_ms(self, way: str, count: int) -> list[list[float]]:
         """Fail and replace ``count`` members in turn. Return the survivors' latencies for each failure."""
         times = []
         for n in range(count):
-            self._rest(BETWEEN_S)
+            self._pause(FAILURE_INTERVAL_S)
             victim = self._members[n % len(self._members)]
-            victim.beat = b""
-            died_at = time.monotonic()
+            victim.heartbeat = b""
+            failed_at = time.monotonic()
             if way == "obituary":
-                self._bury(victim)
+                self._report_exit(victim)
             else:
-                victim.fall_silent()
-            times.append([(at - died_at) * 1000 for at in self._told(victim)])
+                victim.drop_subscription()
+            times.append([(at - failed_at) * 1000 for at in self._notification_times(victim)])
             self._replace(victim, acknowledged=way == "obituary")
         return times
 
-    def _rest(self, pause_s: float) -> None:
-        over_at = time.monotonic() + pause_s
-        self.live(until=lambda: time.monotonic() >= over_at)
+    def _pause(self, pause_s: float) -> None:
+        deadline = time.monotonic() + pause_s
+        self.run_until(until=lambda: time.monotonic() >= deadline)
 
-    def _bury(self, victim: CrowdMember) -> None:
+    def _report_exit(self, victim: CrowdMember) -> None:
         cause = Cause(kind=CauseKind.PROCESS_EXIT, signal=9)
-        nobody = Process(host="", boot_id="", pid=0, start_time=0)
-        victim.send(Obituary(job_id="default", token=victim.token, process=nobody, cause=cause))
+        no_process = Process(host="", boot_id="", pid=0, start_time=0)
+        victim.send(Obituary(job_id="default", token=victim.token, process=no_process, cause=cause))
 
-    def _told(self, victim: CrowdMember) -> list[float]:
+    def _notification_times(self, victim: CrowdMember) -> list[float]:
         """Return the time at which each other member was notified of the victim's failure."""
         poller = zmq.Poller()
         waiting = {m.sub for m in self._members if m is not victim and m.sub is not None}
         for sub in waiting:
             poller.register(sub, zmq.POLLIN)
-        told: list[float] = []
+        notified_at: list[float] = []
         deadline = time.monotonic() + DEADLINE_S
         while waiting:
             for sub, _ in poller.poll(POLL_MS):
                 frame = sub.recv()
                 at = time.monotonic()
-                if sub in waiting and names(frame, victim):
+                if sub in waiting and reports_failure_of(frame, victim):
                     waiting.discard(sub)
-                    told.append(at)
-            self._beats.send_due()
+                    notified_at.append(at)
+            self._heartbeats.send_due()
             if time.monotonic() > deadline:
                 raise TimeoutError(f"{len(waiting)} members were not notified about {victim.replica_id}")
-        return told
+        return notified_at
 
     def _replace(self, victim: CrowdMember, acknowledged: bool) -> None:
         if acknowledged:
@@ -117,13 +117,13 @@ class Sample:
         join([victim], listening=True)
 
 
-def names(frame: bytes, victim: CrowdMember) -> bool:
+def reports_failure_of(frame: bytes, victim: CrowdMember) -> bool:
     """Return whether a published frame reports the victim's failure."""
     message = decode(frame.partition(b"\0")[2])
     assert victim.welcome is not None
-    life = (victim.replica_id, victim.welcome.incarnation)
+    identity = (victim.replica_id, victim.welcome.incarnation)
     return isinstance(message, NoticeBatch) and any(
-        (n.replica_id, n.incarnation) == life for n in message.notices
+        (n.replica_id, n.incarnation) == identity for n in message.notices
     )
 
 
@@ -131,15 +131,15 @@ def sample(address: str) -> None:
     """Run the sampled members: execute the commands on stdin, and send heartbeats in between."""
     lines: SimpleQueue[str] = SimpleQueue()
     threading.Thread(target=read_into, args=(lines,), daemon=True).start()
-    sampled = Sample(address)
+    sampled = SampledMembers(address)
     while True:
-        sampled.live(until=lambda: not lines.empty())
+        sampled.run_until(until=lambda: not lines.empty())
         order = json.loads(lines.get())
         if "grow" in order:
             sampled.grow(order["grow"])
-            say(grown=order["grow"])
+            emit(grown=order["grow"])
         else:
-            say(times=sampled.deaths_ms(order["way"], order["count"]))
+            emit(times=sampled.latencies_ms(order["way"], order["count"]))
 
 
 def read_into(lines: SimpleQueue[str]) -> None:
@@ -154,27 +154,27 @@ def measure(report: Report, size: int, windows: tuple[int, float], deaths: int) 
         windows: The number of CPU samples, and the seconds per sample.
     """
     sampled = min(SAMPLED, size)
-    told_ms = {}
-    with lighthouse_process() as lighthouse, Hands() as hired:
-        sample = hired.hire("benchmarks.scale", "--sample", lighthouse.address)
+    latency_ms = {}
+    with lighthouse_process() as lighthouse, Hands() as helpers:
+        sample = helpers.hire("benchmarks.scale", "--sample", lighthouse.address)
         sample.order(grow=sampled // 2)
         if size > sampled:
             others = str(size - sampled)
-            hired.hire("benchmarks.crowd", lighthouse.address, "m", others, "--listening").hear()
+            helpers.hire("benchmarks.crowd", lighthouse.address, "m", others, "--listening").hear()
         sample.order(grow=sampled - sampled // 2)
         time.sleep(WARM_UP_S)
         percent = list(cpu_percent(lighthouse.process, *windows))
         report.cases.append(Case.of("10 Hz", size, percent, unit="% of a core"))
-        for way, share in WAYS.items():
+        for way, share in FAILURE_KINDS.items():
             times = sample.order(way=way, count=max(1, deaths // share))["times"]
-            each = [ms for told in times for ms in told]
-            told_ms[way] = median(each)
-            note = f"slowest of {sampled - 1} receivers: median {median([max(told) for told in times]):.3g}"
+            each = [ms for latencies in times for ms in latencies]
+            latency_ms[way] = median(each)
+            note = f"slowest of {sampled - 1} receivers: median {median([*map(max, times)]):.3g}"
             report.cases.append(Case.of(f"{way} to notice", size, each, note))
         rss = lighthouse.process.memory_info().rss / MEBIBYTE
         report.cases.append(Case.of("10 Hz", size, [rss], unit="MiB RSS"))
         lighthouse.expect_alive(size)
-    return told_ms
+    return latency_ms
 
 
 @click.command()
@@ -198,12 +198,12 @@ def main(
         sample(address)
         return
     report = new_report("scale")
-    told_ms = {size: measure(report, size, (windows, window_s), deaths) for size in members or SIZES}
-    if FEW in told_ms and MANY in told_ms:
-        for way in WAYS:
+    latency_ms = {size: measure(report, size, (windows, window_s), deaths) for size in members or SIZES}
+    if FEW in latency_ms and MANY in latency_ms:
+        for way in FAILURE_KINDS:
             event = "exit" if way == "obituary" else way
             name = f"{event} notification time with {MANY} replicas relative to {FEW}"
-            report.targets.append(Target.at_most(name, 2, told_ms[MANY][way] / told_ms[FEW][way]))
+            report.targets.append(Target.at_most(name, 2, latency_ms[MANY][way] / latency_ms[FEW][way]))
     report.show(as_json)
 
 

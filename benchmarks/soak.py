@@ -23,14 +23,14 @@ from procguard.env import parse_address
 from procguard.wire.messages import Incarnation
 from procguard.wire.snapshot_messages import MemberState
 
-REST_S = 0.5
+BLOCKED_S = 0.5
 """The time that members stay blocked in each collective."""
 SECONDS_PER_HOUR = 3600
 FAILED = "members that failed"
 
 
 @contextmanager
-def crowd(per_core: int) -> Iterator[int]:
+def busy_processes(per_core: int) -> Iterator[int]:
     """Run ``per_core`` busy processes per core, and yield their total number."""
     count = per_core * len(os.sched_getaffinity(0))
     with ExitStack() as stack:
@@ -56,20 +56,20 @@ def soak(report: Report, members: int, seconds: float, per_core: int) -> None:
         stack.callback(fleet.close)
         fleet.fill()
         before, failed_before = incarnations(lighthouse)
-        busy = stack.enter_context(crowd(per_core))
+        busy = stack.enter_context(busy_processes(per_core))
         started = time.monotonic()
         quorums_ms: list[float] = []
         while (elapsed_s := time.monotonic() - started) < seconds:
             asked_at = time.monotonic()
             fleet.regroup()
             quorums_ms.append((time.monotonic() - asked_at) * 1000)
-            time.sleep(REST_S)
+            time.sleep(BLOCKED_S)
         after, failed = incarnations(lighthouse)
     hours = members * elapsed_s / SECONDS_PER_HOUR
     note = f"with {busy} busy processes, {per_core} per core"
     report.cases.append(Case.of("soak", members, [hours], note, "replica-hours"))
     report.cases.append(Case.of("quorum of all, in the crowd", members, quorums_ms))
-    survivors = sum(after.get(name) == life for name, life in before.items())
+    survivors = sum(after.get(name) == incarnation for name, incarnation in before.items())
     report.targets.append(
         Target.at_most("the number of false failures that the lighthouse counted", 0, failed - failed_before)
     )

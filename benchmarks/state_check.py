@@ -17,7 +17,7 @@ from procguard.client.step.state_check import StateCheck
 ARRAYS = 256
 EVERY = 100
 """The committed steps between checks, as in the documentation."""
-OVER_FLOOR = 3.0
+TIME_RATIO_MAX = 3.0
 
 
 def took_ms(act: Callable[[], object]) -> float:
@@ -41,11 +41,11 @@ def main(*, as_json: bool, mib: int, checks: int) -> None:
         times.append(took_ms(lambda: check.sum_at(EVERY, lambda: state)))
     report = new_report("state_check")
     report.cases.append(Case.of("floor: add it up", 1, floor, f"{mib} MiB"))
-    a_step = f"{median(times) / EVERY:.2f} ms per step if checked every {EVERY} steps"
-    report.cases.append(Case.of("state check", 1, times, f"{mib} MiB; {a_step}"))
+    per_step = f"{median(times) / EVERY:.2f} ms per step if checked every {EVERY} steps"
+    report.cases.append(Case.of("state check", 1, times, f"{mib} MiB; {per_step}"))
     ratio = median(times) / median(floor)
     report.targets.append(
-        Target.at_most("median checksum time relative to reading the state once", OVER_FLOOR, ratio)
+        Target.at_most("median checksum time relative to reading the state once", TIME_RATIO_MAX, ratio)
     )
     report.show(as_json)
 

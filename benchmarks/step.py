@@ -21,21 +21,21 @@ from typing import Any, NamedTuple
 import click
 
 from benchmarks.fleet import Hands
-from benchmarks.managers import KINDS, OURS, TORCHFT, lighthouse_for, new_manager
-from benchmarks.member import EndlessGroup
+from benchmarks.managers import KINDS, PROCGUARD, TORCHFT, lighthouse_for, new_manager
+from benchmarks.member import BlockingGroup
 from benchmarks.report import Case, Report, Target, median, new_report
-from benchmarks.torchft_server import log_dropped
+from benchmarks.torchft_server import stderr_silenced
 from procguard.client.step.process_group import Work
 
 SIZES = (1, 2)
 WARM_UP_STEPS = 100
-STEPS_A_TURN = 100
-REST = "rest"
-ASKING = f"{OURS}, no collective"
-OVER_TORCHFTS = 0.6
+STEPS_PER_TURN = 100
+PAUSE = "rest"
+NO_COLLECTIVE = f"{PROCGUARD}, no collective"
+TIME_RATIO_MAX = 0.6
 
 
-class InstantGroup(EndlessGroup):
+class InstantGroup(BlockingGroup):
     """A process group in which every collective completes immediately."""
 
     def allreduce(self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False) -> Work:
@@ -48,25 +48,25 @@ class Job:
     """Replicas that use one kind of Manager, and the measurements of the first replica."""
 
     def __init__(self, stack: ExitStack, kind: str, replicas: int) -> None:
-        manager = OURS if kind == ASKING else kind
+        manager = PROCGUARD if kind == NO_COLLECTIVE else kind
         address = stack.enter_context(lighthouse_for(manager, replicas))
-        hands = stack.enter_context(Hands())
+        helpers = stack.enter_context(Hands())
         self._replicas = [
-            hands.hire("benchmarks.step", "--one", kind, f"r{n}", address, str(replicas))
+            helpers.hire("benchmarks.step", "--one", kind, f"r{n}", address, str(replicas))
             for n in range(replicas)
         ]
         self.times_ms: list[float] = []
         self.cpu_ms: list[float] = []
 
     def take_steps(self, count: int) -> None:
-        """Time ``count`` steps. Replicas keep stepping until all are done, so that none waits for a quorum."""
+        """Time ``count`` steps. Replicas keep stepping until all are done, so that none waits alone."""
         for replica in self._replicas:
             replica.say(str(count))
-        told, *_ = [replica.hear() for replica in self._replicas]
+        measured, *_ = [replica.hear() for replica in self._replicas]
         for replica in self._replicas:
-            replica.say(REST)
-        self.times_ms += told["times_ms"]
-        self.cpu_ms.append(told["cpu_ms"])
+            replica.say(PAUSE)
+        self.times_ms += measured["times_ms"]
+        self.cpu_ms.append(measured["cpu_ms"])
 
 
 class Steps(NamedTuple):
@@ -98,25 +98,25 @@ def listen(lines: queue.SimpleQueue[str]) -> None:
     os._exit(0)
 
 
-def be_replica(kind: str, name: str, address: str, replicas: int) -> None:
+def run_replica(kind: str, name: str, address: str, replicas: int) -> None:
     """Run one replica: time the steps that each line requests, then keep stepping until the next line."""
     import torch
 
-    manager_kind, buffer = (OURS, None) if kind == ASKING else (kind, torch.zeros(1))
-    if manager_kind == OURS:
+    manager_kind, buffer = (PROCGUARD, None) if kind == NO_COLLECTIVE else (kind, torch.zeros(1))
+    if manager_kind == PROCGUARD:
         group = InstantGroup()
     else:
         from torchft.process_group import ProcessGroupDummy
 
         group = ProcessGroupDummy(0, 1)
-    with log_dropped():
+    with stderr_silenced():
         manager = new_manager(
             manager_kind, group, address, name, replicas, lambda state: None, dict, init_sync=False
         )
         lines: queue.SimpleQueue[str] = queue.SimpleQueue()
         threading.Thread(target=listen, args=(lines,), daemon=True).start()
         while True:
-            if (line := lines.get()) != REST:
+            if (line := lines.get()) != PAUSE:
                 print(json.dumps(take_steps(manager, buffer, int(line))._asdict()), flush=True)
                 while lines.empty():
                     take_steps(manager, buffer, 1)
@@ -130,16 +130,16 @@ def measure(report: Report, kinds: Sequence[str], replicas: int, steps: int) -> 
             job.take_steps(WARM_UP_STEPS)
             job.times_ms.clear()
             job.cpu_ms.clear()
-        for _ in range(0, steps, STEPS_A_TURN):
+        for _ in range(0, steps, STEPS_PER_TURN):
             for job in jobs.values():
-                job.take_steps(min(steps, STEPS_A_TURN))
+                job.take_steps(min(steps, STEPS_PER_TURN))
     for kind, job in jobs.items():
         note = f"{median(job.cpu_ms):.3f} ms of CPU per step"
         report.cases.append(Case.of(f"step, {kind}", replicas, job.times_ms, note))
     if TORCHFT in jobs:
-        ratio = median(jobs[OURS].times_ms) / median(jobs[TORCHFT].times_ms)
+        ratio = median(jobs[PROCGUARD].times_ms) / median(jobs[TORCHFT].times_ms)
         name = f"median coordination time per step relative to torchft with a quorum of {replicas}"
-        report.targets.append(Target.at_most(name, OVER_TORCHFTS, ratio))
+        report.targets.append(Target.at_most(name, TIME_RATIO_MAX, ratio))
 
 
 @click.command()
@@ -153,10 +153,10 @@ def main(
 ) -> None:
     """Measure the coordination cost of a step, compared with torchft."""
     if one:
-        be_replica(*one)
+        run_replica(*one)
         return
     report = new_report("step")
-    kinds = (OURS, ASKING) if alone else (*KINDS, ASKING)
+    kinds = (PROCGUARD, NO_COLLECTIVE) if alone else (*KINDS, NO_COLLECTIVE)
     for replicas in members:
         measure(report, kinds, replicas, steps)
     report.show(as_json)

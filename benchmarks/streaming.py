@@ -29,7 +29,7 @@ SHARDS, ROW_BYTES, ROW_GROUP, SHUFFLE_BUFFER = 8, 8192, 128, 100
 SCALES = (1, 10)
 MEMORY_RATIO = 1.1
 SAMPLE_EVERY_STEPS = 2
-PATIENT = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
+LONG_HEARTBEAT_TIMEOUTS = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
 
 
 def write_shards(directory: Path, shards: int, rows: int) -> None:
@@ -69,7 +69,7 @@ def train(directory: Path, address: str, replica: int, kill_step: int) -> None:
     with (directory / f"{replica}.jsonl").open("w", buffering=1) as log:
         while loader.epoch < 1:
             optimizer.zero_grad()
-            batches, samples = loader.micro_batches(), []
+            batches, samples = loader.micro_batches(), list[int]()
             for batch in batches:
                 if replica and manager.current_step() >= kill_step:
                     os.kill(os.getpid(), signal.SIGKILL)
@@ -93,7 +93,7 @@ def main(*, as_json: bool, rows: int) -> None:
     """Check that a stream commits each sample once, in memory that does not depend on its size."""
     rows -= rows % (GLOBAL_BATCH_SIZE // SHARDS)  # so that the epoch ends at a step boundary
     report, peaks, errors = new_report("streaming"), [], 0
-    with lighthouse(*PATIENT) as address:
+    with lighthouse(*LONG_HEARTBEAT_TIMEOUTS) as address:
         for scale in SCALES:
             size = scale * SHARDS * rows
             with tempfile.TemporaryDirectory() as name, Forked() as forked:

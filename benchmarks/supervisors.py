@@ -28,37 +28,37 @@ Programs = Mapping[str, Sequence[str]]
 """The command of each worker."""
 
 
-def guard(folder: Path, programs: Programs) -> list[str]:
+def guard(directory: Path, programs: Programs) -> list[str]:
     config = {
         "workers": [
             {"worker_id": name, "command": list(command), "max_restarts": 1_000_000, "restart_delay": 0}
             for name, command in programs.items()
         ],
         "recovery": {"stop_all_on_failure": False},
-        "state": {"state_file": str(folder / "state.json")},
+        "state": {"state_file": str(directory / "state.json")},
     }
-    path = folder / "guard.yaml"
+    path = directory / "guard.yaml"
     path.write_text(json.dumps(config))  # JSON is valid YAML
     return [sys.executable, "-m", "procguard.main", "--config", str(path)]
 
 
-def supervisor(folder: Path, programs: Programs) -> list[str]:
+def supervisor(directory: Path, programs: Programs) -> list[str]:
     lines = ["[supervisord]", "nodaemon=true", "user=root" if os.geteuid() == 0 else ""]
-    lines += [f"logfile={folder}/log", f"pidfile={folder}/pid", f"childlogdir={folder}"]
+    lines += [f"logfile={directory}/log", f"pidfile={directory}/pid", f"childlogdir={directory}"]
     for name, command in programs.items():
         lines += [f"[program:{name}]", f"command={shlex.join(command)}"]
-    path = folder / "supervisord.conf"
+    path = directory / "supervisord.conf"
     path.write_text("\n".join(lines))
     return [str(installed("supervisord")), "-c", str(path)]
 
 
-def circus(folder: Path, programs: Programs) -> list[str]:
+def circus(directory: Path, programs: Programs) -> list[str]:
     lines = ["[circus]", "loglevel=debug"]
-    lines += [f"endpoint=ipc://{folder}/endpoint", f"pubsub_endpoint=ipc://{folder}/pubsub"]
+    lines += [f"endpoint=ipc://{directory}/endpoint", f"pubsub_endpoint=ipc://{directory}/pubsub"]
     for name, command in programs.items():
         lines += [f"[watcher:{name}]", f"cmd={shlex.join(command)}"]
-        lines += ["stdout_stream.class=FileStream", f"stdout_stream.filename={folder}/{name}.log"]
-    path = folder / "circus.ini"
+        lines += ["stdout_stream.class=FileStream", f"stdout_stream.filename={directory}/{name}.log"]
+    path = directory / "circus.ini"
     path.write_text("\n".join(lines))
     return [str(installed("circusd")), str(path)]
 
@@ -73,20 +73,20 @@ class Kind(NamedTuple):
 
     Attributes:
         configure: Writes its configuration files and returns its command line.
-        tells: Returns whether a log line reports the exit of the worker ``w0``.
-        looks_each_s: Its polling interval, or 0 if the kernel notifies it of exits.
+        is_exit_line: Returns whether a log line reports the exit of the worker ``w0``.
+        poll_interval_s: Its polling interval, or 0 if the kernel notifies it of exits.
     """
 
     name: str
     configure: Callable[[Path, Programs], list[str]]
-    tells: Callable[[str], bool]
-    looks_each_s: float = 0.0
+    is_exit_line: Callable[[str], bool]
+    poll_interval_s: float = 0.0
 
 
 KINDS = (
     Kind("ProcGuard", guard, lambda line: "w0 exited" in line),
     Kind("supervisor", supervisor, lambda line: "exited: w0 " in line),
-    Kind("circus", circus, lambda line: "reaping process" in line and "[w0]" in line, looks_each_s=5.0),
+    Kind("circus", circus, lambda line: "reaping process" in line and "[w0]" in line, poll_interval_s=5.0),
 )
 PROGRAMS = {"supervisor": "supervisord", "circus": "circusd"}
 
@@ -99,15 +99,15 @@ def kinds() -> list[Kind]:
 class Supervisor:
     """A running supervisor and its workers."""
 
-    def __init__(self, kind: Kind, folder: Path, programs: Programs) -> None:
-        folder.mkdir()
-        self.name, self._tells = kind.name, kind.tells
-        self._command = kind.configure(folder, programs)
-        self._told: queue.SimpleQueue[float] = queue.SimpleQueue()
+    def __init__(self, kind: Kind, directory: Path, programs: Programs) -> None:
+        directory.mkdir()
+        self.name, self._is_exit_line = kind.name, kind.is_exit_line
+        self._command = kind.configure(directory, programs)
+        self._exit_times: queue.SimpleQueue[float] = queue.SimpleQueue()
         self.last_lines: deque[str] = deque(maxlen=LINES_KEPT)
-        self.begin()
+        self.start()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start or restart the supervisor."""
         self._process = subprocess.Popen(
             self._command,
@@ -125,13 +125,13 @@ class Supervisor:
             for line in lines:
                 at = time.monotonic()
                 self.last_lines.append(line)
-                if self._tells(line):
-                    self._told.put(at)
+                if self._is_exit_line(line):
+                    self._exit_times.put(at)
 
-    def told(self, timeout_s: float) -> float:
+    def await_exit_line(self, timeout_s: float) -> float:
         """Return the monotonic time at which it next logs the exit of ``w0``. Raises ``TimeoutError``."""
         try:
-            return self._told.get(timeout=timeout_s)
+            return self._exit_times.get(timeout=timeout_s)
         except queue.Empty:
             raise TimeoutError(f"the worker's exit was not logged within {timeout_s:g} s") from None
 

@@ -22,7 +22,7 @@ import click
 import psutil
 
 from benchmarks.fleet import Hands, Lighthouse
-from benchmarks.torchft_server import compiled_part, log_dropped
+from benchmarks.torchft_server import compiled_part, stderr_silenced
 from procguard.system.open_files import raise_limit
 from procguard.transport.zmq.endpoints import OPEN_FILES_MAX
 
@@ -31,8 +31,8 @@ JOIN_TIMEOUT_MS, QUORUM_TICK_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 100, 5_000
 """The defaults of the command ``torchft_lighthouse``."""
 HEARTBEAT_INTERVAL = timedelta(milliseconds=100)
 """The default of torchft's Manager."""
-PATIENCE = timedelta(seconds=60)
-LOOKS, LOOK_EVERY_S_MAX = 40, 0.15
+TIMEOUT = timedelta(seconds=60)
+SAMPLES, SAMPLE_INTERVAL_S_MAX = 40, 0.15
 SEEN = re.compile(r"seen (\S+)s ago")
 
 
@@ -52,12 +52,14 @@ def torchft_lighthouse(
     settings = [
         str(setting) for setting in (min_replicas, join_timeout_ms, QUORUM_TICK_MS, heartbeat_timeout_ms)
     ]
-    with Hands() as hands:
-        served = hands.hire("benchmarks.torchft_server", *settings, *(["--as-shipped"] if as_shipped else []))
+    with Hands() as helpers:
+        served = helpers.hire(
+            "benchmarks.torchft_server", *settings, *(["--as-shipped"] if as_shipped else [])
+        )
         yield Lighthouse(served.hear()["address"], psutil.Process(served.pid))
 
 
-class Beats(NamedTuple):
+class HeartbeatStats(NamedTuple):
     """The heartbeat statistics of torchft's lighthouse."""
 
     members: int
@@ -65,19 +67,19 @@ class Beats(NamedTuple):
     """The total rate of all members."""
 
 
-def beats_at(address: str, looks: int = LOOKS) -> Beats:
+def heartbeat_stats(address: str, samples: int = SAMPLES) -> HeartbeatStats:
     """Estimate the heartbeat rate from the status page. The mean heartbeat age is half the interval.
 
     A single sample may hit a pause or a burst, so the page is read many times, at random intervals.
     """
     ages_s: list[float] = []
-    random = Random(looks)
-    for _ in range(looks):
-        time.sleep(random.uniform(0, LOOK_EVERY_S_MAX))
-        with urlopen(f"http://{address}/status", timeout=PATIENCE.total_seconds()) as page:
+    random = Random(samples)
+    for _ in range(samples):
+        time.sleep(random.uniform(0, SAMPLE_INTERVAL_S_MAX))
+        with urlopen(f"http://{address}/status", timeout=TIMEOUT.total_seconds()) as page:
             ages_s += [float(age) for age in SEEN.findall(page.read().decode())]
-    members = len(ages_s) // looks
-    return Beats(members, rate_per_s(ages_s) / looks)
+    members = len(ages_s) // samples
+    return HeartbeatStats(members, rate_per_s(ages_s) / samples)
 
 
 def rate_per_s(ages_s: Sequence[float]) -> float:
@@ -96,7 +98,7 @@ def main() -> None:
 def beat(address: str, count: int) -> None:
     """Run COUNT torchft manager servers, each sending heartbeats over its own connection."""
     server = compiled_part().ManagerServer
-    with log_dropped():
+    with stderr_silenced():
         servers = [
             server(
                 replica_id=f"m{n:05d}",
@@ -106,7 +108,7 @@ def beat(address: str, count: int) -> None:
                 store_addr="",
                 world_size=1,
                 heartbeat_interval=HEARTBEAT_INTERVAL,
-                connect_timeout=PATIENCE,
+                connect_timeout=TIMEOUT,
                 quorum_retries=0,
             )
             for n in range(count)

@@ -16,8 +16,8 @@ from typing import Any
 
 def compiled_part() -> Any:
     """Load ``torchft._torchft`` without importing the ``torchft`` package."""
-    (folder,) = importlib.util.find_spec("torchft").submodule_search_locations  # type: ignore[union-attr,misc]
-    (path,) = Path(folder).glob("_torchft*.so")
+    (directory,) = importlib.util.find_spec("torchft").submodule_search_locations  # type: ignore[union-attr,misc]
+    (path,) = Path(directory).glob("_torchft*.so")
     loader = ExtensionFileLoader("_torchft", str(path))
     module = importlib.util.module_from_spec(importlib.util.spec_from_loader("_torchft", loader))  # type: ignore[arg-type]
     loader.exec_module(module)
@@ -25,7 +25,7 @@ def compiled_part() -> Any:
 
 
 @contextmanager
-def log_dropped() -> Iterator[None]:
+def stderr_silenced() -> Iterator[None]:
     """Discard stderr, where torchft logs every operation."""
     stderr = os.dup(2)
     with open(os.devnull, "wb") as nowhere:
@@ -42,7 +42,7 @@ def main(arguments: list[str]) -> None:
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     compiled = importlib.import_module("torchft._torchft") if "--as-shipped" in arguments else compiled_part()
-    with log_dropped():
+    with stderr_silenced():
         server = compiled.LighthouseServer("127.0.0.1:0", *map(int, arguments[:4]))
         port = server.address().rpartition(":")[2]
         print(json.dumps({"address": f"127.0.0.1:{port}"}), flush=True)

@@ -22,7 +22,7 @@ import psutil
 from benchmarks.fleet import lighthouse
 from benchmarks.report import Case, Target, new_report
 
-TOLD, FORMED = "told", "formed"
+CANCELED, FORMED = "told", "formed"
 """The events that an agent prints: its round was canceled, and it has joined the next one."""
 SCRIPT = """
 import torch
@@ -38,8 +38,8 @@ while True:
 WORKER_S = 300.0
 """The time allowed for a worker to import torch, even on a loaded machine."""
 SETTLE_S = 0.5
-TOLD_TARGET_MS, FORMED_TARGET_MS = 100, 500
-SIGTERM_EACH = 2
+CANCELED_TARGET_MS, FORMED_TARGET_MS = 100, 500
+SIGTERM_EVERY = 2
 """One round in this many uses SIGTERM. The others use SIGKILL."""
 
 
@@ -72,7 +72,7 @@ class Agent:
             if first == word:
                 return rest.strip()
 
-    def works_with(self, nodes: int) -> None:
+    def await_world_size(self, nodes: int) -> None:
         while self.next("works") != str(nodes):
             pass
 
@@ -116,11 +116,11 @@ def main(*, rounds: int, as_json: bool) -> None:
         try:
             for number in range(rounds):
                 for node in nodes:
-                    node.works_with(2)
+                    node.await_world_size(2)
                 time.sleep(SETTLE_S)
-                by = signal.SIGTERM if number % SIGTERM_EACH == SIGTERM_EACH - 1 else signal.SIGKILL
+                by = signal.SIGTERM if number % SIGTERM_EVERY == SIGTERM_EVERY - 1 else signal.SIGKILL
                 ended_at = nodes[0].end(by)
-                for word in (TOLD, FORMED):
+                for word in (CANCELED, FORMED):
                     found.setdefault((word, by), []).append(1000 * (float(nodes[1].next(word)) - ended_at))
                 nodes = [nodes[1], Agent(address)]
         finally:
@@ -130,7 +130,7 @@ def main(*, rounds: int, as_json: bool) -> None:
     for (word, by), values in found.items():
         report.cases.append(Case.of(f"{by.name}: {word}", 2, values))
     for word, goal, bound in (
-        (TOLD, "to detect a lost node", TOLD_TARGET_MS),
+        (CANCELED, "to detect a lost node", CANCELED_TARGET_MS),
         (FORMED, "to form the next round", FORMED_TARGET_MS),
     ):
         values = [value for (each, _), some in found.items() if each == word for value in some]

@@ -1,4 +1,4 @@
-"""Runs torchrun on the ``procguard`` backend and prints its rendezvous events, for ``benchmarks.torchrun``."""
+"""Runs torchrun on the ``procguard`` backend and prints rendezvous events, for ``benchmarks.torchrun``."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 from torch.distributed.elastic.rendezvous import rendezvous_handler_registry
 from torch.distributed.run import main
 
-from benchmarks.torchrun import FORMED, TOLD
+from benchmarks.torchrun import CANCELED, FORMED
 from procguard.adapters.torchelastic import create
 
 
-def say(what: str) -> None:
+def emit(what: str) -> None:
     """Print an event and its time in a single write, because a worker shares this stdout."""
     os.write(1, f"{what} {time.monotonic():.6f}\n".encode())
 
@@ -21,15 +21,15 @@ def say(what: str) -> None:
 def timed(params: Any) -> Any:
     """Return a rendezvous handler that prints when a round is canceled and when the next has formed."""
     handler = create(params)
-    handler._rendezvous.on_called_off(lambda: say(TOLD))
+    handler._rendezvous.on_called_off(lambda: emit(CANCELED))
     next_rendezvous = handler.next_rendezvous
 
-    def next_and_say() -> Any:
+    def next_and_emit() -> Any:
         found = next_rendezvous()
-        say(FORMED)
+        emit(FORMED)
         return found
 
-    handler.next_rendezvous = next_and_say
+    handler.next_rendezvous = next_and_emit
     return handler
 
 

@@ -20,19 +20,19 @@ from pathlib import Path
 import click
 
 from benchmarks.fleet import lighthouse
-from benchmarks.loops.descendants import ended_at_last
-from benchmarks.loops.job import Job, TrainingStopped
-from benchmarks.loops.variants import VARIANTS, Variant
-from benchmarks.loops.verdict import (
+from benchmarks.loops.analysis import (
     Journals,
     Kill,
     differing_steps,
     false_notices,
     notices_of,
 )
+from benchmarks.loops.descendants import ended_at_last
+from benchmarks.loops.job import Job, TrainingStopped
+from benchmarks.loops.variants import VARIANTS, Variant
 from benchmarks.report import Case, Report, Target, new_report
 
-TOLD_MS = 50
+NOTIFICATION_MS = 50
 PAUSES_S = (2.0, 0.0, 1.0)
 """The training time before each kill, used in turn. 0 means right after the last victim's first commit."""
 RESTART_AFTER_S = 0.5
@@ -44,7 +44,7 @@ NEVER_MS = 60_000.0
 class Findings:
     """The combined results of all runs of one variant."""
 
-    told_ms: list[float] = field(default_factory=list)
+    notified_ms: list[float] = field(default_factory=list)
     forks_ms: list[float] = field(default_factory=list)
     """The durations of forks by a background thread. A fork delays that trainer's notifications."""
     causes: set[str] = field(default_factory=set)
@@ -57,8 +57,12 @@ class Findings:
 def run(variant: Variant, kills: int, findings: Findings) -> None:
     """Run one job, killing and restarting replicas. The results so far count even if the job stalls."""
     done: list[Kill] = []
-    with tempfile.TemporaryDirectory() as folder, ended_at_last(), lighthouse("--min-replicas=2") as address:
-        job = Job(variant, Path(folder), address)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        ended_at_last(),
+        lighthouse("--min-replicas=2") as address,
+    ):
+        job = Job(variant, Path(directory), address)
         try:
             job.await_training()
             for number in range(kills):
@@ -80,7 +84,7 @@ def judge(variant: Variant, kills: Sequence[Kill], journals: Journals, findings:
     for kill in kills:
         notices = notices_of(kill, kills, journals)
         times = [(notice["at"] - kill.at) * 1000 if notice else NEVER_MS for notice in notices]
-        findings.told_ms += times
+        findings.notified_ms += times
         findings.causes |= {notice["cause"] if notice else "never notified" for notice in notices}
         shown = ", ".join(f"{ms:.1f}" for ms in times)
         click.echo(f"{variant.name}: killed replica {kill.group}, notified after {shown} ms", err=True)
@@ -101,12 +105,14 @@ def measure(report: Report, variant: Variant, runs: int, kills: int) -> None:
     name = variant.name
     if findings.forks_ms:
         report.cases.append(Case.of(f"{name}: floor: a fork", variant.groups, findings.forks_ms))
-    if findings.told_ms:
+    if findings.notified_ms:
         note = ", ".join(sorted(findings.causes))
-        report.cases.append(Case.of(f"{name}: told", variant.groups, findings.told_ms, note))
+        report.cases.append(Case.of(f"{name}: told", variant.groups, findings.notified_ms, note))
         report.targets.append(
             Target.at_most(
-                f"the longest notification time in ms ({name} variant)", TOLD_MS, max(findings.told_ms)
+                f"the longest notification time in ms ({name} variant)",
+                NOTIFICATION_MS,
+                max(findings.notified_ms),
             )
         )
     report.targets.append(

@@ -36,7 +36,7 @@ os.write(pipe, b"%.9f %d\\n" % (at, os.getpid()))
 os.close(pipe)
 time.sleep(100_000)
 """
-NEIGHBOUR = """
+NEIGHBOR = """
 import time
 due = time.monotonic()
 while True:
@@ -44,27 +44,27 @@ while True:
     due += 0.01
     time.sleep(max(0, due - time.monotonic()))
 """
-OURS = KINDS[0].name
-PATIENCE_S = 60.0
+PROCGUARD = KINDS[0].name
+TIMEOUT_S = 60.0
 PAUSE_S = 1.1
 """supervisord treats an exit within one second of the start as a failure to start."""
 LOOP_S = 1.0
 """supervisord restarts a worker when its main loop wakes up, at this interval."""
-ROUNDS_OF_SLOW = 4
+SLOW_POLLER_EVERY = 4
 
 
 class Starts:
     """A FIFO to which each worker writes its start time and PID."""
 
-    def __init__(self, folder: Path) -> None:
-        self._fifo = folder / "starts"
+    def __init__(self, directory: Path) -> None:
+        self._fifo = directory / "starts"
         os.mkfifo(self._fifo)
         self._descriptor = os.open(self._fifo, os.O_RDWR)  # open both ends, so that reads never see EOF
-        self._program = folder / "worker.py"
+        self._program = directory / "worker.py"
         self._program.write_text(WORKER.format(path=str(self._fifo)))
         self.command = [sys.executable, "-I", "-S", str(self._program)]
 
-    def next(self, timeout_s: float = PATIENCE_S) -> tuple[float, int]:
+    def next(self, timeout_s: float = TIMEOUT_S) -> tuple[float, int]:
         """Return the monotonic start time and PID of the next worker. Raises ``TimeoutError``."""
         if not select.select([self._descriptor], [], [], timeout_s)[0]:
             raise TimeoutError(f"no worker has started within {timeout_s:g} s")
@@ -75,37 +75,37 @@ class Starts:
         os.close(self._descriptor)
 
 
-class Watched:
+class SupervisedWorker:
     """A supervisor whose worker ``w0`` is killed repeatedly. Waits raise ``TimeoutError``."""
 
-    def __init__(self, kind: Kind, folder: Path, others: Programs) -> None:
-        folder.mkdir()
-        self.starts = Starts(folder)
-        self.looks_each_s = kind.looks_each_s
-        self.supervisor = Supervisor(kind, folder / "files", {"w0": self.starts.command, **others})
+    def __init__(self, kind: Kind, directory: Path, others: Programs) -> None:
+        directory.mkdir()
+        self.starts = Starts(directory)
+        self.poll_interval_s = kind.poll_interval_s
+        self.supervisor = Supervisor(kind, directory / "files", {"w0": self.starts.command, **others})
         self.pid = self._next()[1]
         self.noticed_ms: list[float] = []
         self.replaced_ms: list[float] = []
 
-    def strike(self) -> None:
+    def kill_worker(self) -> None:
         """Kill the worker, and wait for its replacement."""
         killed_at = time.monotonic()
         os.kill(self.pid, signal.SIGKILL)
         started_at, self.pid = self._next()
         self.replaced_ms.append(1000 * (started_at - killed_at))
-        self.noticed_ms.append(1000 * (self.supervisor.told(PATIENCE_S) - killed_at))
+        self.noticed_ms.append(1000 * (self.supervisor.await_exit_line(TIMEOUT_S) - killed_at))
 
     def _next(self) -> tuple[float, int]:
         try:
             return self.starts.next()
         except TimeoutError as error:
-            said = "".join(self.supervisor.last_lines)
-            raise TimeoutError(f"{self.supervisor.name}: {error}; its log:\n{said}") from None
+            log = "".join(self.supervisor.last_lines)
+            raise TimeoutError(f"{self.supervisor.name}: {error}; its log:\n{log}") from None
 
     def copies(self, settle_s: float) -> int:
         """Kill and restart the supervisor, and return the number of copies of ``w0`` after ``settle_s``."""
         self.supervisor.kill()
-        self.supervisor.begin()
+        self.supervisor.start()
         pids = {self.pid}
         until = time.monotonic() + settle_s
         while (left_s := until - time.monotonic()) > 0:
@@ -117,47 +117,49 @@ class Watched:
 
 
 @contextmanager
-def watched(chosen: Sequence[Kind], *, neighbour: bool = False) -> Iterator[list[Watched]]:
+def supervised_workers(chosen: Sequence[Kind], *, neighbor: bool = False) -> Iterator[list[SupervisedWorker]]:
     """Run each supervisor with the worker ``w0``, and optionally a second worker that prints."""
     with tempfile.TemporaryDirectory() as name, ended_at_last():
         program = Path(name, "neighbour.py")
-        program.write_text(NEIGHBOUR)
-        others = {"neighbour": [sys.executable, "-I", "-S", str(program)]} if neighbour else {}
-        struck = [Watched(kind, Path(name, kind.name), others) for kind in chosen]
+        program.write_text(NEIGHBOR)
+        others = {"neighbour": [sys.executable, "-I", "-S", str(program)]} if neighbor else {}
+        workers = [SupervisedWorker(kind, Path(name, kind.name), others) for kind in chosen]
         try:
-            yield struck
+            yield workers
         finally:
-            for one in struck:
+            for one in workers:
                 one.starts.close()
 
 
 def kills(
-    report: Report, chosen: Sequence[Kind], rounds: int, random: Random, *, neighbour: bool = False
+    report: Report, chosen: Sequence[Kind], rounds: int, random: Random, *, neighbor: bool = False
 ) -> None:
     """Measure how quickly a killed worker is detected and replaced."""
-    with watched(chosen, neighbour=neighbour) as struck:
+    with supervised_workers(chosen, neighbor=neighbor) as workers:
         for number in range(rounds):
-            looked_s = LOOP_S if number % ROUNDS_OF_SLOW else max(kind.looks_each_s for kind in chosen)
-            time.sleep(PAUSE_S + random.uniform(0, max(LOOP_S, looked_s)))
+            interval_s = (
+                LOOP_S if number % SLOW_POLLER_EVERY else max(kind.poll_interval_s for kind in chosen)
+            )
+            time.sleep(PAUSE_S + random.uniform(0, max(LOOP_S, interval_s)))
             # Random order, because the first kill meets an idle machine.
-            for one in random.sample(struck, len(struck)):
-                if one.looks_each_s <= looked_s:
-                    one.strike()
-    situation = ", neighbour prints 100 lines/s" if neighbour else ""
+            for one in random.sample(workers, len(workers)):
+                if one.poll_interval_s <= interval_s:
+                    one.kill_worker()
+    situation = ", neighbour prints 100 lines/s" if neighbor else ""
     for what in ("noticed", "replaced"):
-        times = {one.supervisor.name: getattr(one, f"{what}_ms") for one in struck}
+        times = {one.supervisor.name: getattr(one, f"{what}_ms") for one in workers}
         for name, each_ms in times.items():
             report.cases.append(Case.of(f"{what}{situation}: {name}", 1, each_ms))
 
 
 def copies(report: Report, chosen: Sequence[Kind], settle_s: float) -> None:
     """Count the copies of a worker after its supervisor is killed and restarted."""
-    with watched(chosen) as struck:
-        counts = [one.copies(settle_s) for one in struck]
+    with supervised_workers(chosen) as workers:
+        counts = [one.copies(settle_s) for one in workers]
     for kind, count in zip(chosen, counts, strict=True):
         name = f"copies after its own SIGKILL: {kind.name}"
         report.cases.append(Case.of(name, 1, [count], unit="copies"))
-        if kind.name == OURS:
+        if kind.name == PROCGUARD:
             report.targets.append(
                 Target.at_most(
                     "the number of worker copies after the guard is killed and restarted", 1, count
@@ -192,7 +194,7 @@ def main(*, as_json: bool, rounds: int, count: int, window_s: float, settle_s: f
     report, chosen, random = new_report("vs_supervisors"), kinds(), Random(seed)
     try:
         kills(report, chosen, rounds, random)
-        kills(report, chosen, rounds, random, neighbour=True)
+        kills(report, chosen, rounds, random, neighbor=True)
         copies(report, chosen, settle_s)
     except TimeoutError as error:
         raise click.ClickException(str(error)) from None

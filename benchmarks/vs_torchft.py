@@ -1,6 +1,6 @@
 """Recovery time after one of four replicas fails: ProcGuard and torchft, with default and tuned timeouts.
 
-Each trial starts a new job (``struck_trainer.py``) and kills, stops, or hangs one replica. It yields one
+Each trial starts a new job (``vs_torchft_trainer.py``) and kills, stops, or hangs one replica. It yields one
 sample of each metric, which is defined identically for all libraries. A survivor that exits with an error
 is restarted, as a launcher would do, and counted.
 
@@ -27,7 +27,7 @@ import click
 from benchmarks import readme_job
 from benchmarks.loops.descendants import ended_at_last
 from benchmarks.loops.journal import Event, Reader, path_of
-from benchmarks.managers import OURS, TORCHFT, TORCHFT_ON_OURS, lighthouse_for
+from benchmarks.managers import PROCGUARD, TORCHFT, TORCHFT_ON_PROCGUARD, lighthouse_for
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
 from benchmarks.timeouts import DEFAULT, SETTINGS, SHORT_JOIN, TUNED
 from benchmarks.torchft_coordination import IS_INSTALLED
@@ -38,7 +38,7 @@ STEADY_STEPS = 5
 """The steps that all replicas commit together before the fault."""
 STEP_S = 0.05
 START_S = 90.0
-LOOK_EVERY_S = 0.02
+POLL_S = 0.02
 LOG_TAIL = 2000
 SIGNALS = {"hang": signal.SIGUSR1, "stop": signal.SIGSTOP, "kill": signal.SIGKILL}
 METRICS = ("first error", "new quorum", "recovered")
@@ -84,9 +84,9 @@ def outcome_of(survivors: Sequence[Sequence[Event]], fault_at: float) -> Outcome
     return Outcome(first_error, slowest(smaller), slowest(commits), restarts)
 
 
-def be_trainer(*arguments: Any) -> None:
+def run_trainer(*arguments: Any) -> None:
     """Run a trainer in a child process. The import is local so that the parent need not load torch."""
-    from benchmarks.struck_trainer import train
+    from benchmarks.vs_torchft_trainer import train
 
     train(*arguments)
 
@@ -94,17 +94,17 @@ def be_trainer(*arguments: Any) -> None:
 class Job:
     """The replicas of one scenario, each forked from a server that has already imported torch."""
 
-    def __init__(self, scenario: Scenario, address: str, folder: Path) -> None:
-        self._scenario, self._address, self._folder = scenario, address, folder
-        self._readers = [Reader(path_of(folder, group, 0)) for group in range(REPLICAS)]
+    def __init__(self, scenario: Scenario, address: str, directory: Path) -> None:
+        self._scenario, self._address, self._directory = scenario, address, directory
+        self._readers = [Reader(path_of(directory, group, 0)) for group in range(REPLICAS)]
         self._processes = [self._start(group) for group in range(REPLICAS)]
 
     def _start(self, group: int) -> BaseProcess:
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(["benchmarks.struck_trainer"])
+        context.set_forkserver_preload(["benchmarks.vs_torchft_trainer"])
         _, kind, settings = self._scenario
         process = context.Process(
-            target=be_trainer, args=(kind, group, self._address, settings, self._folder)
+            target=run_trainer, args=(kind, group, self._address, settings, self._directory)
         )
         process.start()
         return process
@@ -118,9 +118,9 @@ class Job:
         deadline = time.monotonic() + START_S
         while min(self._steps_of_all(group) for group in range(REPLICAS)) < STEADY_STEPS:
             if time.monotonic() > deadline:
-                logs = [log.read_text()[-LOG_TAIL:] for log in self._folder.glob("*.log")]
+                logs = [log.read_text()[-LOG_TAIL:] for log in self._directory.glob("*.log")]
                 raise RuntimeError("\n".join(["the replicas do not train together", *logs]))
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_S)
 
     def _steps_of_all(self, group: int) -> int:
         steps = [event for event in self._readers[group].read() if event["event"] == "step"]
@@ -136,7 +136,7 @@ class Job:
             wedged = [event for event in self._readers[victim].read() if event["event"] == "wedged"]
             if wedged:
                 return float(wedged[0]["at"])
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_S)
         return at
 
     def poll(self, victim: int, fault_at: float) -> Outcome:
@@ -144,7 +144,7 @@ class Job:
         survivors = [group for group in range(REPLICAS) if group != victim]
         for group in survivors:
             if not self._processes[group].is_alive():
-                error = (self._folder / f"{group}.log").read_text().splitlines()[-1:]
+                error = (self._directory / f"{group}.log").read_text().splitlines()[-1:]
                 click.echo(f"{', '.join(self._scenario)}: replica {group} exited: {error}", err=True)
                 self._processes[group] = self._start(group)
         return outcome_of([self._readers[group].read() for group in survivors], fault_at)
@@ -159,10 +159,10 @@ def trial(scenario: Scenario, seed: int, limit_s: float, outcomes: list[Outcome]
     """Run one job with one fault. The seed selects the victim and the delay before the fault."""
     victim = seed % REPLICAS
     with (
-        tempfile.TemporaryDirectory() as folder,
+        tempfile.TemporaryDirectory() as directory,
         lighthouse_for(scenario.kind, settings=scenario.settings) as address,
     ):
-        job = Job(scenario, address, Path(folder))
+        job = Job(scenario, address, Path(directory))
         try:
             job.await_steps()
             time.sleep(Random(seed).uniform(0, STEP_S))
@@ -217,9 +217,11 @@ def main(
     if not IS_INSTALLED:
         raise click.ClickException("torchft is not installed: pip install 'procguard[torchft]'")
     report = new_report("vs_torchft")
-    scenarios = [Scenario(*key) for key in product(faults, (OURS, TORCHFT), settings) if README not in key]
+    scenarios = [
+        Scenario(*key) for key in product(faults, (PROCGUARD, TORCHFT), settings) if README not in key
+    ]
     if DEFAULT in settings:
-        scenarios += [Scenario(fault, TORCHFT_ON_OURS, DEFAULT) for fault in faults if fault != "hang"]
+        scenarios += [Scenario(fault, TORCHFT_ON_PROCGUARD, DEFAULT) for fault in faults if fault != "hang"]
         scenarios += [Scenario("hang", TORCHFT, SHORT_JOIN)] if "hang" in faults else []
     results: dict[Scenario, list[Outcome]] = {scenario: [] for scenario in scenarios}
     quick = [(one, seed) for seed in range(trials) for one in results if not one.waits_long]

@@ -30,7 +30,7 @@ import psutil
 
 from benchmarks.ingest import cpu_percent
 from benchmarks.report import Case, Report, Target, new_report, quantile
-from benchmarks.restart import FirstLines
+from benchmarks.restart import Timestamps
 from procguard.launcher.guard_link import GuardLink, parse_url
 from procguard.process.exits import WorkerState
 from procguard.process.health.events import HealthStatus
@@ -54,8 +54,8 @@ IDLE_WORKER = (
     "max_restarts: 1000000, restart_delay: 0.05, restart_delay_max: 0.05}"
 )
 IDLE_COUNT = 20
-VISITORS_COUNT = 4
-VISITOR = """
+CLIENTS_COUNT = 4
+POLLING_CLIENT = """
 import http.client, sys
 connection = http.client.HTTPConnection(sys.argv[1])
 while True:
@@ -79,11 +79,11 @@ WARM_UP_S = 3.0
 WINDOWS = 5
 DEADLINE_S = 30.0
 
-SIGNALLED_TARGET_MS = 20
+SIGNAL_TARGET_MS = 20
 CPU_TARGET_PERCENT = 20
 
 
-class Manager(NamedTuple):
+class Guard(NamedTuple):
     """A guard that serves HTTP."""
 
     url: str
@@ -91,28 +91,28 @@ class Manager(NamedTuple):
 
 
 @contextmanager
-def manager(folder: Path, workers: int = 0) -> Iterator[Manager]:
+def running_guard(directory: Path, workers: int = 0) -> Iterator[Guard]:
     """Run a guard with ``workers`` idle local workers."""
-    config = folder / "manager.yaml"
+    config = directory / "manager.yaml"
     config.write_text(CONFIG.replace("WORKERS", ", ".join(IDLE_WORKER % n for n in range(workers))))
     command = [sys.executable, "-m", "procguard.main", "--config", str(config)]
-    with subprocess.Popen(command, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(command, cwd=directory, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
         try:
             found = next(filter(None, (re.search(r"Web: (\S+)", line) for line in process.stderr)))
             threading.Thread(target=process.stderr.read, daemon=True).start()
-            yield Manager(found[1], psutil.Process(process.pid))
+            yield Guard(found[1], psutil.Process(process.pid))
         finally:
             process.send_signal(signal.SIGTERM)
 
 
-class Visitor:
+class HttpClient:
     """An HTTP client with a persistent connection, like a script or the dashboard."""
 
     def __init__(self, url: str) -> None:
         self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=DEADLINE_S)
 
-    def ask(self, method: str, path: str, **body: str) -> str:
+    def request(self, method: str, path: str, **body: str) -> str:
         self._connection.request(method, path, json.dumps(body) if body else None)
         answer = self._connection.getresponse()
         text = answer.read().decode()
@@ -124,13 +124,13 @@ class Visitor:
 
 
 @contextmanager
-def launched(url: str, folder: Path, lines: FirstLines) -> Iterator[None]:
+def remote_agent(url: str, directory: Path, lines: Timestamps) -> Iterator[None]:
     """Run a real remote agent, whose worker ``w0`` writes to the FIFO."""
-    (folder / "worker.py").write_text(WORKER)
-    worker = f"{sys.executable} -I -S {folder / 'worker.py'}"
+    (directory / "worker.py").write_text(WORKER)
+    worker = f"{sys.executable} -I -S {directory / 'worker.py'}"
     command = [sys.executable, "-m", "procguard.worker_launcher", "--manager-url", url, "--command", worker]
     more = ["--worker-id", "w0", "--env", f"SIGNALLED={lines.path}", "--no-zombie-detection"]
-    with subprocess.Popen([*command, *more], cwd=folder, stderr=subprocess.DEVNULL) as process:
+    with subprocess.Popen([*command, *more], cwd=directory, stderr=subprocess.DEVNULL) as process:
         try:
             lines.next()
             yield
@@ -144,26 +144,26 @@ def commands(report: Report, rounds: int) -> None:
     signals: list[float] = []
     stops: list[float] = []
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        url = stack.enter_context(manager(folder)).url
-        lines = stack.enter_context(closing(FirstLines(folder)))
-        stack.enter_context(launched(url, folder, lines))
-        visitor = stack.enter_context(closing(Visitor(url)))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        url = stack.enter_context(running_guard(directory)).url
+        lines = stack.enter_context(closing(Timestamps(directory)))
+        stack.enter_context(remote_agent(url, directory, lines))
+        client = stack.enter_context(closing(HttpClient(url)))
 
-        def signalled_ms(**command: str) -> float:
+        def signal_latency_ms(**command: str) -> float:
             time.sleep(SETTLE_S)
             begun = time.monotonic()
-            visitor.ask("POST", "/api/workers/w0/command", **command)
+            client.request("POST", "/api/workers/w0/command", **command)
             return (lines.next() - begun) * 1000
 
         for _ in range(rounds):
             time.sleep(SETTLE_S)
             begun = time.monotonic()
-            visitor.ask("GET", "/healthz")
+            client.request("GET", "/healthz")
             floor.append((time.monotonic() - begun) * 1000)
-            signals.append(signalled_ms(command="kill", signal="USR1"))
-            stops.append(signalled_ms(command="stop"))
-            signalled_ms(command="start")
+            signals.append(signal_latency_ms(command="kill", signal="USR1"))
+            stops.append(signal_latency_ms(command="stop"))
+            signal_latency_ms(command="start")
     report.cases.append(Case.of("floor: a request", 1, floor))
     for name, times in (("kill", signals), ("stop", stops)):
         report.cases.append(Case.of(f"{name} to signalled", 1, times))
@@ -171,24 +171,24 @@ def commands(report: Report, rounds: int) -> None:
         report.targets.append(
             Target.at_most(
                 f"the median time in ms for a {name} command to reach a remote worker",
-                SIGNALLED_TARGET_MS,
+                SIGNAL_TARGET_MS,
                 p50,
             )
         )
 
 
-class PlayedLauncher:
+class SimulatedAgent:
     """Sends the HTTP requests of a remote agent whose worker is idle."""
 
     def __init__(self, url: str, number: int) -> None:
         self._worker_id = f"w{number}"
         self._launcher_id = f"{number:032x}"
-        self._waiting, self._news, self._logs = (GuardLink(parse_url(url), None) for _ in range(3))
+        self._waiting, self._reports, self._logs = (GuardLink(parse_url(url), None) for _ in range(3))
         self._worker = WorkerReport(
             state=WorkerState.RUNNING, health=HealthStatus.HEALTHY, pid=1000 + number, started_at=time.time()
         )
 
-    def live(self, pause_s: float, is_over: threading.Event) -> None:
+    def run(self, pause_s: float, is_over: threading.Event) -> None:
         """Register, wait ``pause_s``, and then send long-polling heartbeats until ``is_over`` is set."""
         registration = Registration(
             worker_id=self._worker_id,
@@ -201,17 +201,17 @@ class PlayedLauncher:
         body = registration.model_dump_json().encode()
         path = "/api/workers/register"
         registered = self._waiting.post(path, body, Registered, timeout_s=DEADLINE_S)
-        self._beat(self._news, registered, 0.0)
+        self._send_heartbeat(self._reports, registered, 0.0)
         log = f"/api/workers/{self._worker_id}/logs/stdout?offset=0&launcher_id={self._launcher_id}"
         raw = "application/octet-stream"
         self._logs.post(log, b"begun\n", LogEnd, timeout_s=DEADLINE_S, content_type=raw)
         is_over.wait(pause_s)
         while not is_over.is_set():
-            self._beat(self._waiting, registered, registered.heartbeat_interval_s)
-        for link in (self._waiting, self._news, self._logs):
+            self._send_heartbeat(self._waiting, registered, registered.heartbeat_interval_s)
+        for link in (self._waiting, self._reports, self._logs):
             link.close()
 
-    def _beat(self, link: GuardLink, registered: Registered, wait_s: float) -> None:
+    def _send_heartbeat(self, link: GuardLink, registered: Registered, wait_s: float) -> None:
         heartbeat = Heartbeat(
             launcher_id=self._launcher_id, epoch=registered.epoch, worker=self._worker, wait_s=wait_s
         )
@@ -221,12 +221,12 @@ class PlayedLauncher:
 
 
 @contextmanager
-def played(url: str, count: int) -> Iterator[None]:
+def simulated_agents(url: str, count: int) -> Iterator[None]:
     """Simulate ``count`` remote agents, with evenly staggered heartbeats."""
     is_over = threading.Event()
     threads = [
         threading.Thread(
-            target=PlayedLauncher(url, number).live, args=(WARM_UP_S * number / count, is_over), daemon=True
+            target=SimulatedAgent(url, number).run, args=(WARM_UP_S * number / count, is_over), daemon=True
         )
         for number in range(count)
     ]
@@ -241,17 +241,17 @@ def played(url: str, count: int) -> Iterator[None]:
 
 
 @contextmanager
-def open_page(url: str) -> Iterator[None]:
+def open_dashboard(url: str) -> Iterator[None]:
     """Read the event stream, as an open dashboard does."""
     connection = http.client.HTTPConnection(urlsplit(url).netloc)
     connection.request("GET", "/api/events?status=1")
     answer = connection.getresponse()
 
-    def hear() -> None:
+    def read_stream() -> None:
         while answer.readline():
             pass
 
-    thread = threading.Thread(target=hear)
+    thread = threading.Thread(target=read_stream)
     thread.start()
     try:
         yield
@@ -260,23 +260,23 @@ def open_page(url: str) -> Iterator[None]:
         thread.join()
 
 
-def crowd(report: Report, count: int, window_s: float) -> None:
+def agent_load(report: Report, count: int, window_s: float) -> None:
     """Measure the guard's CPU and memory use with ``count`` remote agents."""
     with (
-        tempfile.TemporaryDirectory() as folder,
-        manager(Path(folder)) as (url, process),
-        played(url, count),
+        tempfile.TemporaryDirectory() as directory,
+        running_guard(Path(directory)) as (url, process),
+        simulated_agents(url, count),
     ):
         time.sleep(2 * WARM_UP_S)
         idle = list(cpu_percent(process, WINDOWS, window_s))
         rss_mib = process.memory_info().rss / 2**20
-        with open_page(url):
-            looked_at = list(cpu_percent(process, WINDOWS, window_s))
-        with closing(Visitor(url)) as visitor:
-            known = json.loads(visitor.ask("GET", "/api/remote-workers"))["workers"]
+        with open_dashboard(url):
+            with_dashboard = list(cpu_percent(process, WINDOWS, window_s))
+        with closing(HttpClient(url)) as client:
+            known = json.loads(client.request("GET", "/api/remote-workers"))["workers"]
         assert sum(one["connected"] for one in known) == count, "some remote agents have disconnected"
     report.cases.append(Case.of("launchers", count, idle, unit="% of a core"))
-    report.cases.append(Case.of("launchers, one open page", count, looked_at, unit="% of a core"))
+    report.cases.append(Case.of("launchers, one open page", count, with_dashboard, unit="% of a core"))
     report.cases.append(Case.of("launchers", count, [rss_mib], unit="MiB RSS"))
     p50 = quantile(idle, 0.5)
     report.targets.append(
@@ -287,9 +287,9 @@ def crowd(report: Report, count: int, window_s: float) -> None:
 
 
 @contextmanager
-def visitors(url: str, count: int) -> Iterator[None]:
+def polling_clients(url: str, count: int) -> Iterator[None]:
     """Run ``count`` clients that continuously request the list of workers."""
-    command = [sys.executable, "-c", VISITOR, urlsplit(url).netloc]
+    command = [sys.executable, "-c", POLLING_CLIENT, urlsplit(url).netloc]
     processes = [subprocess.Popen(command, stderr=subprocess.DEVNULL) for _ in range(count)]
     try:
         yield
@@ -299,32 +299,32 @@ def visitors(url: str, count: int) -> Iterator[None]:
             process.wait()
 
 
-def noticed_ms(visitor: Visitor, name: str) -> float:
+def detection_ms(client: HttpClient, name: str) -> float:
     """Kill a local worker, and return the milliseconds until the guard detected its exit."""
 
-    def look(key: str) -> Any:
+    def worker_field(key: str) -> Any:
         time.sleep(SETTLE_S)
-        return json.loads(visitor.ask("GET", f"/api/workers/{name}"))[key]
+        return json.loads(client.request("GET", f"/api/workers/{name}"))[key]
 
-    while (pid := look("pid")) is None:
+    while (pid := worker_field("pid")) is None:
         pass
     killed_at = time.time()
     os.kill(pid, signal.SIGKILL)
-    while (end := look("last_exit")) is None or end["at"] < killed_at:
+    while (end := worker_field("last_exit")) is None or end["at"] < killed_at:
         pass
     return float(end["at"] - killed_at) * 1000
 
 
-def deaths(report: Report, rounds: int) -> None:
+def exit_detection(report: Report, rounds: int) -> None:
     """Measure exit detection with and without polling clients."""
     with (
-        tempfile.TemporaryDirectory() as folder,
-        manager(Path(folder), IDLE_COUNT) as (url, _),
-        closing(Visitor(url)) as visitor,
+        tempfile.TemporaryDirectory() as directory,
+        running_guard(Path(directory), IDLE_COUNT) as (url, _),
+        closing(HttpClient(url)) as client,
     ):
-        for count in (0, VISITORS_COUNT):
-            with visitors(url, count):
-                times = [noticed_ms(visitor, f"local{n % IDLE_COUNT}") for n in range(rounds)]
+        for count in (0, CLIENTS_COUNT):
+            with polling_clients(url, count):
+                times = [detection_ms(client, f"local{n % IDLE_COUNT}") for n in range(rounds)]
             report.cases.append(Case.of(f"death noticed, {count} visitors", IDLE_COUNT, times))
 
 
@@ -340,8 +340,8 @@ def main(*, as_json: bool, rounds: int, kills: int, launchers: int, window: floa
     """Measure remote command latency, and the cost of remote agents and HTTP clients."""
     report = new_report("web")
     commands(report, rounds)
-    deaths(report, kills)
-    crowd(report, launchers, window)
+    exit_detection(report, kills)
+    agent_load(report, launchers, window)
     report.show(as_json)
 
 

@@ -157,7 +157,7 @@ def check_result(run: Run) -> Iterator[str]:
 
 
 def check_exits(run: Run) -> Iterator[str]:
-    """``procguard-run`` exits with 0 after training has finished, with 143 after a stop, and never earlier."""
+    """``procguard-run`` exits with 0 after training, with 143 after a stop, and never earlier."""
     last = (event.time for event in run.closing_events("commit") if event.step == run.record.last_step)
     trained_at = min(last, default=math.inf)
     for each in run.record.exits:

@@ -29,7 +29,7 @@ def make_plan(
     """Return the seed's plan, with the given layout or faults instead of its own. Raises ``ValueError``."""
     block, index = divmod(seed - 1, BLOCK)
     if names is None:
-        layout, faults = _deal(block, layout)[index]
+        layout, faults = _distribute(block, layout)[index]
     else:
         if unknown := [name for name in names if name not in FAULTS]:
             raise ValueError(f"Unknown faults: {', '.join(unknown)}. Use --list to see all faults.")
@@ -67,25 +67,25 @@ def conflict(layout: Layout, faults: Sequence[Fault]) -> str | None:
 
 
 @cache
-def _deal(block: int, only: Layout | None) -> list[tuple[Layout, list[Fault]]]:
+def _distribute(block: int, only: Layout | None) -> list[tuple[Layout, list[Fault]]]:
     generator = random.Random(block)
-    hands: list[tuple[Layout, list[Fault]]] = [(only or LAYOUTS[i % len(LAYOUTS)], []) for i in range(BLOCK)]
-    dealt = [each for each in FAULTS.values() if Feature.BUILT_IN not in each.needs]
+    seeds: list[tuple[Layout, list[Fault]]] = [(only or LAYOUTS[i % len(LAYOUTS)], []) for i in range(BLOCK)]
+    eligible = [each for each in FAULTS.values() if Feature.BUILT_IN not in each.needs]
     # Assign each fault to one seed, the most restricted first. Then fill up the seeds with cheap faults.
-    for fault in sorted(dealt, key=lambda each: (sum(map(each.fits, LAYOUTS)), -each.restarts)):
-        if choices := [hand for hand in hands if _accepts(*hand, fault)]:
+    for fault in sorted(eligible, key=lambda each: (sum(map(each.fits, LAYOUTS)), -each.restarts)):
+        if choices := [entry for entry in seeds if _accepts(*entry, fault)]:
             generator.shuffle(choices)
-            min(choices, key=lambda hand: _cost(hand[0], [*hand[1], fault]))[1].append(fault)
+            min(choices, key=lambda entry: _cost(entry[0], [*entry[1], fault]))[1].append(fault)
     uses: Counter[str] = Counter()
-    for layout, faults in hands:
+    for layout, faults in seeds:
         while len(faults) < FAULTS_PER_SEED:
-            cheap = [each for each in dealt if each.restarts <= 1 and _accepts(layout, faults, each)]
+            cheap = [each for each in eligible if each.restarts <= 1 and _accepts(layout, faults, each)]
             weights = [_weight(layout, each) / (1 + uses[each.name]) for each in cheap]
             faults.extend(generator.choices(cheap, weights))
             uses[faults[-1].name] += 1
         generator.shuffle(faults)
         faults.sort(key=lambda fault: fault.position)
-    return hands
+    return seeds
 
 
 def _accepts(layout: Layout, faults: list[Fault], fault: Fault) -> bool:

@@ -49,7 +49,7 @@ class Worker:
             offset += parameter.numel()
         return pieces
 
-    def obey(self, point: Point, step: int = 0) -> Action | None:
+    def inject_ordered_fault(self, point: Point, step: int = 0) -> Action | None:
         """Carry out any fault order for ``point`` and return its action. The script handles some actions."""
         path = self.directory.order(self.replica, self.rank, point)
         order = read(path, Order)

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 
-def close(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make ``Path.stat`` raise ``PermissionError`` for everything inside ``folder``."""
+def close(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make ``Path.stat`` raise ``PermissionError`` for everything inside ``directory``."""
     stat = Path.stat
 
-    def refused(path: Path, **how: Any) -> os.stat_result:
-        if folder in path.parents:
+    def denied_stat(path: Path, **options: Any) -> os.stat_result:
+        if directory in path.parents:
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
-        return stat(path, **how)
+        return stat(path, **options)
 
-    monkeypatch.setattr(Path, "stat", refused)
+    monkeypatch.setattr(Path, "stat", denied_stat)

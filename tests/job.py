@@ -3,8 +3,8 @@
 Every wait has the same deadline, long enough for a loaded machine, and a timeout includes the recent output
 in its message. Trainer events wake the waiting test. Kernel and lighthouse state is polled.
 
-Tests inject faults with ``strike`` and ``end``. ``check`` asserts that no other trainer was reported as
-failed.
+Tests inject faults with ``strike`` and ``fail_with``. ``check`` asserts that no other trainer was
+reported as failed.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ import psutil
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot, SnapshotRequest
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, free_ports
 
-MARK = "PROCGUARD_TEST_JOB"
+JOB_TAG = "PROCGUARD_TEST_JOB"
 """An environment variable that tags every trainer and its descendants."""
 TICK_S = 0.02
-STEPS_PROVING_LIFE = 2
+STEPS_TO_CONFIRM = 2
 TAIL_COUNT = 8
 
 Event = dict[str, Any]
@@ -45,7 +45,7 @@ class Trainer:
         self.replica_id = replica_id
         self.rank = int(environ.get("RANK", "0"))
         self.events: list[Event] = []
-        self.struck: list[str] = []
+        self.faulted_incarnations: list[str] = []
         """The incarnations that the test terminated on purpose."""
         self.job_id = environ.get("PROCGUARD_JOB_ID", "default")
         self.is_threaded = environ.get("PROCGUARD_PROACTIVE_RECOVERY") == "0"
@@ -68,9 +68,9 @@ class Trainer:
     def _read(self) -> None:
         assert self.process.stdout is not None
         for line in self.process.stdout:
-            with self._job.news:
+            with self._job.changed:
                 self.events.append(json.loads(line))
-                self._job.news.notify_all()
+                self._job.changed.notify_all()
 
     @property
     def lives(self) -> bool:
@@ -81,9 +81,9 @@ class Trainer:
         """The trainer's stderr so far."""
         return self._log.read_text(errors="replace")
 
-    def said(self, event: str, **facts: Any) -> list[Event]:
-        """Return the events of this kind whose fields match ``facts``."""
-        return [e for e in list(self.events) if e["event"] == event and facts.items() <= e.items()]
+    def said(self, event: str, **fields: Any) -> list[Event]:
+        """Return the events of this kind whose fields match ``fields``."""
+        return [e for e in list(self.events) if e["event"] == event and fields.items() <= e.items()]
 
     @property
     def last(self) -> Event:
@@ -97,31 +97,31 @@ class Trainer:
     @property
     def is_watched(self) -> bool:
         """Whether a listener process sends the heartbeats, or the trainer is configured to have none."""
-        return self.is_threaded or not self.last["thread_beats"]
+        return self.is_threaded or not self.last["has_heartbeat_thread"]
 
-    def do(self, words: str) -> None:
-        """Run the Python code ``words`` in the trainer's main thread, in the middle of its next step."""
+    def do(self, code: str) -> None:
+        """Run the Python code ``code`` in the trainer's main thread, in the middle of its next step."""
         assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps(words) + "\n")
+        self.process.stdin.write(json.dumps(code) + "\n")
         self.process.stdin.flush()
 
-    def hang(self, words: str = "hang()") -> None:
+    def hang(self, code: str = "hang()") -> None:
         """Make the trainer hang mid-step, blocking its peers in their collective. Return once it hangs."""
         before = len(self.said("hanging"))
-        self.do(words)
+        self.do(code)
         self._job.until(lambda: len(self.said("hanging")) > before, f"{self.replica_id} hangs")
 
     def strike(self, number: signal.Signals) -> None:
         """Send a signal that ends the current incarnation."""
-        self.struck.append(self.incarnation)
+        self.faulted_incarnations.append(self.incarnation)
         self.process.send_signal(number)
         if number == signal.SIGKILL:
             self.exit_code()  # wait, so that ``lives`` is false afterward
 
-    def end(self, words: str) -> None:
+    def fail_with(self, code: str) -> None:
         """Run Python code in the trainer that ends the current incarnation."""
-        self.struck.append(self.incarnation)
-        self.do(words)
+        self.faulted_incarnations.append(self.incarnation)
+        self.do(code)
 
     def exit_code(self) -> int:
         return self.process.wait(DEADLINE_S)
@@ -150,13 +150,13 @@ class Job:
     Use it as a context manager. Exiting fails the test if any of the job's processes remains.
     """
 
-    def __init__(self, folder: Path, *flags: str) -> None:
-        self.folder = folder
-        self.news = threading.Condition()
+    def __init__(self, directory: Path, *flags: str) -> None:
+        self.directory = directory
+        self.changed = threading.Condition()
         self.trainers: list[Trainer] = []
         self.port = free_ports()
         self.address = f"127.0.0.1:{self.port}"
-        self.places: dict[str, Sequence[str]] = {}
+        self.command_prefixes: dict[str, Sequence[str]] = {}
         """Command prefixes, by replica ID, for replicas that run elsewhere."""
         self._flags = flags
         self._state_dirs = 0
@@ -167,37 +167,41 @@ class Job:
     def start_lighthouse(self, *, empty: bool = False) -> None:
         """Start the lighthouse on the job's port, with the previous state directory or an empty one."""
         self._state_dirs += empty
-        state_dir = self.folder / f"state-{self._state_dirs}"
+        state_dir = self.directory / f"state-{self._state_dirs}"
         self.lighthouse = Lighthouse(f"--port={self.port}", f"--state-dir={state_dir}", *self._flags)
         self.lighthouse.listening()
-        self.is_lit = True
+        self.has_lighthouse = True
 
     def kill_lighthouse(self) -> None:
-        self.is_lit = False
+        self.has_lighthouse = False
         self.lighthouse.kill(signal.SIGKILL)
         self.lighthouse.__exit__()
 
     def start(self, replica_id: str, **environ: str) -> Trainer:
-        log = self.folder / f"trainer-{len(self.trainers)}.log"
-        marked = {"PROCGUARD_LIGHTHOUSE": self.address, MARK: str(self.folder), **environ}
-        trainer = Trainer(self, replica_id, log, marked, self.places.get(replica_id, ()))
+        log = self.directory / f"trainer-{len(self.trainers)}.log"
+        marked = {"PROCGUARD_LIGHTHOUSE": self.address, JOB_TAG: str(self.directory), **environ}
+        trainer = Trainer(self, replica_id, log, marked, self.command_prefixes.get(replica_id, ()))
         self.trainers.append(trainer)
         return trainer
 
     def fill(self, *replica_ids: str, **environ: str) -> list[Trainer]:
         """Start any missing replicas, and wait until all train together and are monitored."""
         job_id = environ.get("PROCGUARD_JOB_ID", "default")
-        living = {t.replica_id: t for t in self.trainers if t.lives and t.job_id == job_id}
-        trainers = [living.get(replica_id) or self.start(replica_id, **environ) for replica_id in replica_ids]
+        running = {t.replica_id: t for t in self.trainers if t.lives and t.job_id == job_id}
+        trainers = [
+            running.get(replica_id) or self.start(replica_id, **environ) for replica_id in replica_ids
+        ]
         self.trains(*trainers)
-        self.until(lambda: all(trainer.is_watched for trainer in trainers), "listeners watch all of them")
+        self.until(lambda: all(trainer.is_watched for trainer in trainers), "all trainers have a listener")
         return trainers
 
-    def dismiss_all_but(self, *replica_ids: str) -> None:
+    def kill_all_except(self, *replica_ids: str) -> None:
         """Kill the trainers of all other replicas."""
         for trainer in self.trainers:
             if trainer.lives and trainer.replica_id not in replica_ids:
-                trainer.struck += {str(event["incarnation"]) for event in trainer.said("step")[-1:]}
+                trainer.faulted_incarnations += {
+                    str(event["incarnation"]) for event in trainer.said("step")[-1:]
+                }
                 trainer.process.kill()
                 trainer.exit_code()
 
@@ -206,10 +210,10 @@ class Job:
     def until(self, condition: Callable[[], object], what: str) -> None:
         """Wait until ``condition()`` is true."""
         deadline = time.monotonic() + DEADLINE_S
-        with self.news:
+        with self.changed:
             while not condition():
-                assert time.monotonic() < deadline, f"waited in vain until {what}\n{self.tail()}"
-                self.news.wait(TICK_S)
+                assert time.monotonic() < deadline, f"timed out waiting until {what}\n{self.tail()}"
+                self.changed.wait(TICK_S)
 
     def trains(self, *trainers: Trainer) -> None:
         """Wait until these trainers commit several new steps together, in a quorum of only them."""
@@ -223,9 +227,9 @@ class Job:
             return set.intersection(*map(good_steps, trainers))
 
         names = ", ".join(trainer.replica_id for trainer in trainers)
-        self.until(lambda: len(common()) >= STEPS_PROVING_LIFE, f"{names} train together")
+        self.until(lambda: len(common()) >= STEPS_TO_CONFIRM, f"{names} train together")
 
-    def knows(self, *trainers: Trainer) -> None:
+    def await_registered(self, *trainers: Trainer) -> None:
         """Wait until the lighthouse lists each trainer as alive, with the incarnation of its last step.
 
         After a lighthouse restart, trainers may continue for a while before they register again.
@@ -236,16 +240,16 @@ class Job:
             members = self.members().items()
             return {(name, str(m.incarnation)) for name, m in members if m.state is MemberState.ALIVE}
 
-        self.until(lambda: wanted <= known(), "the lighthouse knows all of them")
+        self.until(lambda: wanted <= known(), "the lighthouse lists all trainers as alive")
 
-    def told(self, victim: Trainer, by: Sequence[Trainer]) -> set[str]:
+    def await_notifications(self, victim: Trainer, by: Sequence[Trainer]) -> set[str]:
         """Wait until all trainers in ``by`` are notified about the victim, and return the reported causes."""
-        (*_, incarnation) = victim.struck
+        (*_, incarnation) = victim.faulted_incarnations
 
         def notices(trainer: Trainer) -> list[Event]:
-            return trainer.said("told", replica_id=victim.replica_id, incarnation=incarnation)
+            return trainer.said("notified", replica_id=victim.replica_id, incarnation=incarnation)
 
-        self.until(lambda: all(map(notices, by)), f"all were told of {victim.replica_id}")
+        self.until(lambda: all(map(notices, by)), f"all are notified about {victim.replica_id}")
         return {event["cause"] for trainer in by for event in notices(trainer)}
 
     def snapshot(self, job_id: str = "default") -> Snapshot:
@@ -261,12 +265,12 @@ class Job:
     def is_watched(self, trainer: Trainer) -> bool:
         """Return whether a child process, and not the trainer, is connected to the notification port."""
 
-        def hears(process: psutil.Process) -> bool:
+        def is_subscribed(process: psutil.Process) -> bool:
             connections = process.net_connections("tcp")
             return any(end.raddr and end.raddr.port == self.port + 1 for end in connections)
 
         process = psutil.Process(trainer.pid)
-        return not hears(process) and any(map(hears, process.children()))
+        return not is_subscribed(process) and any(map(is_subscribed, process.children()))
 
     # --- Invariants ---
 
@@ -274,21 +278,27 @@ class Job:
         """Assert no false or duplicate notifications, equal weights, and no stray or zombie processes."""
         self._check_notices()
         self._check_weights()
-        living = [trainer for trainer in self.trainers if trainer.lives]
-        wanted = {trainer.pid for trainer in living}
+        running = [trainer for trainer in self.trainers if trainer.lives]
+        wanted = {trainer.pid for trainer in running}
 
         def listeners() -> set[int]:
-            return {pid for trainer in living for pid in trainer.last["listeners"]}
+            return {pid for trainer in running for pid in trainer.last["listeners"]}
 
-        self.until(lambda: self.processes() == wanted | listeners(), "there is no process too many")
+        self.until(lambda: self.processes() == wanted | listeners(), "no stray process is left")
         self.until(lambda: not any(map(zombies_of, wanted)), "no trainer has a zombie")
 
     def _check_notices(self) -> None:
-        over = {(trainer.replica_id, life) for trainer in self.trainers for life in trainer.struck}
+        faulted = {
+            (trainer.replica_id, incarnation)
+            for trainer in self.trainers
+            for incarnation in trainer.faulted_incarnations
+        }
         for trainer in self.trainers:
-            told = [(event["replica_id"], event["incarnation"]) for event in trainer.said("told")]
-            assert len(told) == len(set(told)), f"{trainer.replica_id} was told twice: {told}"
-            assert set(told) <= over, f"{trainer.replica_id} was told of the living: {set(told) - over}"
+            notified = [(event["replica_id"], event["incarnation"]) for event in trainer.said("notified")]
+            assert len(notified) == len(set(notified)), f"{trainer.replica_id} was notified twice: {notified}"
+            assert set(notified) <= faulted, (
+                f"{trainer.replica_id} got false notifications: {set(notified) - faulted}"
+            )
 
     def _check_weights(self) -> None:
         weights = defaultdict(set)
@@ -300,23 +310,23 @@ class Job:
 
     def processes(self) -> set[int]:
         """Return the PIDs of the running trainers and their descendants."""
-        return {process.pid for process in psutil.process_iter() if self._is_ours(process)}
+        return {process.pid for process in psutil.process_iter() if self._belongs_to_job(process)}
 
-    def _is_ours(self, process: psutil.Process) -> bool:
+    def _belongs_to_job(self, process: psutil.Process) -> bool:
         try:
-            return process.environ().get(MARK) == str(self.folder)
+            return process.environ().get(JOB_TAG) == str(self.directory)
         except psutil.Error:  # exited, a zombie, or owned by another user
             return False
 
     def tail(self) -> str:
         """Return the recent output and the member states, for an assertion message."""
-        said = [line for line in iter(lambda: _next(self.lighthouse), None) if line]
+        log_lines = [line for line in iter(lambda: _next(self.lighthouse), None) if line]
         known = [
             f"{m.replica_id}: {m.state.name} {m.incarnation} step {m.step} in "
-            f"{'/'.join([rank.phase.name for rank in m.ranks])}{', asking' * m.waiting}"
-            for m in (self.members("").values() if self.is_lit else ())
+            f"{'/'.join([rank.phase.name for rank in m.ranks])}{', waiting for a quorum' * m.waiting}"
+            for m in (self.members("").values() if self.has_lighthouse else ())
         ]
-        return "\n".join(["lighthouse", *said, *known, *(trainer.tail() for trainer in self.trainers)])
+        return "\n".join(["lighthouse", *log_lines, *known, *(trainer.tail() for trainer in self.trainers)])
 
     # --- Teardown ---
 
@@ -325,7 +335,7 @@ class Job:
         for trainer in self.trainers:
             trainer.close()
         try:
-            self.until(lambda: not self.processes(), "the last listener has gone")
+            self.until(lambda: not self.processes(), "all listeners have exited")
         finally:
             for pid in self.processes():
                 os.kill(pid, signal.SIGKILL)

@@ -52,34 +52,34 @@ class Nursery:
             text=True,
         )
         self._children: list[Child] = []
-        self._named = 0
+        self._started_count = 0
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
 
     def start(self, child: Child, args: list[str], environ: dict[str, str]) -> None:
         self._children.append(child)
-        order = {"args": args, "env": environ, "log": str(child.log)}
+        request = {"args": args, "env": environ, "log": str(child.log)}
         assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(order) + "\n")
+        self._process.stdin.write(json.dumps(request) + "\n")
         self._process.stdin.flush()
 
     def _read(self) -> None:
         assert self._process.stdout is not None
         running: dict[int, Child] = {}  # only running children, because the kernel reuses pids
         for line in self._process.stdout:
-            said = json.loads(line)
-            if "code" in said:
-                running.pop(said["pid"]).code = said["code"]
-            elif "pid" in said:
-                child = running[said["pid"]] = self._children[self._named]
-                child.pid = said["pid"]
-                self._named += 1
+            event = json.loads(line)
+            if "code" in event:
+                running.pop(event["pid"]).code = event["code"]
+            elif "pid" in event:
+                child = running[event["pid"]] = self._children[self._started_count]
+                child.pid = event["pid"]
+                self._started_count += 1
 
     def close(self) -> None:
         assert self._process.stdin is not None and self._process.stdout is not None
         if not self._process.stdin.closed:
-            with suppress(BrokenPipeError), self._process.stdin as orders:
-                orders.write(END.decode())  # a fork of this process may keep the pipe open
+            with suppress(BrokenPipeError), self._process.stdin as requests:
+                requests.write(END.decode())  # a fork of this process may keep the pipe open
         self._process.wait(DEADLINE_S)
         self._reader.join(DEADLINE_S)
         self._process.stdout.close()
@@ -88,24 +88,24 @@ class Nursery:
 # --- Code that runs in the fork server ---
 
 
-def say(**facts: Any) -> None:
-    os.write(1, json.dumps(facts).encode() + b"\n")
+def emit(**fields: Any) -> None:
+    os.write(1, json.dumps(fields).encode() + b"\n")
 
 
-def start(order: dict[str, Any], main: Main) -> int:
+def start(request: dict[str, Any], main: Main) -> int:
     """Fork a child and return its PID. The child exits through normal interpreter shutdown."""
     pid = os.fork()
     if pid:
         return pid
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    os.environ.update(order["env"])
-    log = os.open(order["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    os.environ.update(request["env"])
+    log = os.open(request["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     nothing = os.open(os.devnull, os.O_RDONLY)
     for target, source in ((0, nothing), (1, log), (2, log)):
         os.dup2(source, target)
     faulthandler.dump_traceback_later(STUCK_S, file=2)
-    sys.exit(main(order["args"]))
+    sys.exit(main(request["args"]))
 
 
 def reap(children: set[int]) -> None:
@@ -114,7 +114,7 @@ def reap(children: set[int]) -> None:
         ended, status = os.waitpid(pid, os.WNOHANG)
         if ended:
             children.remove(pid)
-            say(pid=pid, code=os.waitstatus_to_exitcode(status))
+            emit(pid=pid, code=os.waitstatus_to_exitcode(status))
 
 
 def serve(main: Main) -> None:
@@ -134,11 +134,11 @@ def serve(main: Main) -> None:
             piece = os.read(0, 1 << 16)
             if not piece or piece.endswith(END):
                 break
-            *orders, lines = (lines + piece).split(b"\n")
-            for order in orders:
-                pid = start(json.loads(order), main)
+            *requests, lines = (lines + piece).split(b"\n")
+            for request in requests:
+                pid = start(json.loads(request), main)
                 children.add(pid)
-                say(pid=pid)
+                emit(pid=pid)
     for pid in children:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)

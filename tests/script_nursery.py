@@ -1,6 +1,7 @@
 """Forks training scripts: ``python -m tests.script_nursery MODULE...`` preloads the modules.
 
-A child's ``args`` are its working directory, the script, and the script's arguments. See ``tests.nursery``.
+A child's ``args`` are its working directory, the script, and the script's arguments.
+See ``tests.nursery``.
 """
 
 from __future__ import annotations

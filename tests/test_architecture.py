@@ -146,8 +146,8 @@ def module_name(path: Path) -> str:
 MODULES = {module_name(path): path for path in sorted(PACKAGE.rglob("*.py"))}
 
 
-def lies_in(module: str, rooms: Sequence[str]) -> bool:
-    return any(f"{module}.".startswith(f"{room}.") for room in rooms)
+def is_within(module: str, packages: Sequence[str]) -> bool:
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
 
 
 def imports(tree: ast.AST, module: str) -> Iterator[str]:
@@ -167,7 +167,7 @@ def violations(source, module):
         f"imports {name}, which is not pure"
         for name in sorted(set(imports(tree, module)))
         if name.startswith("procguard.")
-        and not lies_in(name.removeprefix("procguard."), ["errors", "wire", *PURE])
+        and not is_within(name.removeprefix("procguard."), ["errors", "wire", *PURE])
     ]
     return impure_imports + impurities(tree, module)
 
@@ -192,13 +192,13 @@ class WithoutTypeChecking(ast.NodeTransformer):
         return node.orelse if ast.unparse(node.test).endswith("TYPE_CHECKING") else self.generic_visit(node)
 
 
-@pytest.mark.parametrize("module", [name for name in MODULES if lies_in(name, PURE)])
+@pytest.mark.parametrize("module", [name for name in MODULES if is_within(name, PURE)])
 def test_pure_modules_do_no_io(module):
     assert violations(MODULES[module].read_text(encoding="utf-8"), module) == []
 
 
 def test_pure_modules_exist():
-    assert [name for name in PURE if not any(lies_in(module, [name]) for module in MODULES)] == []
+    assert [name for name in PURE if not any(is_within(module, [name]) for module in MODULES)] == []
 
 
 @pytest.mark.parametrize(
@@ -228,9 +228,8 @@ PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("[a-z]*.m
 def test_modules_named_in_the_docs_can_be_imported(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for module, names in SHOWN.findall(text):
-        if not module.startswith(
-            "procguard.adapters"
-        ):  # adapters need NumPy or PyTorch, and their own tests import them
+        # Adapters need NumPy or PyTorch, and their own tests import them.
+        if not module.startswith("procguard.adapters"):
             assert all(hasattr(import_module(module), name.strip()) for name in names.split(",")), module
     for name in set(NAMED.findall(text)):
         inside = name.partition(".")[2]
@@ -239,7 +238,7 @@ def test_modules_named_in_the_docs_can_be_imported(page: Path) -> None:
             *ALIASES,
             *MOVED,
             "sim",
-        }, f"{name} is not there"
+        }, f"{name} does not exist"
 
 
 # --- Import cost ---
@@ -267,13 +266,13 @@ def third_parties(loaded: set[str]) -> set[str]:
     return tops - set(sys.stdlib_module_names) - {"procguard"}
 
 
-def ours(loaded: set[str]) -> set[str]:
+def procguard_modules(loaded: set[str]) -> set[str]:
     return {name.partition(".")[2] for name in loaded if name.startswith("procguard.")}
 
 
 def test_importing_the_package_imports_nothing_else() -> None:
     loaded = loaded_by("import procguard")
-    assert ours(loaded) == set()
+    assert procguard_modules(loaded) == set()
     assert third_parties(loaded) == set()
     assert "importlib.metadata" not in loaded
 
@@ -286,18 +285,18 @@ def test_the_version_is_the_installed_one() -> None:
 
 def test_importing_env_loads_only_env_and_errors() -> None:
     loaded = loaded_by("import procguard.env")
-    assert ours(loaded) == {"env", "errors"}
+    assert procguard_modules(loaded) == {"env", "errors"}
     assert third_parties(loaded) == set()
 
 
 def test_a_listener_imports_only_its_own_packages_zmq_and_msgspec() -> None:
     """Every trainer on a machine pays for the startup time and memory of a listener."""
     loaded = loaded_by("import procguard.client.membership.listener")
-    strangers = third_parties(loaded) - {"zmq", "msgspec"}
-    strangers -= {"typing_extensions"}  # msgspec looks for it
-    assert {name for name in strangers if not name.startswith(("cython_runtime", "_cython_"))} == set()
-    rooms = ["errors", "system", "wire", "transport", "client.group", "client.membership"]
-    assert {module for module in ours(loaded) if not lies_in(module, rooms)} == {"client"}
+    unexpected = third_parties(loaded) - {"zmq", "msgspec"}
+    unexpected -= {"typing_extensions"}  # msgspec looks for it
+    assert {name for name in unexpected if not name.startswith(("cython_runtime", "_cython_"))} == set()
+    packages = ["errors", "system", "wire", "transport", "client.group", "client.membership"]
+    assert {module for module in procguard_modules(loaded) if not is_within(module, packages)} == {"client"}
 
 
 # --- Environment variable access ---

@@ -25,7 +25,7 @@ STARTS |= {
     f"python -m {module}": f"import runpy; runpy.run_module({module!r}, run_name='__main__', alter_sys=True)"
     for module in ("procguard.main", "procguard.lighthouse.cli")
 }
-STRIKING = """
+SIGINT_ON_IMPORT = """
 import os, signal, sys
 
 class CtrlC:
@@ -42,28 +42,28 @@ def test_the_scripts_are_found() -> None:
     assert {"procguard", "procguard-lighthouse"} <= SCRIPTS.keys()
 
 
-def struck(start: str, imported: str, *arguments: str) -> tuple[int, str, str]:
+def interrupted(start: str, imported: str, *arguments: str) -> tuple[int, str, str]:
     """Interrupt a command when it imports ``imported``, and return its exit status, stdout and stderr."""
-    program = f"wanted = {imported!r}\n{STRIKING}\n{STARTS[start]}"
+    program = f"wanted = {imported!r}\n{SIGINT_ON_IMPORT}\n{STARTS[start]}"
     command = [sys.executable, "-c", program, *arguments]
-    ended = subprocess.run(command, check=False, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
-    return ended.returncode, ended.stdout, ended.stderr
+    result = subprocess.run(command, check=False, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
+    return result.returncode, result.stdout, result.stderr
 
 
-@pytest.mark.parametrize("imported", ["its flags", "procguard.errors"])
+@pytest.mark.parametrize("imported", ["option parser", "procguard.errors"])
 @pytest.mark.parametrize("start", STARTS)
 def test_ctrl_c_during_imports_exits_quietly(start: str, imported: str) -> None:
-    if imported == "its flags":
+    if imported == "option parser":
         imported = "argparse" if start == "procguard-run" else "click"
-    assert struck(start, imported, "--version") == (130, "", "")
+    assert interrupted(start, imported, "--version") == (130, "", "")
 
 
 def test_ctrl_c_during_a_subcommand_import_exits_quietly() -> None:
-    assert struck("procguard", "procguard.demo.command", "demo", "--help") == (130, "", "")
+    assert interrupted("procguard", "procguard.demo.command", "demo", "--help") == (130, "", "")
 
 
 @pytest.fixture
-def quiet() -> Iterator[None]:
+def startup_sigint_handler() -> Iterator[None]:
     """Install the SIGINT handling that a command has at startup."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     ctrl_c.quiet_start()
@@ -72,18 +72,18 @@ def quiet() -> Iterator[None]:
     assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
 
 
-@pytest.mark.usefixtures("quiet")
+@pytest.mark.usefixtures("startup_sigint_handler")
 def test_ctrl_c_in_a_running_command_allows_cleanup_and_exits_with_130() -> None:
-    tidy = False
-    with pytest.raises(SystemExit) as ended, ctrl_c.Working():
+    cleaned_up = False
+    with pytest.raises(SystemExit) as result, ctrl_c.Working():
         try:
             signal.raise_signal(signal.SIGINT)
         finally:
-            tidy = True
-    assert (ended.value.code, tidy) == (130, True)
+            cleaned_up = True
+    assert (result.value.code, cleaned_up) == (130, True)
 
 
-@pytest.mark.usefixtures("quiet")
+@pytest.mark.usefixtures("startup_sigint_handler")
 def test_a_command_can_catch_keyboard_interrupt() -> None:
     with ctrl_c.Working(), pytest.raises(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)

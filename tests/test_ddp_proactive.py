@@ -28,9 +28,9 @@ from tests.nursery import Child, Nursery
 if importlib.util.find_spec("torch") is None:  # only the trainers import it
     pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)
 
-HOWS = ["leave", "kill", "stop", "wedge"]
+FAULTS = ["leave", "kill", "stop", "wedge"]
 AT_STEP, STEPS = 3, 30
-PATIENCE_S = 1.5
+TIMEOUT_S = 1.5
 """The timeout for collectives, thread heartbeats and progress."""
 WITH_TWO_SURVIVORS = {("kill", True), ("stop", True), ("stop", False)}
 TRAINING_TIMEOUT_S = 3 * DEADLINE_S
@@ -42,9 +42,9 @@ Event = dict[str, Any]
 class Trainer(Child):
     """One replica of a job."""
 
-    def __init__(self, folder: Path, name: str) -> None:
-        super().__init__(folder / f"{name}.log")
-        self.journal = folder / f"{name}.jsonl"
+    def __init__(self, directory: Path, name: str) -> None:
+        super().__init__(directory / f"{name}.log")
+        self.journal = directory / f"{name}.jsonl"
 
     def events(self, kind: str) -> list[Event]:
         lines = self.journal.read_text().splitlines() if self.journal.exists() else []
@@ -54,12 +54,12 @@ class Trainer(Child):
 class Job:
     """A job whose first replica fails or leaves as ``how`` specifies."""
 
-    def __init__(self, folder: Path, how: str, is_proactive: bool) -> None:
+    def __init__(self, directory: Path, how: str, is_proactive: bool) -> None:
         self.groups = 3 if (how, is_proactive) in WITH_TWO_SURVIVORS else 2
         self.name = f"{how}-{'proactive' if is_proactive else 'waiting'}"
         self.how, self.is_proactive = how, is_proactive
         self.victim, *self.survivors = [
-            Trainer(folder, f"{self.name}-{group}") for group in range(self.groups)
+            Trainer(directory, f"{self.name}-{group}") for group in range(self.groups)
         ]
 
     def start(self, nursery: Nursery, lighthouse: str) -> None:
@@ -74,11 +74,11 @@ class Job:
                 "NUM_REPLICA_GROUPS": str(self.groups),
             }
             options = [f"--how={self.how}", f"--at-step={AT_STEP}", f"--steps={STEPS}", "--step-time-ms=20"]
-            limits = [f"--timeout={PATIENCE_S}", f"--progress-timeout={PATIENCE_S}"]
+            limits = [f"--timeout={TIMEOUT_S}", f"--progress-timeout={TIMEOUT_S}"]
             nursery.start(trainer, [*options, *limits, f"--journal={trainer.journal}"], environ)
 
     @property
-    def is_over(self) -> bool:
+    def has_finished(self) -> bool:
         return all(survivor.code is not None for survivor in self.survivors)
 
     def tail(self) -> str:
@@ -91,35 +91,35 @@ class Job:
 @pytest.fixture(scope="module")
 def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[str, bool], Job]]:
     """Run all jobs, and yield them after their survivors have exited."""
-    folder = tmp_path_factory.mktemp("ddp")
-    jobs = {(how, flag): Job(folder, how, flag) for how in HOWS for flag in (True, False)}
+    directory = tmp_path_factory.mktemp("ddp")
+    jobs = {(how, flag): Job(directory, how, flag) for how in FAULTS for flag in (True, False)}
     with ExitStack() as stack:
-        patience = f"--thread-heartbeat-timeout-ms={PATIENCE_S * 1000:.0f}"
+        timeout_flag = f"--thread-heartbeat-timeout-ms={TIMEOUT_S * 1000:.0f}"
         port = f"--port={free_ports()}"
-        lighthouse = stack.enter_context(Lighthouse(port, f"--state-dir={folder / 'state'}", patience))
+        lighthouse = stack.enter_context(Lighthouse(port, f"--state-dir={directory / 'state'}", timeout_flag))
         lighthouse.listening()
-        nursery = Nursery("tests.ddp_nursery", environ={MARK: str(folder)})
-        stack.callback(_nobody_is_left, str(folder))
+        nursery = Nursery("tests.ddp_nursery", environ={MARK: str(directory)})
+        stack.callback(_await_no_processes, str(directory))
         stack.callback(nursery.close)
         for job in jobs.values():
             job.start(nursery, f"127.0.0.1:{port.partition('=')[2]}")
         deadline = time.monotonic() + TRAINING_TIMEOUT_S
-        while not all(job.is_over for job in jobs.values()):
-            late = [job.tail() for job in jobs.values() if not job.is_over]
+        while not all(job.has_finished for job in jobs.values()):
+            late = [job.tail() for job in jobs.values() if not job.has_finished]
             assert time.monotonic() < deadline, "\n".join(late)
             time.sleep(0.05)
         yield jobs
 
 
-def _nobody_is_left(mark: str) -> None:
+def _await_no_processes(mark: str) -> None:
     """Wait until no tagged process is left. Listeners exit after they report their trainer's exit."""
     deadline = time.monotonic() + DEADLINE_S
-    while left := [process for process in psutil.process_iter() if _is_ours(process, mark)]:
+    while left := [process for process in psutil.process_iter() if _has_tag(process, mark)]:
         assert time.monotonic() < deadline, left
         time.sleep(0.05)
 
 
-def _is_ours(process: psutil.Process, mark: str) -> bool:
+def _has_tag(process: psutil.Process, mark: str) -> bool:
     try:
         return process.environ().get(MARK) == mark
     except psutil.Error:
@@ -127,7 +127,7 @@ def _is_ours(process: psutil.Process, mark: str) -> bool:
 
 
 @pytest.mark.parametrize("is_proactive", [True, False], ids=["proactive", "waiting"])
-@pytest.mark.parametrize("how", HOWS)
+@pytest.mark.parametrize("how", FAULTS)
 def test_survivors_finish_training_with_equal_weights(
     jobs: dict[tuple[str, bool], Job], how: str, is_proactive: bool
 ) -> None:
@@ -142,9 +142,11 @@ def test_survivors_finish_training_with_equal_weights(
         steps = survivor.events("step")
         committed = [step["step"] for step in steps if step["committed"]]
         assert committed == sorted(set(committed)) and committed[-1] == STEPS
-        gave_up = not all(step["committed"] for step in steps)
+        lost_a_step = not all(step["committed"] for step in steps)
         # A replica that is notified before its collective starts loses no step.
-        assert gave_up or is_proactive or "requesting a new quorum" in survivor.log.read_text(), job.tail()
+        assert lost_a_step or is_proactive or "requesting a new quorum" in survivor.log.read_text(), (
+            job.tail()
+        )
         losses = [step["loss"] for step in steps if step["committed"]]
         assert sum(losses[-5:]) / 5 < losses[0] - 0.2, losses
     assert len(weights) == 1, job.tail()
@@ -153,22 +155,21 @@ def test_survivors_finish_training_with_equal_weights(
 CAUSES = {"leave": "left", "kill": "SIGKILL", "stop": "stopped", "wedge": "no progress"}
 
 
-@pytest.mark.parametrize("how", HOWS)
+@pytest.mark.parametrize("how", FAULTS)
 def test_proactive_survivors_are_notified_of_the_cause(jobs: dict[tuple[str, bool], Job], how: str) -> None:
     job = jobs[how, True]
     for survivor in job.survivors:
-        told = survivor.events("told")
-        assert told[0]["replica_id"] == "0" and CAUSES[how] in told[0]["cause"]
-        assert told[0]["left"] == (how == "leave")
+        notifications = survivor.events("told")
+        assert notifications[0]["replica_id"] == "0" and CAUSES[how] in notifications[0]["cause"]
+        assert notifications[0]["left"] == (how == "leave")
         kind = "departure" if how == "leave" else "failure"
         assert f"Peer {kind} received: replica 0" in survivor.log.read_text()
 
 
-@pytest.mark.parametrize("how", ["stop"])
 def test_survivors_without_proactive_recovery_wait_for_the_collective_timeout(
-    jobs: dict[tuple[str, bool], Job], how: str
+    jobs: dict[tuple[str, bool], Job],
 ) -> None:
-    job = jobs[how, False]
+    job = jobs["stop", False]
     for survivor in job.survivors:
         assert survivor.events("told") == []
         assert "took longer than 1.5 s" in survivor.log.read_text()
@@ -192,7 +193,7 @@ def test_the_readme_commands_work_under_torchrun(tmp_path: Path) -> None:
         port = f"--port={ours['29510']}"
         lighthouse = stack.enter_context(Lighthouse(port, f"--state-dir={tmp_path / 'state'}"))
         lighthouse.listening()
-        stack.callback(_nobody_is_left, str(tmp_path))
+        stack.callback(_await_no_processes, str(tmp_path))
         running = []
         for number, line in enumerate(commands_of_the_readme()):
             words = [ports.sub(lambda match: ours[match[0]], word) for word in line]
@@ -207,7 +208,7 @@ def test_the_readme_commands_work_under_torchrun(tmp_path: Path) -> None:
                 stdout=log,
                 stderr=log,
             )
-            stack.callback(_end, process)
+            stack.callback(_terminate, process)
             running.append((process, log.name))
         codes = [process.wait(TRAINING_TIMEOUT_S) for process, _ in running]
         first, second = [Path(name).read_text() for _, name in running]
@@ -217,7 +218,7 @@ def test_the_readme_commands_work_under_torchrun(tmp_path: Path) -> None:
     assert "[replica 1] done at step 10" in second
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _terminate(process: subprocess.Popen[bytes]) -> None:
     """Terminate torchrun, which stops its trainer."""
     process.terminate()
     process.wait(DEADLINE_S)

@@ -67,7 +67,7 @@ def trainer(lighthouse: Lighthouse, program: str) -> Iterator[subprocess.Popen[s
         process.communicate()
 
 
-def said(process: subprocess.Popen[str]) -> str:
+def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline().strip()
 
@@ -79,28 +79,28 @@ def cause(lighthouse: Lighthouse) -> str:
 
 def test_a_trainer_that_keeps_forking_is_monitored(lighthouse: Lighthouse) -> None:
     program = """
-over = threading.Event()
-def fork_on():
+done = threading.Event()
+def keep_forking():
     for _ in range(100):
-        if not over.is_set():
+        if not done.is_set():
             fork()
-thread = threading.Thread(target=fork_on)
+thread = threading.Thread(target=keep_forking)
 thread.start()
 manager = make_manager()
 print(is_watched(manager), flush=True)
-over.set()
+done.set()
 thread.join()
 die()
 """
     with trainer(lighthouse, program) as process:
-        assert said(process) == "True"
+        assert read_line(process) == "True"
         assert "killed by SIGKILL" in cause(lighthouse)
 
 
-@pytest.mark.parametrize("listener", ["comes up", "is killed too", "is not wanted"])
+@pytest.mark.parametrize("listener", ["survives", "is killed too", "is disabled"])
 def test_a_crash_at_startup_is_reported_while_children_survive(lighthouse: Lighthouse, listener: str) -> None:
     program = f"""
-manager = make_manager(proactive_recovery={listener != "is not wanted"})
+manager = make_manager(proactive_recovery={listener != "is disabled"})
 fork()
 if {listener == "is killed too"}:
     [os.kill(pid, signal.SIGKILL) for pid in manager.listening_pids()]
@@ -128,7 +128,7 @@ os.wait()
 manager.shutdown()
 """
     with trainer(lighthouse, program) as process:
-        assert said(process) == "[]"
+        assert read_line(process) == "[]"
 
 
 def test_a_killed_listener_is_replaced_although_a_forked_child_holds_its_socket(
@@ -153,5 +153,5 @@ print("replaced", flush=True)
 die()
 """
     with trainer(lighthouse, program) as process:
-        assert said(process) == "replaced"
+        assert read_line(process) == "replaced"
         assert "timed out" not in cause(lighthouse)

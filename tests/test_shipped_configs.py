@@ -115,13 +115,15 @@ def test_the_full_config_lists_every_key() -> None:
 
 
 def test_the_full_config_documents_the_default_and_unit_of_each_key() -> None:
-    told: dict[KeyPath, str] = {}
+    comments: dict[KeyPath, str] = {}
     for entry in commented(FULL):
-        told.setdefault(entry.path, entry.comment)
+        comments.setdefault(entry.path, entry.comment)
     for path in keys_of(GuardConfig):
-        name, comment, default = str(path[-1]), told[path], default_of(path)
-        said = "No default" if default is PydanticUndefined else f"Default {as_written(default)}"
-        assert re.search(rf"{re.escape(said)}(?=[.:,;]|$)", comment), f"{path_text(path)}: {said}? {comment}"
+        name, comment, default = str(path[-1]), comments[path], default_of(path)
+        expected = "No default" if default is PydanticUndefined else f"Default {as_written(default)}"
+        assert re.search(rf"{re.escape(expected)}(?=[.:,;]|$)", comment), (
+            f"{path_text(path)}: {expected}? {comment}"
+        )
         unit = UNITS.get(name.rpartition("_")[2])
         if path[:2] == ("communication", "adapter_config") and name == "timeout":
             unit = "milliseconds"
@@ -145,9 +147,9 @@ def test_the_example_states_the_correct_defaults() -> None:
 def test_the_example_worker_sends_heartbeats_and_exits_on_sigterm() -> None:
     [worker, *_] = [at for at in ConfigLoader(EXAMPLE, ENVIRON).load().workers if at.tasks]
     assert worker.working_dir == str(REPOSITORY)
-    heard: list[str] = []
+    heartbeats: list[str] = []
     with ZMQCommunicationAdapter(port_base=0, heartbeat_interval_s=0.02) as adapter:
-        adapter.set_heartbeat_callback(heard.append)
+        adapter.set_heartbeat_callback(heartbeats.append)
         adapter.register_worker(worker.worker_id)
         given = {"PYTHONPATH": str(REPOSITORY), "PROCGUARD_TASKS": json.dumps(worker.tasks)}
         process = subprocess.Popen(
@@ -158,7 +160,7 @@ def test_the_example_worker_sends_heartbeats_and_exits_on_sigterm() -> None:
             text=True,
         )
         try:
-            assert eventually(lambda: len(heard) >= 3)
+            assert eventually(lambda: len(heartbeats) >= 3)
             process.send_signal(signal.SIGTERM)
             output, _ = process.communicate(timeout=60)
         finally:

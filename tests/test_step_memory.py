@@ -94,14 +94,14 @@ def loses_its_peer(library: Any, world: World, rank: int, replica: Replica) -> N
     replica.should_commit()
 
 
-def waits_in_vain(library: Any, world: World, rank: int, replica: Replica) -> None:
+def times_out(library: Any, world: World, rank: int, replica: Replica) -> None:
     if rank == 0:
         replica.allreduce(library.full(rank)).wait(timedelta(milliseconds=1))
-    replica.report_error(RuntimeError("of the train loop"))
+    replica.report_error(RuntimeError("an error in the training loop"))
     assert not replica.should_commit()
 
 
-def is_not_concluded(library: Any, world: World, rank: int, replica: Replica) -> None:
+def never_commits(library: Any, world: World, rank: int, replica: Replica) -> None:
     replica.allreduce(library.full(rank))
 
 
@@ -112,14 +112,12 @@ def wraps_futures(library: Any, world: World, rank: int, replica: Replica) -> No
     assert float(wrapped.result()[0]) == 1
     bad: Future[Any] = Future()
     replica.wrap_future(bad, library.full(0))
-    bad.set_exception(ValueError("of the user"))
+    bad.set_exception(ValueError("an error in user code"))
     replica.wrap_future(Future(), library.full(0), timedelta(milliseconds=1)).result()
     assert not replica.should_commit()
 
 
-@pytest.mark.parametrize(
-    "step", [commits, in_place, loses_its_peer, waits_in_vain, is_not_concluded, wraps_futures]
-)
+@pytest.mark.parametrize("step", [commits, in_place, loses_its_peer, times_out, never_commits, wraps_futures])
 def test_step_buffers_are_freed_without_the_garbage_collector(library: Any, world: World, step: Step) -> None:
     def run(rank: int, replica: Replica) -> None:
         replica.start_quorum()
@@ -168,7 +166,7 @@ def assert_leaves_nothing(library: Any, steps: Callable[[int], None]) -> None:
         gc.set_debug(0)
         gc.garbage.clear()
         gc.enable()
-    assert not held, f"{len(held)} in cycles of {sorted(names)}"
+    assert not held, f"{len(held)} buffers are held by reference cycles of {sorted(names)}"
 
 
 class MallocInfo(ctypes.Structure):

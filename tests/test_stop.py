@@ -8,24 +8,24 @@ from pathlib import Path
 import pytest
 
 from tests.job import Job, Trainer
-from tests.test_groups import Agent
+from tests.test_replica_groups import Agent
 from tests.trainer import STEP_S
 
-MOMENTS = 100
+SIGNAL_TIMES = 100
 
 
-def ended(trainers: list[Trainer]) -> None:
+def assert_stopped_together(trainers: list[Trainer]) -> None:
     """Assert that the trainers exited gracefully after the same step."""
     assert [trainer.exit_code() for trainer in trainers] == [0] * len(trainers)
-    trainers[0]._job.until(lambda: all(trainer.said("finished") for trainer in trainers), "all say so")
+    trainers[0]._job.until(lambda: all(trainer.said("finished") for trainer in trainers), "all have finished")
     assert len({trainer.last["step"] for trainer in trainers}) == 1
     assert all(trainer.last["committed"] for trainer in trainers)
 
 
-def stop(folder: Path, scope: str, seed: int) -> None:
+def stop(directory: Path, scope: str, seed: int) -> None:
     """Start a new job, and signal a random rank at a random time."""
     random_ = random.Random(seed)
-    with Job(folder) as job:
+    with Job(directory) as job:
         agent = Agent(job, STOP_SIGNALS="SIGTERM", STOP_SCOPE=scope)
         agent.start("0", "1")
         agent.trains("0", "1")
@@ -33,14 +33,14 @@ def stop(folder: Path, scope: str, seed: int) -> None:
         group = agent.groups[random_.choice("01")]
         (others,) = (each for each in agent.groups.values() if each is not group)
         for trainer in [*group, *others] if scope == "job" else group:
-            trainer.struck.append(trainer.incarnation)
+            trainer.faulted_incarnations.append(trainer.incarnation)
         delay_s = random_.uniform(0, 2 * STEP_S)
         random_.choice(group).do(
             f"threading.Timer({delay_s}, os.kill, (os.getpid(), signal.SIGTERM)).start()"
         )
-        ended([*group, *others] if scope == "job" else group)
+        assert_stopped_together([*group, *others] if scope == "job" else group)
         if scope == "group":
-            assert {cause.split()[0] for cause in job.told(group[0], others)} == {"left"}
+            assert {cause.split()[0] for cause in job.await_notifications(group[0], others)} == {"left"}
             agent.trains(others[0].replica_id)
         job.check()
 
@@ -53,7 +53,7 @@ def test_all_ranks_stop_after_the_same_step(tmp_path: Path, scope: str) -> None:
 @pytest.mark.chaos
 @pytest.mark.parametrize("scope", ["group", "job"])
 def test_ranks_stop_together_whenever_the_signal_arrives(tmp_path: Path, scope: str) -> None:
-    for seed in range(1, MOMENTS // 2 + 1):
-        folder = tmp_path / str(seed)
-        folder.mkdir()
-        stop(folder, scope, seed)
+    for seed in range(1, SIGNAL_TIMES // 2 + 1):
+        directory = tmp_path / str(seed)
+        directory.mkdir()
+        stop(directory, scope, seed)

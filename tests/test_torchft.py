@@ -29,8 +29,8 @@ RANKS = 2
 DEADLINE_S = 180.0
 """The deadline for operations that take a second on an idle machine. It is below the collective timeout."""
 TICK_S = 0.02
-STEPS_TO_COME = 10
-PATIENT = (
+STEPS_TO_FINISH = 10
+LONG_TIMEOUTS = (
     "--heartbeat-timeout-ms=5000",
     "--thread-heartbeat-timeout-ms=20000",
     "--disconnect-grace-ms=3000",
@@ -63,7 +63,7 @@ class Trainer:
     def log(self) -> str:
         return self._err.read_text(errors="replace")
 
-    def said(self, event: str) -> list[Event]:
+    def events_of(self, event: str) -> list[Event]:
         return [each for each in self.events if each["event"] == event]
 
 
@@ -71,8 +71,8 @@ class Job:
     """A fork server and its trainers. The tests share it, and each uses its own lighthouse."""
 
     def __init__(self) -> None:
-        self._news: list[Event] = []
-        self._heard = threading.Condition()
+        self._start_events: list[Event] = []
+        self._changed = threading.Condition()
         self.codes: dict[int, int] = {}
         self._trainers: list[Trainer] = []
         self._nursery = subprocess.Popen(
@@ -104,26 +104,26 @@ class Job:
         assert self._nursery.stdout is not None
         for line in self._nursery.stdout:
             event = json.loads(line)
-            with self._heard:
+            with self._changed:
                 if "ended" in event:
                     self.codes[event["ended"]] = event["code"]
                 else:
-                    self._news.append(event)
-                self._heard.notify_all()
+                    self._start_events.append(event)
+                self._changed.notify_all()
 
     def start(self, group: str, **environ: str) -> list[Trainer]:
         """Start all ranks of a replica group, with their own store."""
         store = str(free_ports())
         trainers = [self._start(group, 0, store, environ)]
         # Start rank 0 first, because clients of a missing store retry with exponential backoff.
-        self.until(lambda: bool(trainers[0].said("store")), "rank 0 opens the store")
+        self.until(lambda: bool(trainers[0].events_of("store")), "rank 0 opens the store")
         return trainers + [self._start(group, rank, store, environ) for rank in range(1, RANKS)]
 
     def _start(self, group: str, rank: int, store: str, environ: dict[str, str]) -> Trainer:
         name = f"{group}-{rank}-{len(self._trainers)}"
         out, err = self._directory / f"{name}.out", self._directory / f"{name}.err"
         out.touch()
-        facts = {
+        variables = {
             "REPLICA_GROUP_ID": group,
             "RANK": str(rank),
             "WORLD_SIZE": str(RANKS),
@@ -134,11 +134,11 @@ class Job:
             **environ,
         }
         assert self._nursery.stdin is not None
-        self._nursery.stdin.write(json.dumps({"environ": facts, "out": str(out), "err": str(err)}) + "\n")
+        self._nursery.stdin.write(json.dumps({"environ": variables, "out": str(out), "err": str(err)}) + "\n")
         self._nursery.stdin.flush()
-        with self._heard:
-            assert self._heard.wait_for(lambda: self._news, DEADLINE_S)
-            pid = self._news.pop(0)["born"]
+        with self._changed:
+            assert self._changed.wait_for(lambda: self._start_events, DEADLINE_S)
+            pid = self._start_events.pop(0)["started"]
         trainer = Trainer(group, rank, pid, out, err)
         self._trainers.append(trainer)
         return trainer
@@ -148,9 +148,9 @@ class Job:
         while not holds():
             if time.monotonic() > deadline:
                 logs = "\n".join(f"--- {t.group}/{t.rank}\n{t.log[-3000:]}" for t in self._trainers)
-                raise AssertionError(f"it did not happen that {what}\n{logs}")
-            with self._heard:
-                self._heard.wait(TICK_S)
+                raise AssertionError(f"timed out waiting until {what}\n{logs}")
+            with self._changed:
+                self._changed.wait(TICK_S)
 
     def train(self, *trainers: Trainer, groups: int) -> None:
         """Wait until each trainer commits two more steps with ``groups`` participants."""
@@ -163,16 +163,16 @@ class Job:
         self.until(lambda: all(map(further, trainers)), f"{groups} groups commit together")
 
     def code(self, trainer: Trainer) -> int:
-        self.until(lambda: trainer.pid in self.codes, f"{trainer.group}/{trainer.rank} ends")
+        self.until(lambda: trainer.pid in self.codes, f"{trainer.group}/{trainer.rank} exits")
         return self.codes[trainer.pid]
 
     def finish(self, *trainers: Trainer) -> list[Event]:
         """Stop all trainers at the same future step, and return their final events."""
         scratch = self._last_step.with_suffix(".new")
-        scratch.write_text(str(max(t.steps[-1]["step"] for t in trainers) + STEPS_TO_COME))
+        scratch.write_text(str(max(t.steps[-1]["step"] for t in trainers) + STEPS_TO_FINISH))
         scratch.rename(self._last_step)
         assert {self.code(trainer) for trainer in trainers} == {0}, [t.log[-2000:] for t in trainers]
-        return [trainer.said("ended")[0] for trainer in trainers]
+        return [trainer.events_of("ended")[0] for trainer in trainers]
 
     def close(self) -> None:
         assert self._nursery.stdin is not None and self._nursery.stdout is not None
@@ -193,7 +193,7 @@ def shared_job() -> Iterator[Job]:
 
 @pytest.fixture
 def job(shared_job: Job, tmp_path: Path) -> Iterator[Job]:
-    with Lighthouse("--port=0", *PATIENT) as lighthouse:
+    with Lighthouse("--port=0", *LONG_TIMEOUTS) as lighthouse:
         shared_job.begin(tmp_path, lighthouse.listening().port)
         try:
             yield shared_job
@@ -209,16 +209,14 @@ def test_a_group_killed_mid_step_is_restarted_and_heals(job: Job, fsdp: str) -> 
     job.train(*zero, *one, groups=2)
 
     os.kill(one[1].pid, signal.SIGSTOP)  # Gloo does not detect this, and an abort does not unblock it
-    os.kill(
-        one[0].pid, signal.SIGKILL
-    )  # all ranks are notified, including those that wait for the suspended rank
+    os.kill(one[0].pid, signal.SIGKILL)  # notifies all ranks, even those that wait for the suspended one
     job.train(*zero, groups=1)
     assert all("Peer failure received: replica 1:" in trainer.log for trainer in zero)
     os.kill(one[1].pid, signal.SIGKILL)
 
     one = job.start("1", FSDP=fsdp)
     job.train(*zero, *one, groups=2)
-    assert all(trainer.said("healed") for trainer in one)
+    assert all(trainer.events_of("healed") for trainer in one)
     ended = job.finish(*zero, *one)
     for rank in range(RANKS):
         weights = {(e["step"], e["weights"]) for e in ended if e["rank"] == rank}

@@ -42,19 +42,19 @@ def passed(tmp_path: Path, which: str, *modules: str) -> int:
     return int(found[1])
 
 
-HASTY = "upscale or TestLighthouse"
+TIMING_SENSITIVE = "upscale or TestLighthouse"
 """Tests that need an idle machine: their lighthouse waits only 0.1 s for a busy replica."""
 
 
 def test_torchft_manager_tests_pass(tmp_path: Path) -> None:
-    assert passed(tmp_path, f"not ({HASTY})", "coordination_test", "manager_integ_test") >= 1 + 7
+    assert passed(tmp_path, f"not ({TIMING_SENSITIVE})", "coordination_test", "manager_integ_test") >= 1 + 7
 
 
 @pytest.mark.chaos
 def test_torchft_local_sgd_and_diloco_tests_pass(tmp_path: Path) -> None:
-    assert passed(tmp_path, f"not ({HASTY})", "local_sgd_integ_test") >= 16
+    assert passed(tmp_path, f"not ({TIMING_SENSITIVE})", "local_sgd_integ_test") >= 16
 
 
 @pytest.mark.chaos
 def test_torchft_lighthouse_and_upscale_tests_pass(tmp_path: Path) -> None:
-    assert passed(tmp_path, HASTY, "lighthouse_test", "local_sgd_integ_test") >= 4 + 12
+    assert passed(tmp_path, TIMING_SENSITIVE, "lighthouse_test", "local_sgd_integ_test") >= 4 + 12

@@ -22,7 +22,7 @@ for module, package in (("torch", "torch"), ("sklearn", "demo")):
 DEADLINE_S = 180
 
 
-@pytest.mark.chaos  # test_forks and test_bad_luck cover this without PyTorch
+@pytest.mark.chaos  # test_forks and test_process_faults cover this without PyTorch
 def test_survivors_are_notified_while_the_killed_trainers_loader_workers_run() -> None:
     command = [sys.executable, "-m", "benchmarks.train_loops", "--json", "--variant=workers", "--kills=1"]
     with subprocess.Popen(

@@ -31,11 +31,11 @@ def reap(number: int, frame: object) -> None:
         os.write(1, (json.dumps({"ended": pid, "code": os.waitstatus_to_exitcode(status)}) + "\n").encode())
 
 
-def be_a_trainer(order: dict[str, object]) -> None:
+def run_trainer(request: dict[str, object]) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
-    os.environ.update(order["environ"])  # type: ignore[call-overload]
-    for path, fd in ((os.devnull, 0), (order["out"], 1), (order["err"], 2)):
+    os.environ.update(request["environ"])  # type: ignore[call-overload]
+    for path, fd in ((os.devnull, 0), (request["out"], 1), (request["err"], 2)):
         opened = os.open(str(path), os.O_RDWR | os.O_CREAT | os.O_APPEND)
         os.dup2(opened, fd)
         os.close(opened)
@@ -45,14 +45,14 @@ def be_a_trainer(order: dict[str, object]) -> None:
 def main() -> None:
     signal.signal(signal.SIGCHLD, reap)
     for line in sys.stdin:
-        order = json.loads(line)
+        request = json.loads(line)
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})  # until the child is on the list
         pid = os.fork()
         if pid == 0:
-            be_a_trainer(order)
+            run_trainer(request)
             return
         children.add(pid)
-        os.write(1, (json.dumps({"born": pid}) + "\n").encode())
+        os.write(1, (json.dumps({"started": pid}) + "\n").encode())
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
     for pid in tuple(children):
         os.kill(pid, signal.SIGKILL)

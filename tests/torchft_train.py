@@ -27,14 +27,14 @@ RANK = int(os.environ["RANK"])
 RANKS = int(os.environ["WORLD_SIZE"])
 GROUP = os.environ["REPLICA_GROUP_ID"]
 IS_SHARDED = os.environ.get("FSDP") == "1"
-PATIENCE = timedelta(seconds=float(os.environ.get("PATIENCE_S", "300")))
+TIMEOUT = timedelta(seconds=float(os.environ.get("TIMEOUT_S", "300")))
 """The timeout of every collective. A passing test never reaches it."""
 last_step = Path(os.environ["LAST_STEP"])
 
 
-def say(event: str, **facts: object) -> None:
-    facts = {"event": event, "group": GROUP, "rank": RANK, "at": time.monotonic(), **facts}
-    print(json.dumps(facts), flush=True)
+def emit(event: str, **fields: object) -> None:
+    fields = {"event": event, "group": GROUP, "rank": RANK, "at": time.monotonic(), **fields}
+    print(json.dumps(fields), flush=True)
 
 
 def local(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -55,9 +55,7 @@ def digest(model: nn.Module) -> str:
 
 def shard(model: nn.Module, store: TCPStore) -> None:
     """Shard the model across the ranks of this replica group, using a separate process group."""
-    init_process_group(
-        "gloo", store=PrefixStore("fsdp", store), rank=RANK, world_size=RANKS, timeout=PATIENCE
-    )
+    init_process_group("gloo", store=PrefixStore("fsdp", store), rank=RANK, world_size=RANKS, timeout=TIMEOUT)
     fully_shard(model, mesh=init_device_mesh("cpu", (RANKS,)))
 
 
@@ -65,7 +63,7 @@ def main() -> None:
     torch.set_num_threads(1)
     port = int(os.environ["MASTER_PORT"])
     store = TCPStore("127.0.0.1", port, is_master=RANK == 0, wait_for_workers=False)
-    say("store")
+    emit("store")
     model = nn.Linear(16, 4)  # random, so it differs between processes until they heal
     if IS_SHARDED:
         shard(model, store)
@@ -74,15 +72,15 @@ def main() -> None:
     def load(state: dict[str, dict[str, torch.Tensor]]) -> None:
         load_local(model, state["model"])
         inner.load_state_dict(state["optimizer"])
-        say("healed")
+        emit("healed")
 
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=PATIENCE),
+        pg=ProcessGroupGloo(timeout=TIMEOUT),
         min_replica_size=1,
         load_state_dict=load,
         state_dict=lambda: {"model": local(model), "optimizer": inner.state_dict()},
         replica_id=GROUP,
-        timeout=PATIENCE,
+        timeout=TIMEOUT,
         connect_timeout=timedelta(seconds=30),
         use_async_quorum=os.environ.get("SYNC_QUORUM") != "1",
     )
@@ -94,7 +92,7 @@ def main() -> None:
     optimizer = Optimizer(manager, inner)
     inputs = torch.randn(64, 16, generator=torch.Generator().manual_seed(int(GROUP)))
     wanted = inputs @ torch.linspace(-1, 1, 64).reshape(16, 4) * (1 if IS_SHARDED else RANK + 1)
-    say("started", pid=os.getpid())
+    emit("started", pid=os.getpid())
     while not last_step.exists() or manager.current_step() < int(last_step.read_text()):
         time.sleep(STEP_S)
         optimizer.zero_grad()
@@ -103,14 +101,14 @@ def main() -> None:
         before = manager.current_step()
         optimizer.step()
         committed = manager.current_step() > before
-        say(
+        emit(
             "step",
             step=manager.current_step(),
             committed=committed,
             participants=manager.num_participants(),
             loss=loss.item(),
         )
-    say("ended", step=manager.current_step(), weights=digest(model))
+    emit("ended", step=manager.current_step(), weights=digest(model))
     manager.shutdown()
     del store
 

@@ -45,7 +45,7 @@ class Trainer:
 
     def __init__(self) -> None:
         self.weights = np.random.default_rng().normal(size=WEIGHTS_COUNT)
-        self.heard: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self.commands: queue.SimpleQueue[str] = queue.SimpleQueue()
         self.manager = Manager(
             pg=RingProcessGroup(COLLECTIVE_TIMEOUT),
             load_state_dict=self.load,
@@ -57,31 +57,31 @@ class Trainer:
         )
         self.ballast = np.zeros(int(os.environ.get("BALLAST_BYTES", "0")), np.uint8)
         self.manager.register_state_dict_fn("ballast", lambda ballast: None, lambda: self.ballast)
-        self.manager.on_failure(told)
-        self.manager.on_divergence(lambda divergence: say("diverged", text=str(divergence)))
+        self.manager.on_failure(on_failure)
+        self.manager.on_divergence(lambda divergence: emit("diverged", text=str(divergence)))
         self.leaves = False
         """Whether to leave after the next committed step."""
-        self._share = zlib.crc32(self.manager.replica_id().encode())
+        self._data_seed = zlib.crc32(self.manager.replica_id().encode())
 
     def load(self, weights: Any) -> None:
         self.weights = np.array(weights)
-        say("healed")
+        emit("healed")
 
     def run(self) -> None:
         """Train until any replica receives ``finish``, ``leaves`` is set, or the Manager requests a stop."""
         manager = self.manager
-        asked_to_end = False
+        is_finishing = False
         while True:
             manager.start_quorum()
-            gradients = np.random.default_rng((manager.current_step(), self._share)).normal(
+            gradients = np.random.default_rng((manager.current_step(), self._data_seed)).normal(
                 size=WEIGHTS_COUNT
             )
-            word = self.next_word()
-            if word == "finish":
-                asked_to_end = True
-            elif word is not None:
-                exec(word, globals(), {"trainer": self, "manager": manager})
-            last = np.array([float(asked_to_end)])  # averaged, so all end after the same step
+            command = self.next_command()
+            if command == "finish":
+                is_finishing = True
+            elif command is not None:
+                exec(command, globals(), {"trainer": self, "manager": manager})
+            last = np.array([float(is_finishing)])  # averaged, so all end after the same step
             manager.allreduce([gradients, last]).wait()
             committed = manager.should_commit()
             if committed:
@@ -90,16 +90,16 @@ class Trainer:
             if manager.should_stop() or (committed and (self.leaves or last.any())):
                 return
 
-    def next_word(self) -> str | None:
+    def next_command(self) -> str | None:
         """Return the code to run in this step, if the test sent any."""
         try:
-            return self.heard.get(timeout=STEP_S)
+            return self.commands.get(timeout=STEP_S)
         except queue.Empty:
             return None
 
     def report(self, committed: bool) -> None:
         manager = self.manager
-        say(
+        emit(
             "step",
             step=manager.current_step(),
             committed=committed,
@@ -107,26 +107,26 @@ class Trainer:
             size=manager.num_participants(),
             incarnation=str(manager._membership.incarnation),
             listeners=manager.listening_pids(),
-            thread_beats=any(thread.name == "procguard-session" for thread in threading.enumerate()),
+            has_heartbeat_thread=any(thread.name == "procguard-session" for thread in threading.enumerate()),
             weights=hashlib.sha256(self.weights.tobytes()).hexdigest()[:16],
         )
 
     def listen(self) -> None:
         """Queue the code that arrives on stdin. This runs in a thread."""
         # Avoid sys.stdin: a multiprocessing child closes it and would block on this thread's lock.
-        with open(os.dup(0)) as words:
-            for line in words:
-                self.heard.put(json.loads(line))
+        with open(os.dup(0)) as lines:
+            for line in lines:
+                self.commands.put(json.loads(line))
 
 
-def say(event: str, **facts: Any) -> None:
+def emit(event: str, **fields: Any) -> None:
     """Print an event in a single write, so that lines from threads and forked children never interleave."""
-    os.write(1, json.dumps({"event": event, **facts}).encode() + b"\n")
+    os.write(1, json.dumps({"event": event, **fields}).encode() + b"\n")
 
 
-def told(notice: Notice) -> None:
-    say(
-        "told",
+def on_failure(notice: Notice) -> None:
+    emit(
+        "notified",
         replica_id=notice.replica_id,
         incarnation=str(notice.incarnation),
         cause=str(notice.cause),
@@ -136,20 +136,20 @@ def told(notice: Notice) -> None:
 
 def hang() -> None:
     """Block in this step until a signal arrives."""
-    say("hanging")
+    emit("hanging")
     signal.pause()
 
 
-def spin(sign: Callable[[], None] = lambda: None) -> None:
-    """Busy-wait in this step, calling ``sign``, until SIGUSR1 arrives."""
+def spin(on_iteration: Callable[[], None] = lambda: None) -> None:
+    """Busy-wait in this step, calling ``on_iteration``, until SIGUSR1 arrives."""
     freed: list[int] = []
     signal.signal(signal.SIGUSR1, lambda number, frame: freed.append(number))
-    say("hanging")
+    emit("hanging")
     while not freed:
-        sign()
+        on_iteration()
 
 
-def hear_of(manager: Manager, incarnation: str) -> None:
+def await_peer_exit(manager: Manager, incarnation: str) -> None:
     """Block in this step until the Manager reports that a peer's ``incarnation`` has ended."""
     while incarnation not in [str(notice.incarnation) for notice in manager.failures()]:
         threading.Event().wait(0.001)
@@ -158,26 +158,26 @@ def hear_of(manager: Manager, incarnation: str) -> None:
 def hold_the_gil() -> None:
     """Hold the GIL until SIGUSR1 arrives."""
     signal.signal(signal.SIGUSR1, lambda number, frame: None)
-    say("hanging")
+    emit("hanging")
     ctypes.PyDLL(None).pause()
 
 
-def hesitate(mark: str) -> None:
+def pause_first_transfer(mark: str) -> None:
     """Make the first trainer that serves its state pause mid-transfer until ``{mark}.go`` exists."""
     parts, wait = Encoded.parts, threading.Event().wait
 
-    def hesitating(self: Encoded) -> Iterator[memoryview]:
+    def pausing_parts(self: Encoded) -> Iterator[memoryview]:
         sent_bytes = 0
         for part in parts(self):
             yield part
             sent_bytes += len(part)
             if sent_bytes >= SENT_BYTES and is_first(mark):
-                say("midway")
+                emit("transfer_paused")
                 while not Path(f"{mark}.go").exists():
                     wait(0.01)
 
-    Encoded.parts = hesitating  # type: ignore[method-assign]
-    say("hesitates")
+    Encoded.parts = pausing_parts  # type: ignore[method-assign]
+    emit("pause_armed")
 
 
 def is_first(mark: str) -> bool:
@@ -194,23 +194,23 @@ def use_inherited(manager: Manager) -> None:
         try:
             use()
         except UsageError as error:
-            say("inert", text=str(error))
+            emit("usage_error", text=str(error))
     manager.shutdown()
 
 
-def data_loader(manager: Manager, *, lives_on: bool) -> None:
+def data_loader(manager: Manager, *, keep_running: bool) -> None:
     """Act as a forked data loader worker that inherited the Manager."""
     use_inherited(manager)
-    say("child", pid=os.getpid())
-    if lives_on:
+    emit("child", pid=os.getpid())
+    if keep_running:
         signal.pause()
 
 
-def fork(manager: Manager, *, lives_on: bool) -> int:
+def fork(manager: Manager, *, keep_running: bool) -> int:
     """Fork and return the child's PID. The child calls ``sys.exit``, which runs inherited exit hooks."""
     pid = os.fork()
     if pid == 0:
-        data_loader(manager, lives_on=lives_on)
+        data_loader(manager, keep_running=keep_running)
         sys.exit(0)
     return pid
 
@@ -221,11 +221,11 @@ def main() -> None:
     if os.environ.get("OWN_JOB") == "1":
         os.setpgid(0, 0)  # as a shell does, so that Ctrl-C and Ctrl-Z can be sent to this group
     trainer = Trainer()
-    say("joined", replica_id=trainer.manager.replica_id(), pid=os.getpid())
+    emit("joined", replica_id=trainer.manager.replica_id(), pid=os.getpid())
     threading.Thread(target=trainer.listen, daemon=True).start()
     trainer.run()
     trainer.manager.shutdown()
-    say("finished", weights=trainer.weights.tolist())
+    emit("finished", weights=trainer.weights.tolist())
 
 
 if __name__ == "__main__":

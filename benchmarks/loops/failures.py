@@ -9,8 +9,8 @@ from random import Random
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.loops.analysis import Journals
 from benchmarks.loops.journal import Event
-from benchmarks.loops.verdict import Journals
 
 KILL, STOP, WEDGE, LIGHTHOUSE = KINDS = ("kill", "stop", "wedge", "lighthouse killed")
 """SIGKILL, SIGSTOP, a hang in the training loop, and SIGKILL of the lighthouse."""
@@ -59,24 +59,24 @@ def advances(steps: Sequence[Event]) -> Iterator[Event]:
 
 def steps_lost(steps: Sequence[Event]) -> int:
     """Count the steps that failed to commit or were repeated after a rollback to a checkpoint."""
-    vain: dict[int, Counter[int]] = {}
-    position = again = 0
+    uncommitted: dict[int, Counter[int]] = {}
+    position = repeated = 0
     for step in steps:
         number = step["step"]
         if not step["committed"]:
-            vain.setdefault(number, Counter())[step["group"]] += 1
+            uncommitted.setdefault(number, Counter())[step["group"]] += 1
         else:
-            again += position - number + 1 if number < position else 0
+            repeated += position - number + 1 if number < position else 0
             position = number
-    return again + sum(max(by_group.values()) for by_group in vain.values())
+    return repeated + sum(max(by_group.values()) for by_group in uncommitted.values())
 
 
-def usual_s(times: Sequence[float]) -> float:
+def median_step_s(times: Sequence[float]) -> float:
     """Return the median step time, given at least two times at which the job advanced."""
     return median(after - before for before, after in pairwise(times))
 
 
-def goodput(steps: Sequence[Event], start: float, end: float, usual: float, groups: int) -> float:
+def goodput(steps: Sequence[Event], start: float, end: float, step_s: float, groups: int) -> float:
     """Return the batches that advanced the job, as a percentage of those of a fault-free job."""
     batches: int = sum(step["replicas"] for step in advances(steps) if start < step["at"] <= end)
-    return 100 * batches * usual / (groups * (end - start))
+    return 100 * batches * step_s / (groups * (end - start))

@@ -10,13 +10,13 @@ import sys
 import time
 from pathlib import Path
 
+from benchmarks.loops.analysis import Kill
 from benchmarks.loops.journal import Event, Reader, path_of
 from benchmarks.loops.variants import Variant
-from benchmarks.loops.verdict import Kill
 
 REPOSITORY = Path(__file__).parent.parent.parent
-LOOK_EVERY_S = 0.02
-TRAINS_TIMEOUT_S = 90.0
+POLL_S = 0.02
+TRAINING_TIMEOUT_S = 90.0
 """The time allowed for all replicas to start and commit a step together, on a loaded machine."""
 LOG_TAIL_LINES = 12
 
@@ -28,9 +28,9 @@ class TrainingStopped(Exception):
 class Trainer:
     """One rank of a replica group, seen through its journal."""
 
-    def __init__(self, folder: Path, group: int, rank: int) -> None:
+    def __init__(self, directory: Path, group: int, rank: int) -> None:
         self.group, self.rank = group, rank
-        self._reader = Reader(path_of(folder, group, rank))
+        self._reader = Reader(path_of(directory, group, rank))
         self.starts_wanted = 1
 
     @property
@@ -54,28 +54,30 @@ class Trainer:
             raise TrainingStopped(f"replica {self.group}, rank {self.rank} exited unexpectedly")
         if len(starts) < self.starts_wanted:
             return False
-        life = self.events[starts[-1] :]
-        return any(e["event"] == "step" and e["committed"] and e["replicas"] == groups for e in life)
+        current = self.events[starts[-1] :]
+        return any(e["event"] == "step" and e["committed"] and e["replicas"] == groups for e in current)
 
 
 class Job:
     """All replica groups of one variant. Each writes a log to the job's directory."""
 
-    def __init__(self, variant: Variant, folder: Path, lighthouse: str) -> None:
+    def __init__(self, variant: Variant, directory: Path, lighthouse: str) -> None:
         self._variant = variant
-        self._folder = folder
+        self._directory = directory
         self._lighthouse = lighthouse
         self.trainers = [
-            Trainer(folder, group, rank) for group in range(variant.groups) for rank in range(variant.ranks)
+            Trainer(directory, group, rank)
+            for group in range(variant.groups)
+            for rank in range(variant.ranks)
         ]
         self._processes = [self._start(group) for group in range(variant.groups)]
 
     def _start(self, group: int) -> subprocess.Popen[bytes]:
-        command = [*self._variant.program, f"--journal={self._folder}", *self._variant.flags]
+        command = [*self._variant.program, f"--journal={self._directory}", *self._variant.flags]
         if self._variant.by_torchrun:
             torchrun = f"-m torch.distributed.run --nnodes=1 --max-restarts=100 --master_port={_free_port()}"
             command = [*torchrun.split(), f"--nproc_per_node={self._variant.ranks}", *command]
-        with (self._folder / f"{group}.log").open("ab") as log:
+        with (self._directory / f"{group}.log").open("ab") as log:
             return subprocess.Popen(
                 [sys.executable, *command],
                 cwd=REPOSITORY,
@@ -83,7 +85,7 @@ class Job:
                     **os.environ,
                     "PYTHONPATH": str(REPOSITORY),
                     "OMP_NUM_THREADS": "1",
-                    "TMPDIR": str(self._folder),  # killed multiprocessing workers leave files there
+                    "TMPDIR": str(self._directory),  # killed multiprocessing workers leave files there
                     "PROCGUARD_LIGHTHOUSE": self._lighthouse,
                     "TORCHFT_LIGHTHOUSE": f"http://{self._lighthouse}",
                     "REPLICA_GROUP_ID": str(group),
@@ -100,7 +102,7 @@ class Job:
         Raises:
             TrainingStopped: The wait timed out, or a replica exited without being killed.
         """
-        deadline = time.monotonic() + TRAINS_TIMEOUT_S
+        deadline = time.monotonic() + TRAINING_TIMEOUT_S
         while not all(trainer.trains_with(self._variant.groups) for trainer in self.trainers):
             if ended := [
                 group for group, process in enumerate(self._processes) if process.poll() is not None
@@ -108,9 +110,9 @@ class Job:
                 raise TrainingStopped(f"replicas {ended} exited unexpectedly\n{self._logs()}")
             if time.monotonic() > deadline:
                 raise TrainingStopped(
-                    f"no step with all replicas within {TRAINS_TIMEOUT_S:g} s\n{self._logs()}"
+                    f"no step with all replicas within {TRAINING_TIMEOUT_S:g} s\n{self._logs()}"
                 )
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_S)
 
     def kill(self, group: int, rank: int) -> Kill:
         """Send SIGKILL to one trainer. Its forked children keep running."""
@@ -129,7 +131,7 @@ class Job:
             self._processes[group] = self._start(group)
 
     def _logs(self) -> str:
-        logs = sorted(self._folder.glob("*.log"))
+        logs = sorted(self._directory.glob("*.log"))
         return "\n".join(
             "\n".join([f"--- {log.name}", *log.read_text().splitlines()[-LOG_TAIL_LINES:]]) for log in logs
         )

@@ -22,21 +22,21 @@ from procguard.wire.messages import Notice
 Event = dict[str, Any]
 
 
-def path_of(folder: Path, group: int, rank: int) -> Path:
+def path_of(directory: Path, group: int, rank: int) -> Path:
     """Return the path of a rank's journal."""
-    return folder / f"{group}-{rank}.jsonl"
+    return directory / f"{group}-{rank}.jsonl"
 
 
-def stuck_path(folder: Path, group: int) -> Path:
-    """Return the path of the file whose existence makes a ``lasting_trainer`` hang."""
-    return folder / f"{group}.stuck"
+def stuck_path(directory: Path, group: int) -> Path:
+    """Return the path of the file whose existence makes a ``checkpointing_trainer`` hang."""
+    return directory / f"{group}.stuck"
 
 
 class Journal:
     """Writes a rank's journal. A restarted trainer appends to the same file."""
 
-    def __init__(self, folder: Path) -> None:
-        path = path_of(folder, int(os.environ["REPLICA_GROUP_ID"]), int(os.environ.get("RANK", "0")))
+    def __init__(self, directory: Path) -> None:
+        path = path_of(directory, int(os.environ["REPLICA_GROUP_ID"]), int(os.environ.get("RANK", "0")))
         self._file = path.open("ab", buffering=0)
         self.write("start", pid=os.getpid())
 
@@ -44,7 +44,7 @@ class Journal:
         at = facts.pop("at", None) or time.monotonic()
         self._file.write(json.dumps({"at": at, "event": event, **facts}).encode() + b"\n")
 
-    def told(self, notice: Notice) -> None:
+    def on_failure(self, notice: Notice) -> None:
         """Record a failure notification. Pass this to ``Manager.on_failure``."""
         at = time.monotonic()
         self.write(
@@ -56,7 +56,7 @@ class Journal:
         )
 
 
-class WrittenOptimizer:
+class JournaledOptimizer:
     """Wraps ProcGuard's or torchft's optimizer, and records each step in the journal."""
 
     def __init__(self, optimizer: Any, manager: Any, journal: Journal, digest: Any) -> None:

@@ -15,14 +15,14 @@ import click
 import torch
 from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 
-from benchmarks.loops.journal import Journal, WrittenOptimizer
+from benchmarks.loops.journal import Journal, JournaledOptimizer
 from benchmarks.loops.trainer import STEP_TIME_S, STEPS
 from examples.train_with_dataloader import Training, digits, train
 
-PATIENCE = timedelta(seconds=60)
+TIMEOUT = timedelta(seconds=60)
 
 
-class Told(logging.Handler):
+class NotificationHandler(logging.Handler):
     """Records failure notifications from ProcGuard's log, because torchft's Manager has no ``on_failure``."""
 
     PATTERN = re.compile(r"Peer \w+ received: replica (\w+):\S+, (.+) \(incarnation (\d+)\.(\d+)\)")
@@ -62,19 +62,19 @@ def main(*, journal: Path, workers: int) -> None:
     """Train as one replica until killed."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     torch.set_num_threads(1)
-    written = Journal(journal)
+    writer = Journal(journal)
     training = Training(STEPS)
-    logging.getLogger("procguard").addHandler(Told(written))
+    logging.getLogger("procguard").addHandler(NotificationHandler(writer))
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=PATIENCE),
+        pg=ProcessGroupGloo(timeout=TIMEOUT),
         min_replica_size=1,
         load_state_dict=training.load_state_dict,
         state_dict=training.state_dict,
         replica_id=os.environ["REPLICA_GROUP_ID"],
-        timeout=PATIENCE,
+        timeout=TIMEOUT,
     )
     model = DistributedDataParallel(manager, training.model)
-    optimizer = WrittenOptimizer(CommittingOptimizer(manager, training), manager, written, training.digest)
+    optimizer = JournaledOptimizer(CommittingOptimizer(manager, training), manager, writer, training.digest)
     train(manager, model, optimizer, digits(workers), STEPS, STEP_TIME_S)
 
 

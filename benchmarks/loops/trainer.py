@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 import torch
 
-from benchmarks.loops.journal import Journal, WrittenOptimizer
+from benchmarks.loops.journal import Journal, JournaledOptimizer
 from examples.train_with_dataloader import Training, digits, join, train
 from procguard.adapters.torch import DistributedDataParallel, Optimizer
 
@@ -22,17 +22,17 @@ STEPS = 1_000_000
 """Never reached, because the benchmark kills the trainers."""
 STEP_TIME_S = 0.01
 FORK_EVERY_S = 0.05
-FORKED_LIVES_S = 1.0
+CHILD_LIFETIME_S = 1.0
 
 
-def fork_all_the_time(journal: Journal) -> None:
+def fork_continuously(journal: Journal) -> None:
     """Keep forking children that live for a second. Each inherits all file descriptors of this process."""
     children: list[int] = []
     while True:
         began = time.monotonic()
         pid = os.fork()
         if pid == 0:
-            time.sleep(FORKED_LIVES_S)
+            time.sleep(CHILD_LIFETIME_S)
             os._exit(0)
         journal.write("fork", ms=(time.monotonic() - began) * 1000)
         children.append(pid)
@@ -52,17 +52,17 @@ def main(
     """Train as one replica until killed."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     torch.set_num_threads(1)
-    written = Journal(journal)
+    writer = Journal(journal)
     if forking_thread:
-        threading.Thread(target=fork_all_the_time, args=(written,), daemon=True).start()
+        threading.Thread(target=fork_continuously, args=(writer,), daemon=True).start()
     training, loader = Training(STEPS), digits(workers, start_method)
     if loader_first:
         iter(loader)  # starts the persistent workers that the training loop will use
     manager = join(training)
-    manager.on_failure(written.told)
+    manager.on_failure(writer.on_failure)
     model = DistributedDataParallel(manager, training.model)
-    optimizer = WrittenOptimizer(
-        Optimizer(manager, training.adamw, training.schedule), manager, written, training.digest
+    optimizer = JournaledOptimizer(
+        Optimizer(manager, training.adamw, training.schedule), manager, writer, training.digest
     )
     train(manager, model, optimizer, loader, STEPS, STEP_TIME_S)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-OURS = ("-m", "benchmarks.loops.trainer")
+PROCGUARD = ("-m", "benchmarks.loops.trainer")
 TORCHFT = ("-m", "procguard.adapters.torchft", "-m", "benchmarks.loops.torchft_trainer")
 
 
@@ -16,7 +16,7 @@ class Variant(NamedTuple):
 
     name: str
     flags: tuple[str, ...] = ()
-    program: tuple[str, ...] = OURS
+    program: tuple[str, ...] = PROCGUARD
     groups: int = 3
     ranks: int = 1
     by_torchrun: bool = False

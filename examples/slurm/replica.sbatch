@@ -1,7 +1,7 @@
 #!/bin/bash
-# One replica as a job of its own. `procguard slurm` keeps as many of them alive as you like:
+# Runs one replica as its own Slurm job. `procguard slurm` keeps a given number of these jobs running:
 #
-#   procguard-lighthouse --port 29510 --bind 0.0.0.0 --insecure &     # where all nodes reach it
+#   procguard-lighthouse --port 29510 --bind 0.0.0.0 --insecure &     # on a host that all nodes can reach
 #   procguard slurm run --replicas 4 --lighthouse "$(hostname):29510" replica.sbatch
 
 #SBATCH --nodes=1
@@ -10,10 +10,10 @@
 #SBATCH --output=%x-%j.log
 #SBATCH --signal=USR1@120
 
-# --stop-scope group: when the time of this job is over, the replicas of other jobs go on.
+# --stop-scope group: at this job's time limit, the replicas in the other jobs continue.
 srun procguard-run --from-slurm --max-restarts 3 train.py --stop-scope group "$@"
 code=$?
 if ((code == 0)) && [[ ! -e finished ]]; then
-    exit 143 # stopped because its time was over: start it again
+    exit 143 # stopped at the time limit, so it must be resubmitted
 fi
 exit "$code"

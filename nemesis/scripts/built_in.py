@@ -29,13 +29,13 @@ class BuiltIn(Trainer):
         """Do nothing, because the Manager writes the checkpoints."""
 
 
-def obey_after(worker: Worker, point: Point, owner: Any, name: str) -> None:
+def inject_after(worker: Worker, point: Point, owner: Any, name: str) -> None:
     """Patch ``owner.name`` so that each call is followed by any fault order for ``point``."""
     function = getattr(owner, name)
 
     def call(*arguments: Any) -> Any:
         result = function(*arguments)
-        worker.obey(point)
+        worker.inject_ordered_fault(point)
         return result
 
     setattr(owner, name, call)
@@ -43,6 +43,6 @@ def obey_after(worker: Worker, point: Point, owner: Any, name: str) -> None:
 
 if __name__ == "__main__":
     own = Worker(sys.argv[1])
-    obey_after(own, "copy", buffers.Copy, "run")
-    obey_after(own, "write", dcp_files, "write_tensor")
+    inject_after(own, "copy", buffers.Copy, "run")
+    inject_after(own, "write", dcp_files, "write_tensor")
     sys.exit(BuiltIn(own).run())

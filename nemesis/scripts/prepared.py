@@ -29,7 +29,7 @@ class Samples:
         return len(self._features)
 
     def __getitem__(self, index: int) -> tuple[int, Any, Any]:
-        self._worker.obey("data")
+        self._worker.inject_ordered_fault("data")
         return index, self._features[index], self._targets[index]
 
 
@@ -103,7 +103,7 @@ class Trainer:
         self.optimizer.zero_grad()
         batches = self.loader.micro_batches()
         time.sleep(worker.plan.settings.pace_s)
-        action = worker.obey("compute", manager.current_step())
+        action = worker.inject_ordered_fault("compute", manager.current_step())
         if action == "stop_job":
             manager.request_stop("job")
         if action == "nan_weight":
@@ -118,7 +118,7 @@ class Trainer:
                 if action == "wrong" and batches.weight:
                     corrupted.append(int(rows[0]))
             self.model.clip_grad_norm_(problem.MAX_NORM)
-        worker.obey("vote", manager.current_step())
+        worker.inject_ordered_fault("vote", manager.current_step())
         if not self.optimizer.step():
             return False
         details = {"members": manager.num_participants(), "weights": worker.weights(self.module)}
@@ -134,11 +134,11 @@ class Trainer:
             fully_shard(part, mesh=mesh)
 
     def _serve(self) -> dict[str, Any]:
-        self.worker.obey("serve")
+        self.worker.inject_ordered_fault("serve")
         return {"ballast": self.ballast}
 
     def _load(self, state: dict[str, Any]) -> None:
-        self.worker.obey("load")
+        self.worker.inject_ordered_fault("load")
         self.ballast.copy_(state["ballast"])
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.benchmarks.running import cases, report_of
 
-SMOOTHLY = ("floor: bare ROUTER", "10 Hz")
+NORMAL_LOAD_CASES = ("floor: bare ROUTER", "10 Hz")
 LOADS = ("% of a core", "CPU us/beat", "MiB RSS")
 SMALL = ("--rounds=1", "--beats=2000", "--members=10", "--turns=1", "--windows=1", "--window=0.2", "--fresh")
 
@@ -24,7 +24,7 @@ def test_a_small_run_reports_every_ingest_case() -> None:
         ("connections", 3, "CPU ms each"),
         ("connections with CURVE", 3, "connections/s"),
         ("connections with CURVE", 3, "CPU ms each"),
-        *((name, members, unit) for name in SMOOTHLY for members in (1, 10) for unit in LOADS),
+        *((name, members, unit) for name in NORMAL_LOAD_CASES for members in (1, 10) for unit in LOADS),
     }
     assert len(report["targets"]) == 2
 

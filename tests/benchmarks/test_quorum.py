@@ -6,16 +6,16 @@ from importlib.util import find_spec
 
 import pytest
 
-from benchmarks.quorum import BARE, OURS, TORCHFT, Times, until_all_had_ms
+from benchmarks.quorum import BARE, PROCGUARD, TORCHFT, Times, latency_ms
 from tests.benchmarks.running import cases, report_of
 
 
 def test_a_round_lasts_from_the_last_request_to_the_last_reply() -> None:
-    assert until_all_had_ms([Times(1.0, 3.007), Times(3.0, 3.004), Times(2.0, 3.006)]) == pytest.approx(7.0)
+    assert latency_ms([Times(1.0, 3.007), Times(3.0, 3.004), Times(2.0, 3.006)]) == pytest.approx(7.0)
 
 
 def test_a_small_quorum() -> None:
     report = report_of("quorum", "--rounds=1", "--members=2", "--members=3")
-    kinds = {OURS, BARE} | ({TORCHFT} if find_spec("torchft") else set())
+    kinds = {PROCGUARD, BARE} | ({TORCHFT} if find_spec("torchft") else set())
     assert cases(report) == {(kind, members, "ms") for kind in kinds for members in (2, 3)}
     assert len(report["targets"]) == (2 if TORCHFT in kinds else 0)

@@ -20,7 +20,7 @@ def test_a_small_run_reports_load_and_notification_latency() -> None:
         )
         for members in (3, 12)
     }
-    told = {(case["name"], case["members"]): case["n"] for case in report["cases"]}
-    assert told["obituary to notice", 3] == 2 * 2
-    assert told["obituary to notice", 12] == 2 * 9
+    samples = {(case["name"], case["members"]): case["n"] for case in report["cases"]}
+    assert samples["obituary to notice", 3] == 2 * 2
+    assert samples["obituary to notice", 12] == 2 * 9
     assert report["targets"] == []

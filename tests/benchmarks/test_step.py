@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.managers import OURS, TORCHFT, TORCHFT_ON_OURS
-from benchmarks.step import ASKING
+from benchmarks.managers import PROCGUARD, TORCHFT, TORCHFT_ON_PROCGUARD
+from benchmarks.step import NO_COLLECTIVE
 from tests.benchmarks.running import cases, report_of
 
 
@@ -13,14 +13,14 @@ from tests.benchmarks.running import cases, report_of
 def test_a_small_run_reports_step_times() -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
     report = report_of("step", "--steps=5", "--members=2", "--alone")
-    assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in (OURS, ASKING)}
+    assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in (PROCGUARD, NO_COLLECTIVE)}
 
 
 @pytest.mark.chaos  # four of its processes import torch
 def test_a_small_run_compares_step_time_with_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
     report = report_of("step", "--steps=5", "--members=2")
-    kinds = (OURS, ASKING, TORCHFT, TORCHFT_ON_OURS)
+    kinds = (PROCGUARD, NO_COLLECTIVE, TORCHFT, TORCHFT_ON_PROCGUARD)
     assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in kinds}
     assert [target["name"] for target in report["targets"]] == [
         "median coordination time per step relative to torchft with a quorum of 2"

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from benchmarks.fleet import Hands
-from benchmarks.torchft_coordination import IS_INSTALLED, beats_at, rate_per_s, torchft_lighthouse
+from benchmarks.torchft_coordination import IS_INSTALLED, heartbeat_stats, rate_per_s, torchft_lighthouse
 
 DEADLINE_S = 60.0
 
@@ -19,11 +19,11 @@ def test_the_heartbeat_rate_is_derived_from_heartbeat_ages() -> None:
 
 @pytest.mark.skipif(not IS_INSTALLED, reason="torchft is not installed: pip install 'procguard[torchft]'")
 def test_all_members_send_heartbeats() -> None:
-    with torchft_lighthouse() as running, Hands() as hands:
-        assert hands.hire("benchmarks.torchft_coordination", "beat", running.address, "10").hear() == {
+    with torchft_lighthouse() as running, Hands() as helpers:
+        assert helpers.hire("benchmarks.torchft_coordination", "beat", running.address, "10").hear() == {
             "ready": 10
         }
         deadline = time.monotonic() + DEADLINE_S
-        while (beats := beats_at(running.address)).members < 10:
+        while (beats := heartbeat_stats(running.address)).members < 10:
             assert time.monotonic() < deadline
         assert beats.per_s > 0

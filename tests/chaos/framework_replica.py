@@ -34,7 +34,7 @@ SEED, STEPS = int(os.environ.get("SEED", "0")), int(os.environ.get("STEPS", "100
 STEP_S = float(os.environ.get("STEP_S", "0"))
 
 
-def say(event: str, **facts: Any) -> None:
+def emit(event: str, **facts: Any) -> None:
     """Print an event on its own line, in a single write so that other output cannot split it."""
     os.write(1, b"\n" + json.dumps({"event": event, **facts}).encode() + b"\n")
 
@@ -70,14 +70,14 @@ class Recurrent(nn.Module):
         return nn.functional.cross_entropy(self.head(outputs).transpose(1, 2), rows[:, 1:])
 
 
-def about_to_learn(manager: Any, indices: Any) -> None:
+def report_attempt(manager: Any, indices: Any) -> None:
     quorum = manager._round.quorum.quorum_id.packed
     # a healing replica contributes no samples
     samples = [] if manager.batch_number() is None else indices.tolist()
-    say("try", step=manager.current_step(), quorum=quorum, samples=samples)
+    emit("try", step=manager.current_step(), quorum=quorum, samples=samples)
 
 
-def learned(manager: Any, module: nn.Module, loss: Callable[[Any], Any]) -> None:
+def report_commit(manager: Any, module: nn.Module, loss: Callable[[Any], Any]) -> None:
     state, facts = manager.state_dict(), {}
     batches = state["batches_committed"]
     if batches % LOSS_EVERY_BATCHES < manager.num_participants():
@@ -86,7 +86,7 @@ def learned(manager: Any, module: nn.Module, loss: Callable[[Any], Any]) -> None
         with torch.no_grad():
             facts["loss"] = loss(everything).item()
         module.train()
-    say(
+    emit(
         "step",
         step=state["step"],
         quorum=state["committed_in"],
@@ -97,7 +97,7 @@ def learned(manager: Any, module: nn.Module, loss: Callable[[Any], Any]) -> None
     time.sleep(STEP_S)
 
 
-def by_hand() -> None:
+def with_plain_loop() -> None:
     from procguard.adapters.torch import (
         DistributedDataParallel,
         ElasticLoader,
@@ -129,17 +129,17 @@ def by_hand() -> None:
     loader = ElasticLoader(
         manager, DataLoader(Counting(), BATCH, shuffle=True, num_workers=1), seed=SEED, batches_per_step=PARTS
     )
-    say("begin", step=manager.current_step(), weights=digest(model))
+    emit("begin", step=manager.current_step(), weights=digest(model))
     while manager.current_step() < STEPS and not manager.should_stop():
         for part in range(PARTS):
             rows = loader.take()
             if part == 0:
                 optimizer.zero_grad()
-            about_to_learn(manager, rows["index"])
+            report_attempt(manager, rows["index"])
             with wrapped.no_sync() if part + 1 < PARTS else nullcontext():
                 (wrapped(rows["input_ids"]) / PARTS).backward()
         if optimizer.step():
-            learned(manager, model, model)
+            report_commit(manager, model, model)
             step = manager.current_step()
             if step % CHECKPOINT_EVERY_STEPS == 0 and manager.participating_rank() == 0:
                 state = {
@@ -163,17 +163,17 @@ def with_lightning() -> None:
             self.model = Recurrent()
 
         def on_train_start(self) -> None:
-            say("begin", step=self.trainer.global_step, weights=digest(self))
+            emit("begin", step=self.trainer.global_step, weights=digest(self))
 
         def training_step(self, batch: Any, batch_idx: int) -> Any:
-            about_to_learn(self.trainer.strategy.manager, batch["index"])
+            report_attempt(self.trainer.strategy.manager, batch["index"])
             loss = self.model(batch["input_ids"])
             self.log("loss", loss)
             return loss
 
         def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
             if (batch_idx + 1) % PARTS == 0:
-                learned(self.trainer.strategy.manager, self, self.model)
+                report_commit(self.trainer.strategy.manager, self, self.model)
 
         def configure_optimizers(self) -> Any:
             adamw = torch.optim.AdamW(self.parameters(), LEARNING_RATE)
@@ -205,15 +205,15 @@ def with_transformers() -> None:
 
     class Trainer(ProcGuardTrainer):  # type: ignore[misc]
         def compute_loss(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-            about_to_learn(self.manager, inputs.pop("index"))
+            report_attempt(self.manager, inputs.pop("index"))
             return super().compute_loss(model, inputs, *args, **kwargs)
 
-    class Says(TrainerCallback):  # type: ignore[misc]
+    class Reporter(TrainerCallback):  # type: ignore[misc]
         def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            say("begin", step=state.global_step, weights=digest(trainer.model))
+            emit("begin", step=state.global_step, weights=digest(trainer.model))
 
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            learned(trainer.manager, trainer.model, lambda rows: trainer.model(rows, labels=rows).loss)
+            report_commit(trainer.manager, trainer.model, lambda rows: trainer.model(rows, labels=rows).loss)
 
     size = {"vocab_size": WORDS, "n_positions": LENGTH, "n_embd": 32, "n_layer": 2, "n_head": 2}
     arguments = TrainingArguments(
@@ -235,11 +235,11 @@ def with_transformers() -> None:
     )
     model = GPT2LMHeadModel(GPT2Config(**size, bos_token_id=0, eos_token_id=0))
     stopping = {"stop_signals": ["SIGTERM"]}
-    trainer = Trainer(model, arguments, train_dataset=Counting(), callbacks=[Says()], manager=stopping)
+    trainer = Trainer(model, arguments, train_dataset=Counting(), callbacks=[Reporter()], manager=stopping)
     trainer.train(resume_from_checkpoint=RESUME)
 
 
-TRAININGS = {"loop": by_hand, "lightning": with_lightning, "transformers": with_transformers}
+TRAININGS = {"loop": with_plain_loop, "lightning": with_lightning, "transformers": with_transformers}
 
 
 def main(framework: str) -> None:

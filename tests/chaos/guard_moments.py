@@ -32,10 +32,10 @@ TASKS = {"a": ["t0", "t1"], "b": ["t2"], "c": ["t3", "t4"]}
 STOP_S = 0.15
 START_S = 0.05
 READY_S = 0.1
-BEYOND = 1.1
+OVERSHOOT = 1.1
 """Kill times range over this multiple of the recovery duration, so some fall after its end."""
 
-WORKS = """
+WORKER_SCRIPT = """
 import fcntl, json, os, signal, sys, time
 def end(number, frame):
     time.sleep(float(sys.argv[2]))
@@ -50,8 +50,8 @@ for task in tasks:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         alone = False
-with open("diary", "a") as diary:
-    diary.write(json.dumps([os.environ["NAME"], os.getpid(), time.time(), tasks, alone]) + "\\n")
+with open("journal", "a") as journal:
+    journal.write(json.dumps([os.environ["NAME"], os.getpid(), time.time(), tasks, alone]) + "\\n")
 time.sleep(1000)
 """
 
@@ -81,7 +81,7 @@ class Rules(NamedTuple):
 ALL_RULES = [Rules(stop_all, reassign) for stop_all in (True, False) for reassign in (True, False)]
 
 
-class Plot(NamedTuple):
+class Schedule(NamedTuple):
     """The fault schedule for one seed."""
 
     victims: tuple[str, ...]
@@ -89,20 +89,20 @@ class Plot(NamedTuple):
     """The delay from killing the workers to killing the guard, then from each guard start to its kill."""
 
 
-def plot_of(seed: int, chain_s: float, moments: int = 50) -> Plot:
+def schedule_of(seed: int, chain_s: float, moments: int = 50) -> Schedule:
     """Return a seed's schedule of one to three guard kills. Successive seeds sweep across the recovery."""
-    chance = random.Random(seed)
-    victims = chance.sample(sorted(TASKS), chance.choice((1, 1, 2)))
-    first = (seed % moments + chance.random()) / moments * chain_s * BEYOND
-    more = [chance.uniform(0, 2 * chain_s) for _ in range(chance.choice((0, 0, 1, 2)))]
-    return Plot(tuple(victims), (first, *more))
+    rng = random.Random(seed)
+    victims = rng.sample(sorted(TASKS), rng.choice((1, 1, 2)))
+    first = (seed % moments + rng.random()) / moments * chain_s * OVERSHOOT
+    more = [rng.uniform(0, 2 * chain_s) for _ in range(rng.choice((0, 0, 1, 2)))]
+    return Schedule(tuple(victims), (first, *more))
 
 
-def the_guard(folder: Path, rules: Rules) -> Guard:
+def make_guard(directory: Path, rules: Rules) -> Guard:
     workers = [
         worker(
             name,
-            [*python(WORKS), str(folder), str(STOP_S)],
+            [*python(WORKER_SCRIPT), str(directory), str(STOP_S)],
             tasks=tasks,
             env={"NAME": name},
             max_restarts=100,
@@ -111,60 +111,60 @@ def the_guard(folder: Path, rules: Rules) -> Guard:
     ]
     recovery = {"stop_all_on_failure": rules.stop_all, "task_reassignment": rules.reassign}
     adapter = {"adapter_type": "tests.chaos.guard_moments:SlowAdapter", "adapter_config": {}}
-    return Guard(folder, workers, recovery=recovery, communication=adapter)
+    return Guard(directory, workers, recovery=recovery, communication=adapter)
 
 
-def chain_length(folder: Path, rules: Rules) -> float:
+def recovery_duration(directory: Path, rules: Rules) -> float:
     """Measure the seconds from a worker kill to the end of the recovery on this machine."""
-    with the_guard(folder, rules) as guard:
+    with make_guard(directory, rules) as guard:
         guard.start()
         pids = guard.until_running(*TASKS)
-        guard.until(lambda: len(lines(folder / "diary")) == len(TASKS), "all work")
+        guard.until(lambda: len(lines(directory / "journal")) == len(TASKS), "all workers have started")
         os.kill(pids["a"], signal.SIGKILL)
         began = time.monotonic()
         guard.until_recovered()
         return time.monotonic() - began
 
 
-def strike(folder: Path, rules: Rules, plot: Plot) -> None:
+def run_schedule(directory: Path, rules: Rules, schedule: Schedule) -> None:
     """Run the schedule, and raise ``AssertionError`` if an invariant is violated."""
-    with the_guard(folder, rules) as guard:
+    with make_guard(directory, rules) as guard:
         guard.start()
         pids = guard.until_running(*TASKS)
-        guard.until(lambda: len(lines(folder / "diary")) == len(TASKS), "all work")
-        for victim in plot.victims:
+        guard.until(lambda: len(lines(directory / "journal")) == len(TASKS), "all workers have started")
+        for victim in schedule.victims:
             os.kill(pids[victim], signal.SIGKILL)
-        for delay_s in plot.delays_s:
+        for delay_s in schedule.delays_s:
             time.sleep(delay_s)
             guard.kill()
             guard.start()
-        guard.until(lambda: _each_task_is_somebodys(guard), "every task is on one living worker")
-        strangers = guard.processes() - {guard.pid, *guard.pids().values()}
-        assert not strangers, f"{strangers} live besides those that the guard knows\n{guard.account()}"
+        guard.until(lambda: _each_task_has_one_worker(guard), "every task is on one live worker")
+        strays = guard.processes() - {guard.pid, *guard.pids().values()}
+        assert not strays, f"{strays} are running but unknown to the guard\n{guard.account()}"
         assert guard.stop() == 0, guard.account()
-        diary = [json.loads(line) for line in lines(folder / "diary")]
-        assert all(alone for *_, alone in diary), _told(diary, guard)
+        journal = [json.loads(line) for line in lines(directory / "journal")]
+        assert all(alone for *_, alone in journal), _describe_duplicate(journal, guard)
 
 
-def _each_task_is_somebodys(guard: Guard) -> bool:
+def _each_task_has_one_worker(guard: Guard) -> bool:
     """Return whether each task is on exactly one running worker, and the guard's snapshot agrees."""
     snapshot = guard.snapshot()
     if snapshot is None or snapshot["recovery"] is not None:
         return False
-    living = {w["worker_id"]: w["pid"] for w in snapshot["workers"] if w["state"] == "running"}
+    running = {w["worker_id"]: w["pid"] for w in snapshot["workers"] if w["state"] == "running"}
     try:
-        held = {name: json.loads(environ_of(pid)["PROCGUARD_TASKS"]) for name, pid in living.items()}
+        held = {name: json.loads(environ_of(pid)["PROCGUARD_TASKS"]) for name, pid in running.items()}
     except (OSError, KeyError):  # the worker just exited or is in the middle of exec
         return False
-    said = {w["worker_id"]: w["tasks"] for w in snapshot["workers"]}
+    reported = {w["worker_id"]: w["tasks"] for w in snapshot["workers"]}
     everything = Counter(task for tasks in TASKS.values() for task in tasks)
-    known = all(sorted(said[name]) == sorted(held.get(name, [])) for name in said)
+    known = all(sorted(reported[name]) == sorted(held.get(name, [])) for name in reported)
     return known and Counter(task for tasks in held.values() for task in tasks) == everything
 
 
-def _told(diary: list[list[object]], guard: Guard) -> str:
-    entries = "\n".join(map(str, diary))
-    return f"two living workers had one task (name, pid, at, tasks, alone):\n{entries}\n{guard.account()}"
+def _describe_duplicate(journal: list[list[object]], guard: Guard) -> str:
+    entries = "\n".join(map(str, journal))
+    return f"two live workers had the same task (name, pid, at, tasks, alone):\n{entries}\n{guard.account()}"
 
 
 def command_of(seed: int, chain_s: float, rules: Rules) -> str:
@@ -172,19 +172,19 @@ def command_of(seed: int, chain_s: float, rules: Rules) -> str:
     return f"python -m tests.chaos.guard_moments --seed {seed} --chain-s {chain_s:.4f} {rules}"
 
 
-def play(folder: Path, rules: Rules, seed: int, chain_s: float) -> None:
+def run_seed(directory: Path, rules: Rules, seed: int, chain_s: float) -> None:
     """Run one seed. On failure, raise ``AssertionError`` with the command that reproduces it."""
-    plot = plot_of(seed, chain_s)
+    schedule = schedule_of(seed, chain_s)
     try:
-        strike(folder, rules, plot)
+        run_schedule(directory, rules, schedule)
     except AssertionError as error:
-        raise AssertionError(f"{command_of(seed, chain_s, rules)}\n{plot}\n{error}") from None
+        raise AssertionError(f"{command_of(seed, chain_s, rules)}\n{schedule}\n{error}") from None
 
 
 @click.command()
-@click.option("--moments", default=1, show_default=True, help="Seeds from --seed on.")
+@click.option("--moments", default=1, show_default=True, help="Number of seeds, from --seed.")
 @click.option("--seed", default=0, show_default=True)
-@click.option("--chain-s", type=float, help="Length of a chain; measured if left out.")
+@click.option("--chain-s", type=float, help="Duration of a recovery. Default: measure it.")
 @click.option("--stop-all/--no-stop-all", default=None)
 @click.option("--reassign/--no-reassign", default=None)
 def main(
@@ -196,13 +196,13 @@ def main(
     for rules in ALL_RULES:
         if stop_all not in (None, rules.stop_all) or reassign not in (None, rules.reassign):
             continue
-        with tempfile.TemporaryDirectory(prefix="pg-") as folder:
-            length_s = chain_s or chain_length(Path(folder), rules)
-        click.echo(f"{rules}: a chain takes {length_s:.3f} s")
+        with tempfile.TemporaryDirectory(prefix="pg-") as directory:
+            length_s = chain_s or recovery_duration(Path(directory), rules)
+        click.echo(f"{rules}: a recovery takes {length_s:.3f} s")
         for each in range(seed, seed + moments):
-            with tempfile.TemporaryDirectory(prefix="pg-") as folder:
+            with tempfile.TemporaryDirectory(prefix="pg-") as directory:
                 try:
-                    play(Path(folder), rules, each, length_s)
+                    run_seed(Path(directory), rules, each, length_s)
                 except AssertionError as error:
                     failed += 1
                     click.echo(str(error))

@@ -41,15 +41,15 @@ OUTAGE_S_MAX = 3.0
 """Outages are both shorter and longer than the heartbeat timeout."""
 BEFORE_S_MAX = 0.3
 """The maximum time between a command and the fault, in either order."""
-MOMENTS_A_STORY = 5
+FAULTS_PER_SEED = 5
 ANSWER_S = 60.0
 
-WORKS = """
+WORKER_SCRIPT = """
 import fcntl, os, signal, sys, time
 os.chdir(sys.argv[1])
 def note(*words):
-    with open("diary", "a") as diary:
-        diary.write(" ".join(map(str, words)) + "\\n")
+    with open("journal", "a") as journal:
+        journal.write(" ".join(map(str, words)) + "\\n")
 lock = os.open("alone", os.O_RDWR | os.O_CREAT)
 try:
     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -77,7 +77,7 @@ class Kind(str, Enum):
     NETWORK = "network"
 
 
-class Deed(str, Enum):
+class Action(str, Enum):
     """What happens to the worker around the time of the fault."""
 
     NOTHING = "nothing"
@@ -85,13 +85,13 @@ class Deed(str, Enum):
     STOP = "stop"
     RESTART = "restart"
     SIGNAL = "signal"
-    DEATH = "death"
+    CRASH = "crash"
 
 
-class Moment(NamedTuple):
+class FaultCase(NamedTuple):
     """A fault and the worker event that accompanies it."""
 
-    deed: Deed
+    action: Action
     before_s: float
     """The delay from the worker event to the fault. It is negative if the fault comes first."""
     outage_s: float
@@ -99,31 +99,31 @@ class Moment(NamedTuple):
     """The fault to inject if the network is the failing component."""
 
 
-def moments_of(seed: int) -> list[Moment]:
+def schedule_of(seed: int) -> list[FaultCase]:
     """Return the fault schedule for a seed."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     moments, runs = [], True
-    for _ in range(MOMENTS_A_STORY):
-        deed = chance.choice(list(Deed) if runs else [Deed.NOTHING, Deed.START])
-        runs = _runs_after(deed, runs)
-        before_s = chance.uniform(-BEFORE_S_MAX, BEFORE_S_MAX)
-        outage_s = chance.uniform(0, chance.choice((0.5, OUTAGE_S_MAX)))
-        moments.append(Moment(deed, before_s, outage_s, chance.choice(list(Fault))))
+    for _ in range(FAULTS_PER_SEED):
+        action = rng.choice(list(Action) if runs else [Action.NOTHING, Action.START])
+        runs = _runs_after(action, runs)
+        before_s = rng.uniform(-BEFORE_S_MAX, BEFORE_S_MAX)
+        outage_s = rng.uniform(0, rng.choice((0.5, OUTAGE_S_MAX)))
+        moments.append(FaultCase(action, before_s, outage_s, rng.choice(list(Fault))))
     return moments
 
 
-def _runs_after(deed: Deed, runs: bool) -> bool:
-    return {Deed.START: True, Deed.RESTART: True, Deed.STOP: False}.get(deed, runs)
+def _runs_after(action: Action, runs: bool) -> bool:
+    return {Action.START: True, Action.RESTART: True, Action.STOP: False}.get(action, runs)
 
 
-class World:
+class Deployment:
     """The guard, the remote agent and the proxy between them, with their files in one directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.port = free_ports()
         self.guard = Guard(
-            folder / "manager",
+            directory / "manager",
             [],
             web={"enabled": True, "port": self.port},
             monitoring={"interval": 0.1, "heartbeat_timeout": HEARTBEAT_TIMEOUT_S},
@@ -135,20 +135,20 @@ class World:
         self.signals = 0
 
     def start_launcher(self) -> None:
-        program = [sys.executable, "-I", "-S", "-c", WORKS, str(self.folder)]
+        program = [sys.executable, "-I", "-S", "-c", WORKER_SCRIPT, str(self.directory)]
         quick = ["--max-restarts", "1000", "--restart-delay", "0.05"]
         url = f"http://127.0.0.1:{self.network.port}"
-        with (self.folder / "launcher.stderr").open("ab") as said:
+        with (self.directory / "launcher.stderr").open("ab") as reported:
             self.launcher = subprocess.Popen(
                 [
                     *(sys.executable, "-m", "procguard.worker_launcher", "--worker-id", WORKER),
                     *("--manager-url", url, "--command", shlex.join(program), *quick),
                 ],
-                cwd=self.folder,
+                cwd=self.directory,
                 env={**os.environ, "PYTHONPATH": str(REPOSITORY), MARK: self.guard.mark},
                 stdin=subprocess.DEVNULL,
-                stdout=said,
-                stderr=said,
+                stdout=reported,
+                stderr=reported,
             )
 
     def kill_launcher(self) -> None:
@@ -158,64 +158,64 @@ class World:
 
     def begin(self) -> None:
         self.guard.start()
-        self.guard.until(lambda: self.ask("GET", "/api/workers"), "the manager answers")
+        self.guard.until(lambda: self.ask("GET", "/api/workers"), "the guard answers")
         self.start_launcher()
         self.until_settled()
 
     # --- Faults and commands ---
 
-    def strike(self, kind: Kind, moment: Moment) -> None:
+    def run_case(self, kind: Kind, case: FaultCase) -> None:
         """Inject one fault and check the invariants afterward."""
-        before, self.runs = self.pid(), _runs_after(moment.deed, self.runs)
+        before, self.runs = self.pid(), _runs_after(case.action, self.runs)
         answers: list[Any] = []
-        doer = threading.Thread(target=lambda: answers.append(self.do(moment.deed)))
-        if moment.before_s >= 0:
-            doer.start()
-            time.sleep(moment.before_s)
-            self.fail(kind, moment)
+        actor = threading.Thread(target=lambda: answers.append(self.do(case.action)))
+        if case.before_s >= 0:
+            actor.start()
+            time.sleep(case.before_s)
+            self.fail(kind, case)
         else:
-            threading.Timer(-moment.before_s, doer.start).start()
-            self.fail(kind, moment)
-            while doer.ident is None:
+            threading.Timer(-case.before_s, actor.start).start()
+            self.fail(kind, case)
+            while actor.ident is None:
                 time.sleep(0.01)
-        doer.join(ANSWER_S)
-        assert answers, f"{moment.deed.value} was not answered\n{self.account()}"
+        actor.join(ANSWER_S)
+        assert answers, f"{case.action.value} was not answered\n{self.account()}"
         self.until_settled()
-        if moment.deed in (Deed.RESTART, Deed.DEATH):
+        if case.action in (Action.RESTART, Action.CRASH):
             self.until(lambda: self.pid() not in (None, before), "another process runs")
-        if moment.deed is Deed.SIGNAL:
+        if case.action is Action.SIGNAL:
             self.check_signal(was_sent=answers == [True])
 
-    def fail(self, kind: Kind, moment: Moment) -> None:
+    def fail(self, kind: Kind, case: FaultCase) -> None:
         if kind is Kind.MANAGER:
             self.guard.kill()
-            time.sleep(moment.outage_s)
+            time.sleep(case.outage_s)
             self.guard.start()
         elif kind is Kind.LAUNCHER:
             self.kill_launcher()
-            time.sleep(moment.outage_s)
+            time.sleep(case.outage_s)
             self.start_launcher()
         else:
-            self.network.fault = moment.fault
-            time.sleep(moment.outage_s)
+            self.network.fault = case.fault
+            time.sleep(case.outage_s)
             self.network.fault = None
 
-    def do(self, deed: Deed) -> bool | None:
+    def do(self, action: Action) -> bool | None:
         """Perform the action, retrying commands other than signals. Return None if the result is unknown."""
-        if deed is Deed.NOTHING:
+        if action is Action.NOTHING:
             return True
-        if deed is Deed.DEATH:
+        if action is Action.CRASH:
             if pid := self.pid():
                 os.kill(pid, signal.SIGKILL)
             return True
-        if deed is Deed.SIGNAL:
+        if action is Action.SIGNAL:
             self.signals += 1
             number = signal.SIGRTMIN + self.signals
             answer = self.ask("POST", f"/api/workers/{WORKER}/command", command="kill", signal=str(number))
             return None if answer is None else bool(answer["ok"])
         until = time.monotonic() + ANSWER_S
         while time.monotonic() < until:
-            answer = self.ask("POST", f"/api/workers/{WORKER}/command", command=deed.value)
+            answer = self.ask("POST", f"/api/workers/{WORKER}/command", command=action.value)
             if answer and answer["ok"]:
                 return True
             time.sleep(0.05)
@@ -236,10 +236,12 @@ class World:
 
     def pid(self) -> int | None:
         """Return the PID of the live worker process, if there is one."""
-        started = [int(line.split()[1]) for line in lines(self.folder / "diary") if line.startswith("start")]
-        living = self.guard.processes() & set(started)
-        assert len(living) <= 1, f"{living} live\n{self.account()}"
-        return next(iter(living), None)
+        started = [
+            int(line.split()[1]) for line in lines(self.directory / "journal") if line.startswith("start")
+        ]
+        running = self.guard.processes() & set(started)
+        assert len(running) <= 1, f"several workers are running: {running}\n{self.account()}"
+        return next(iter(running), None)
 
     def until(self, condition: Callable[[], object], what: str) -> None:
         """Call ``Guard.until``, and add the remote agent's log to a failure."""
@@ -262,15 +264,17 @@ class World:
             return worker["state"] in states and worker["pid"] == pid and (pid is not None) == self.runs
 
         self.until(is_settled, f"the worker {'runs' if self.runs else 'is stopped'}")
-        assert not [line for line in lines(self.folder / "diary") if "second" in line], self.account()
+        assert not [line for line in lines(self.directory / "journal") if "second" in line], self.account()
 
     def check_signal(self, *, was_sent: bool) -> None:
         wanted = f"signal {signal.SIGRTMIN + self.signals}"
 
         def count() -> int:
             """Count deliveries, including those that killed a worker before it installed its handler."""
-            deaths = (self.folder / "launcher.stderr").read_text().count(f"exited: killed by {wanted}\n")
-            return Counter(lines(self.folder / "diary"))[wanted] + deaths
+            fatal_deliveries = (
+                (self.directory / "launcher.stderr").read_text().count(f"exited: killed by {wanted}\n")
+            )
+            return Counter(lines(self.directory / "journal"))[wanted] + fatal_deliveries
 
         if was_sent:
             self.until(count, f"{wanted} has arrived")
@@ -279,14 +283,16 @@ class World:
     def check_output(self) -> None:
         """Stop the worker, and compare its output with the guard's copy."""
         self.runs = False
-        assert self.do(Deed.STOP)
+        assert self.do(Action.STOP)
         self.until_settled()
         for suffix in ("log", "err"):
-            own = self.folder / "logs" / f"{WORKER}.{suffix}"
+            own = self.directory / "logs" / f"{WORKER}.{suffix}"
             copy = self.guard.own_folder / "remote" / "logs" / f"{WORKER}.{suffix}"
             self.until(copy.exists, f"the first upload of {own}")
-            self.until(lambda o=own, c=copy: c.stat().st_size >= o.stat().st_size, f"all of {own}")
-            assert own.read_bytes() == copy.read_bytes(), f"{copy} is not {own}\n{self.account()}"
+            self.until(
+                lambda o=own, c=copy: c.stat().st_size >= o.stat().st_size, f"the complete upload of {own}"
+            )
+            assert own.read_bytes() == copy.read_bytes(), f"{copy} differs from {own}\n{self.account()}"
             expected: Counter[str] = Counter()
             for line in lines(own):
                 pid, _, number = line.split()
@@ -294,11 +300,11 @@ class World:
                 expected[pid] += 1
 
     def account(self) -> str:
-        said = (self.folder / "launcher.stderr").read_text()
-        diary = "\n".join(lines(self.folder / "diary"))
-        return f"{self.guard.account()}\n--- launcher\n{said}\n--- diary\n{diary}"
+        reported = (self.directory / "launcher.stderr").read_text()
+        journal = "\n".join(lines(self.directory / "journal"))
+        return f"{self.guard.account()}\n--- launcher\n{reported}\n--- journal\n{journal}"
 
-    def __enter__(self) -> World:
+    def __enter__(self) -> Deployment:
         return self
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
@@ -311,39 +317,39 @@ class World:
             self.network.close()
 
 
-def play(folder: Path, kind: Kind, seed: int) -> None:
+def run_seed(directory: Path, kind: Kind, seed: int) -> None:
     """Run one seed. On failure, raise ``AssertionError`` with the command that reproduces it."""
-    moments = moments_of(seed)
+    moments = schedule_of(seed)
     try:
-        with World(folder) as world:
-            world.begin()
-            for moment in moments:
-                world.strike(kind, moment)
-            world.check_output()
+        with Deployment(directory) as deployment:
+            deployment.begin()
+            for case in moments:
+                deployment.run_case(kind, case)
+            deployment.check_output()
     except AssertionError as error:
         replay = f"python -m tests.chaos.launcher_moments --kind {kind.value} --seed {seed}"
         raise AssertionError(f"{replay}\n{moments}\n{error}") from None
 
 
 @click.command()
-@click.option("--moments", default=MOMENTS_A_STORY, show_default=True, help="Of each kind.")
-@click.option("--seed", default=0, show_default=True, help="Of the first story; each has 5 moments.")
-@click.option("--kind", type=click.Choice([kind.value for kind in Kind]), help="Left out: all.")
+@click.option("--moments", default=FAULTS_PER_SEED, show_default=True, help="Faults of each kind.")
+@click.option("--seed", default=0, show_default=True, help="The first seed. Each seed has five faults.")
+@click.option("--kind", type=click.Choice([kind.value for kind in Kind]), help="Default: all kinds.")
 def main(moments: int, seed: int, kind: str | None) -> None:
     """Kill a guard or a remote agent, or cut the network, and check that nothing is lost or duplicated."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # clean up child processes
     failed = 0
     for each in [Kind(kind)] if kind else list(Kind):
         began = time.monotonic()
-        for number in range(-(-moments // MOMENTS_A_STORY)):
-            with tempfile.TemporaryDirectory(prefix="pg-") as folder:
+        for number in range(-(-moments // FAULTS_PER_SEED)):
+            with tempfile.TemporaryDirectory(prefix="pg-") as directory:
                 try:
-                    play(Path(folder), each, seed + number)
+                    run_seed(Path(directory), each, seed + number)
                 except AssertionError as error:
                     failed += 1
                     click.echo(str(error))
-        click.echo(f"{each.value}: {moments} moments in {time.monotonic() - began:.0f} s")
-    click.echo(f"{failed} stories failed")
+        click.echo(f"{each.value}: {moments} faults in {time.monotonic() - began:.0f} s")
+    click.echo(f"{failed} seeds failed")
     sys.exit(failed > 0)
 
 

@@ -36,7 +36,7 @@ NETWORKS = 512
 IDLE_S = 1.0
 
 
-class Weather(NamedTuple):
+class LinkConditions(NamedTuple):
     """The loss and delay of packets from one host to another."""
 
     loss: float = 0.0
@@ -48,8 +48,8 @@ class Weather(NamedTuple):
     """Longer packets are silently dropped, as by a router that sends no ICMP (an MTU black hole)."""
 
 
-FINE = Weather()
-CUT = Weather(loss=1.0)
+HEALTHY = LinkConditions()
+CUT = LinkConditions(loss=1.0)
 
 
 def why_not() -> str:
@@ -101,9 +101,9 @@ class Network:
         number = os.getpid() % NETWORKS  # so that concurrent test runs use different networks
         self._prefix = f"198.{18 + number // 256}.{number % 256}"
         self._rng = random.Random(seed)
-        self._weather: dict[tuple[str, str], Weather] = {}
+        self._conditions: dict[tuple[str, str], LinkConditions] = {}
         self._tun: dict[str, int] = {}
-        self._over, self._end = socket.socketpair()
+        self._stop_reader, self._stop_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._route)
         self.passed = self.dropped = 0
 
@@ -114,14 +114,14 @@ class Network:
         """Return the command prefix that runs a program on this host."""
         return [] if name == self._names[0] else ["ip", "netns", "exec", self._space(name)]
 
-    def between(self, origin: str, target: str, weather: Weather) -> None:
+    def between(self, origin: str, target: str, conditions: LinkConditions) -> None:
         """Set the conditions from ``origin`` to ``target``, in that direction only."""
-        self._weather[self.address(origin), self.address(target)] = weather
+        self._conditions[self.address(origin), self.address(target)] = conditions
 
-    def everywhere(self, weather: Weather) -> None:
+    def everywhere(self, conditions: LinkConditions) -> None:
         for origin in self._names:
             for target in self._names:
-                self.between(origin, target, weather)
+                self.between(origin, target, conditions)
 
     def _space(self, name: str) -> str:
         return f"pg-{os.getpid()}-{name}"
@@ -137,9 +137,9 @@ class Network:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._end.close()
+        self._stop_writer.close()
         self._thread.join()
-        self._over.close()
+        self._stop_reader.close()
         self._cleanup.close()
 
     def _add(self, name: str) -> None:
@@ -165,21 +165,21 @@ class Network:
 
     def _route(self) -> None:
         """Read packets and forward each when it is due, until ``__exit__``."""
-        under_way: list[tuple[float, int, int, bytes]] = []
+        in_flight: list[tuple[float, int, int, bytes]] = []
         order = count()
         while True:
-            wait_s = under_way[0][0] - time.monotonic() if under_way else IDLE_S
-            readable, _, _ = select.select([self._over, *self._tun.values()], [], [], max(0.0, wait_s))
-            if self._over in readable:
+            wait_s = in_flight[0][0] - time.monotonic() if in_flight else IDLE_S
+            readable, _, _ = select.select([self._stop_reader, *self._tun.values()], [], [], max(0.0, wait_s))
+            if self._stop_reader in readable:
                 return
             for tun in readable:
                 with suppress(BlockingIOError):
                     packet = os.read(tun, PACKET_BYTES_MAX)
                     arrival = self._arrival(packet)
                     if arrival is not None:
-                        heapq.heappush(under_way, (arrival[0], next(order), arrival[1], packet))
-            while under_way and under_way[0][0] <= time.monotonic():
-                _, _, target, packet = heapq.heappop(under_way)
+                        heapq.heappush(in_flight, (arrival[0], next(order), arrival[1], packet))
+            while in_flight and in_flight[0][0] <= time.monotonic():
+                _, _, target, packet = heapq.heappop(in_flight)
                 with suppress(OSError):  # the queue is full, so the packet is lost
                     os.write(target, packet)
                     self.passed += 1
@@ -191,9 +191,9 @@ class Network:
         origin, target = socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])
         if target not in self._tun:
             return None
-        weather = self._weather.get((origin, target), FINE)
-        if len(packet) > weather.hole_bytes or self._rng.random() < weather.loss:
+        conditions = self._conditions.get((origin, target), HEALTHY)
+        if len(packet) > conditions.hole_bytes or self._rng.random() < conditions.loss:
             self.dropped += 1
             return None
-        late_s = weather.delay_s + self._rng.uniform(-weather.jitter_s, weather.jitter_s)
+        late_s = conditions.delay_s + self._rng.uniform(-conditions.jitter_s, conditions.jitter_s)
         return time.monotonic() + max(0.0, late_s), self._tun[target]

@@ -25,11 +25,11 @@ from typing import Any, NamedTuple
 import click
 
 from procguard.errors import ProcGuardError
-from tests.chaos.guard_moments import WORKS
+from tests.chaos.guard_moments import WORKER_SCRIPT
 from tests.cli.guards import Guard, environ_of, lines, python, worker
 
 STOP_S = 0.1
-BEYOND = 1.1
+OVERSHOOT = 1.1
 """Kill times range over this multiple of the reload duration, so some fall after its end."""
 SECTIONS = {
     "communication": {"adapter_type": "tests.chaos.guard_moments:SlowAdapter", "adapter_config": {}},
@@ -37,7 +37,7 @@ SECTIONS = {
 }
 
 
-class Plot(NamedTuple):
+class Schedule(NamedTuple):
     """The fault schedule for one seed."""
 
     delays_s: tuple[float, ...]
@@ -46,38 +46,38 @@ class Plot(NamedTuple):
     """The file changes once more before the next guard starts."""
 
 
-def plot_of(seed: int, reload_s: float, moments: int = 20) -> Plot:
+def schedule_of(seed: int, reload_s: float, moments: int = 20) -> Schedule:
     """Return a seed's schedule of one to three guard kills. Successive seeds sweep across the reload."""
-    chance = random.Random(seed)
-    first = (seed % moments + chance.random()) / moments * reload_s * BEYOND
-    more = [chance.uniform(0, 2 * reload_s) for _ in range(chance.choice((0, 0, 1, 2)))]
-    return Plot((first, *more), chance.random() < 0.3)
+    rng = random.Random(seed)
+    first = (seed % moments + rng.random()) / moments * reload_s * OVERSHOOT
+    more = [rng.uniform(0, 2 * reload_s) for _ in range(rng.choice((0, 0, 1, 2)))]
+    return Schedule((first, *more), rng.random() < 0.3)
 
 
-def entry(folder: Path, name: str, version: int, **keys: Any) -> dict[str, Any]:
+def entry(directory: Path, name: str, version: int, **keys: Any) -> dict[str, Any]:
     """Return the config of a worker that also locks its own name, as an extra task."""
     tasks = [f"is-{name}", *keys.pop("tasks", [])]
     env = {"NAME": name, "VERSION": str(version)}
-    return worker(name, [*python(WORKS), str(folder), str(STOP_S)], tasks=tasks, env=env, **keys)
+    return worker(name, [*python(WORKER_SCRIPT), str(directory), str(STOP_S)], tasks=tasks, env=env, **keys)
 
 
-def first_file(folder: Path) -> list[dict[str, Any]]:
+def first_file(directory: Path) -> list[dict[str, Any]]:
     return [
-        entry(folder, "same", 1),
-        entry(folder, "base", 1),
-        entry(folder, "changed", 1, depends_on=["base"]),
-        entry(folder, "gone", 1, depends_on=["changed"]),
-        entry(folder, "old-name", 1, tasks=["moves"]),
+        entry(directory, "same", 1),
+        entry(directory, "base", 1),
+        entry(directory, "changed", 1, depends_on=["base"]),
+        entry(directory, "gone", 1, depends_on=["changed"]),
+        entry(directory, "old-name", 1, tasks=["moves"]),
     ]
 
 
-def second_file(folder: Path, version: int = 2) -> list[dict[str, Any]]:
+def second_file(directory: Path, version: int = 2) -> list[dict[str, Any]]:
     return [
-        entry(folder, "same", 1),
-        entry(folder, "base", version),
-        entry(folder, "changed", version, depends_on=["base"]),
-        entry(folder, "new", version, depends_on=["changed"]),
-        entry(folder, "new-name", version, tasks=["moves"]),
+        entry(directory, "same", 1),
+        entry(directory, "base", version),
+        entry(directory, "changed", version, depends_on=["base"]),
+        entry(directory, "new", version, depends_on=["changed"]),
+        entry(directory, "new-name", version, tasks=["moves"]),
     ]
 
 
@@ -85,7 +85,7 @@ def begin(guard: Guard) -> tuple[int, threading.Thread]:
     """Start the guard and a reload. Return the unchanged worker's PID and the requesting thread."""
     guard.start()
     pids = guard.until_running()
-    guard.until(lambda: len(lines(guard.folder / "diary")) == len(pids), "all work")
+    guard.until(lambda: len(lines(guard.folder / "journal")) == len(pids), "all workers have started")
     guard.write(second_file(guard.folder), **SECTIONS)
 
     def ask() -> None:
@@ -98,36 +98,36 @@ def begin(guard: Guard) -> tuple[int, threading.Thread]:
     return pids["same"], asking
 
 
-def reload_length(folder: Path) -> float:
+def reload_length(directory: Path) -> float:
     """Measure the duration of a reload on this machine, in seconds."""
-    with Guard(folder, first_file(folder), **SECTIONS) as guard:
+    with Guard(directory, first_file(directory), **SECTIONS) as guard:
         _, asking = begin(guard)
         began = time.monotonic()
         asking.join()
         return time.monotonic() - began
 
 
-def strike(folder: Path, plot: Plot) -> None:
+def run_schedule(directory: Path, schedule: Schedule) -> None:
     """Run the schedule, and raise ``AssertionError`` if an invariant is violated."""
-    with Guard(folder, first_file(folder), **SECTIONS) as guard:
+    with Guard(directory, first_file(directory), **SECTIONS) as guard:
         same, asking = begin(guard)
-        wanted = second_file(folder)
-        for delay_s in plot.delays_s:
+        wanted = second_file(directory)
+        for delay_s in schedule.delays_s:
             time.sleep(delay_s)
             guard.kill()
             asking.join()
-            if plot.edited and guard.state()["reloading"]:
-                wanted = second_file(folder, version=3)
+            if schedule.edited and guard.state()["reloading"]:
+                wanted = second_file(directory, version=3)
                 guard.write(wanted, **SECTIONS)
             guard.start()
-        guard.until(lambda: _runs(guard, wanted), "exactly the workers of the file run, as it says")
-        assert guard.pids()["same"] == same, f"who has not changed was restarted\n{guard.account()}"
-        strangers = guard.processes() - {guard.pid, *guard.pids().values()}
-        assert not strangers, f"{strangers} live besides those that the guard knows\n{guard.account()}"
-        assert guard.state()["chains_count"] == 0, f"something was taken for a failure\n{guard.account()}"
+        guard.until(lambda: _runs(guard, wanted), "exactly the configured workers run")
+        assert guard.pids()["same"] == same, f"the unchanged worker was restarted\n{guard.account()}"
+        strays = guard.processes() - {guard.pid, *guard.pids().values()}
+        assert not strays, f"{strays} are running but unknown to the guard\n{guard.account()}"
+        assert guard.state()["chains_count"] == 0, f"the reload triggered a recovery\n{guard.account()}"
         assert guard.stop() == 0, guard.account()
-        diary = [json.loads(line) for line in lines(folder / "diary")]
-        assert all(alone for *_, alone in diary), f"one ran twice: {diary}\n{guard.account()}"
+        journal = [json.loads(line) for line in lines(directory / "journal")]
+        assert all(alone for *_, alone in journal), f"a worker ran twice: {journal}\n{guard.account()}"
 
 
 def _runs(guard: Guard, wanted: list[dict[str, Any]]) -> bool:
@@ -135,11 +135,11 @@ def _runs(guard: Guard, wanted: list[dict[str, Any]]) -> bool:
     snapshot = guard.snapshot()
     if snapshot is None or guard.state()["reloading"]:
         return False
-    living = {one["worker_id"]: one["pid"] for one in snapshot["workers"] if one["state"] == "running"}
-    if living.keys() != {one["worker_id"] for one in wanted} or len(snapshot["workers"]) != len(wanted):
+    running = {one["worker_id"]: one["pid"] for one in snapshot["workers"] if one["state"] == "running"}
+    if running.keys() != {one["worker_id"] for one in wanted} or len(snapshot["workers"]) != len(wanted):
         return False
     try:
-        environs = {name: environ_of(pid) for name, pid in living.items()}
+        environs = {name: environ_of(pid) for name, pid in running.items()}
         held = {task for environ in environs.values() for task in json.loads(environ["PROCGUARD_TASKS"])}
     except (OSError, KeyError):  # the worker just exited or is in the middle of exec
         return False
@@ -153,30 +153,30 @@ def command_of(seed: int, reload_s: float) -> str:
     return f"python -m tests.chaos.reload_moments --seed {seed} --reload-s {reload_s:.4f}"
 
 
-def play(folder: Path, seed: int, reload_s: float) -> None:
+def run_seed(directory: Path, seed: int, reload_s: float) -> None:
     """Run one seed. On failure, raise ``AssertionError`` with the command that reproduces it."""
-    plot = plot_of(seed, reload_s)
+    schedule = schedule_of(seed, reload_s)
     try:
-        strike(folder, plot)
+        run_schedule(directory, schedule)
     except AssertionError as error:
-        raise AssertionError(f"{command_of(seed, reload_s)}\n{plot}\n{error}") from None
+        raise AssertionError(f"{command_of(seed, reload_s)}\n{schedule}\n{error}") from None
 
 
 @click.command()
-@click.option("--moments", default=1, show_default=True, help="Seeds from --seed on.")
+@click.option("--moments", default=1, show_default=True, help="Number of seeds, from --seed.")
 @click.option("--seed", default=0, show_default=True)
-@click.option("--reload-s", type=float, help="Length of a reload; measured if left out.")
+@click.option("--reload-s", type=float, help="Duration of a reload. Default: measure it.")
 def main(moments: int, seed: int, reload_s: float | None) -> None:
     """Kill a guard during reloads, and check that each configured worker runs exactly once."""
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # leave no guard behind
-    with tempfile.TemporaryDirectory(prefix="pg-") as folder:
-        length_s = reload_s or reload_length(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="pg-") as directory:
+        length_s = reload_s or reload_length(Path(directory))
     click.echo(f"a reload takes {length_s:.3f} s")
     failed = 0
     for each in range(seed, seed + moments):
-        with tempfile.TemporaryDirectory(prefix="pg-") as folder:
+        with tempfile.TemporaryDirectory(prefix="pg-") as directory:
             try:
-                play(Path(folder), each, length_s)
+                run_seed(Path(directory), each, length_s)
             except AssertionError as error:
                 failed += 1
                 click.echo(str(error))

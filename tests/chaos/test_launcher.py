@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.launcher_moments import MOMENTS_A_STORY, Kind, play
+from tests.chaos.launcher_moments import FAULTS_PER_SEED, Kind, run_seed
 
 MOMENTS = 50
 
 
 def test_no_command_or_output_is_lost_when_the_remote_agent_is_killed(tmp_path: Path) -> None:
-    play(tmp_path, Kind.LAUNCHER, seed=1000)
+    run_seed(tmp_path, Kind.LAUNCHER, seed=1000)
 
 
 @pytest.mark.chaos
-@pytest.mark.parametrize("seed", range(MOMENTS // MOMENTS_A_STORY))
+@pytest.mark.parametrize("seed", range(MOMENTS // FAULTS_PER_SEED))
 @pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.value)
 def test_no_command_or_output_is_lost_under_any_fault(tmp_path: Path, kind: Kind, seed: int) -> None:
-    play(tmp_path, kind, seed)
+    run_seed(tmp_path, kind, seed)

@@ -10,14 +10,14 @@ from collections.abc import Iterator
 import pytest
 
 from procguard.wire.snapshot_messages import MemberState
-from tests.chaos.network import CUT, FINE, Network, Weather, why_not
+from tests.chaos.network import CUT, HEALTHY, LinkConditions, Network, why_not
 from tests.job import Job, Trainer
 
 LIGHTHOUSE = "lighthouse"
 HOSTS = ("a", "b", "c")
 STEPS = 15
-LOSSY = Weather(loss=0.01, delay_s=0.02, jitter_s=0.02)
-HOLE = Weather(hole_bytes=200)
+LOSSY = LinkConditions(loss=0.01, delay_s=0.02, jitter_s=0.02)
+HOLE = LinkConditions(hole_bytes=200)
 """Heartbeats and acknowledgments fit through. Quorum messages do not."""
 HOLE_S = 2.5
 
@@ -34,18 +34,18 @@ def network() -> Iterator[Network]:
 def hosts_job(network: Network, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
     with Job(tmp_path_factory.mktemp("networks"), "--bind=0.0.0.0", "--insecure") as job:
         job.address = f"{network.address(LIGHTHOUSE)}:{job.port}"
-        job.places = {name: network.on(name) for name in HOSTS}
+        job.command_prefixes = {name: network.on(name) for name in HOSTS}
         job.fill(*HOSTS)
         yield job
-        network.everywhere(FINE)
+        network.everywhere(HEALTHY)
 
 
 @pytest.fixture
 def job(network: Network, hosts_job: Job) -> Iterator[Job]:
-    network.everywhere(FINE)
+    network.everywhere(HEALTHY)
     hosts_job.fill(*HOSTS)
     yield hosts_job
-    network.everywhere(FINE)
+    network.everywhere(HEALTHY)
     hosts_job.fill(*HOSTS)
     hosts_job.check()
 
@@ -75,39 +75,39 @@ def test_packet_loss_and_delay_fail_no_step(network: Network, job: Job, trio: li
         lambda: all(committed(t) > n + STEPS for t, n in zip(trio, steps, strict=True)), "all have trained"
     )
     assert network.dropped > 0
-    network.everywhere(FINE)
+    network.everywhere(HEALTHY)
     job.trains(*trio)
     assert [(t.incarnation, len(t.said("step", committed=False))) for t in trio] == before
 
 
 @pytest.mark.parametrize(
-    ("origin", "target"), [("c", LIGHTHOUSE), (LIGHTHOUSE, "c")], ids=["what it says", "what it hears"]
+    ("origin", "target"), [("c", LIGHTHOUSE), (LIGHTHOUSE, "c")], ids=["outbound", "inbound"]
 )
 def test_a_host_partitioned_in_one_direction_is_evicted_and_rejoins(
     network: Network, job: Job, trio: list[Trainer], origin: str, target: str
 ) -> None:
     *survivors, victim = trio
-    victim.struck.append(victim.incarnation)
+    victim.faulted_incarnations.append(victim.incarnation)
     network.between(origin, target, CUT)
-    (cause,) = job.told(victim, survivors)
+    (cause,) = job.await_notifications(victim, survivors)
     assert cause.startswith("heartbeat timed out")
     job.trains(*survivors)
     assert job.members()["c"].state is MemberState.FAILED
-    network.between(origin, target, FINE)
+    network.between(origin, target, HEALTHY)
     job.trains(*trio)
-    assert victim.incarnation not in victim.struck
+    assert victim.incarnation not in victim.faulted_incarnations
 
 
 def test_an_mtu_black_hole_fails_no_member(network: Network, job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
     dropped = network.dropped
     network.between("c", LIGHTHOUSE, HOLE)
-    trio[0].do("manager.report_error(RuntimeError('so that all ask for a quorum'))")
+    trio[0].do("manager.report_error(RuntimeError('forces a new quorum'))")
     begun_at_s = job.snapshot().uptime_s
-    job.until(lambda: job.snapshot().uptime_s > begun_at_s + HOLE_S, "the hole has lasted for a while")
+    job.until(lambda: job.snapshot().uptime_s > begun_at_s + HOLE_S, "the black hole has lasted long enough")
     assert network.dropped > dropped
     assert [member.state for member in job.members().values()] == [MemberState.ALIVE] * len(trio)
-    network.everywhere(FINE)
+    network.everywhere(HEALTHY)
     job.trains(*trio)
     assert [trainer.incarnation for trainer in trio] == before
 
@@ -117,7 +117,7 @@ def test_a_brief_full_partition_fails_no_member(network: Network, job: Job, trio
     before = [(trainer.incarnation, len(trainer.said("step", committed=False))) for trainer in trio]
     network.everywhere(CUT)
     begun_at_s = job.snapshot().uptime_s  # a local query, which the partition does not affect
-    job.until(lambda: job.snapshot().uptime_s > begun_at_s + 0.3, "a moment has passed")
-    network.everywhere(FINE)
+    job.until(lambda: job.snapshot().uptime_s > begun_at_s + 0.3, "0.3 s have passed")
+    network.everywhere(HEALTHY)
     job.trains(*trio)
     assert [(t.incarnation, len(t.said("step", committed=False))) for t in trio] == before

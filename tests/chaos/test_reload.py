@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.reload_moments import play, reload_length
+from tests.chaos.reload_moments import reload_length, run_seed
 
 MOMENTS = 50
 FEW = (1, 13)
@@ -25,7 +25,7 @@ def reload_s(tmp_path_factory: pytest.TempPathFactory) -> float:
 def test_exactly_the_configured_workers_run_after_the_guard_is_killed_during_a_reload(
     tmp_path: Path, seed: int, reload_s: float
 ) -> None:
-    play(tmp_path, seed, reload_s)
+    run_seed(tmp_path, seed, reload_s)
 
 
 @pytest.mark.chaos
@@ -33,4 +33,4 @@ def test_exactly_the_configured_workers_run_after_the_guard_is_killed_during_a_r
 def test_exactly_the_configured_workers_run_at_any_guard_kill_time(
     tmp_path: Path, seed: int, reload_s: float
 ) -> None:
-    play(tmp_path, seed, reload_s)
+    run_seed(tmp_path, seed, reload_s)

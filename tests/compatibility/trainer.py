@@ -17,29 +17,29 @@ from procguard.adapters.collective import RingProcessGroup
 from procguard.client import Manager
 
 
-def say(*words):
+def emit(*words):
     """Print a line in one write. Unbuffered ``print`` would let another thread's log line split it."""
     sys.stdout.write(" ".join(map(str, words)) + "\n")
 
 
 state = {"total": 0.0}
 manager = Manager(RingProcessGroup(), state.update, state.copy, int(sys.argv[1]), use_async_quorum=False)
-manager.on_failure(lambda notice: say("cause", notice.cause.kind.name))
+manager.on_failure(lambda notice: emit("cause", notice.cause.kind.name))
 if Path("checkpoint.json").exists():
     manager.load_state_dict(json.loads(Path("checkpoint.json").read_text()))
-    say("loaded", json.dumps(manager.state_dict()))
-say("joined")
+    emit("loaded", json.dumps(manager.state_dict()))
+emit("joined")
 while True:
     manager.start_quorum()
     values = np.array([float(os.environ.get("REPLICA_GROUP_ID", "0")), Path("stop").exists()])
     manager.allreduce(values).wait()
     if not manager.should_commit():
-        say("DISCARDED")
+        emit("DISCARDED")
         continue
     state["total"] += float(values[0])
-    say("committed", manager.current_step(), state["total"])
+    emit("committed", manager.current_step(), state["total"])
     if values[1]:
         break
     time.sleep(0.02)
-say("saved", json.dumps(manager.state_dict()))
+emit("saved", json.dumps(manager.state_dict()))
 manager.shutdown()

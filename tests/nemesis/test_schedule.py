@@ -13,13 +13,13 @@ from nemesis.plan import Feature, Settings
 from nemesis.results import command_for
 from nemesis.schedule import CHECKPOINT_SEEDS, conflict, make_checkpoint_plan, make_plan
 
-DEALT = {name: each for name, each in FAULTS.items() if Feature.BUILT_IN not in each.needs}
+REGULAR_FAULTS = {name: each for name, each in FAULTS.items() if Feature.BUILT_IN not in each.needs}
 
 
 @pytest.mark.parametrize("first", [1, 21, 41])
 def test_twenty_seeds_cover_every_fault_and_layout(first):
     plans = [make_plan(seed, Settings()) for seed in range(first, first + 20)]
-    assert {name for plan in plans for name in plan.faults} == set(DEALT)
+    assert {name for plan in plans for name in plan.faults} == set(REGULAR_FAULTS)
     assert {(plan.layout.ranks, plan.layout.fsdp) for plan in plans} == {
         (ranks, fsdp) for ranks in (1, 2) for fsdp in (False, True)
     }
@@ -32,7 +32,7 @@ def test_twenty_seeds_cover_every_fault_and_layout(first):
 def test_the_checkpoint_seeds_cover_the_other_faults_with_a_hundred_kills():
     plans = [make_checkpoint_plan(seed, Settings()) for seed in range(1, CHECKPOINT_SEEDS + 1)]
     names = [name for plan in plans for name in plan.faults]
-    assert set(names) == FAULTS.keys() - DEALT.keys()
+    assert set(names) == FAULTS.keys() - REGULAR_FAULTS.keys()
     assert sum(name not in ("snapshot_preempt", "snapshot_hung") for name in names) == 100
     assert len({(plan.layout.replicas, plan.layout.fsdp) for plan in plans}) == 4
     assert {plan.settings.script for plan in plans} == {"built_in"}
@@ -42,7 +42,9 @@ def test_plans_for_a_fixed_layout_cover_every_fault_that_applies_to_it():
     layout = Layout.parse("2x2-fsdp")
     plans = [make_plan(seed, Settings(), layout) for seed in range(1, 21)]
     assert {plan.layout for plan in plans} == {layout}
-    assert {name for plan in plans for name in plan.faults} == {n for n, f in DEALT.items() if f.fits(layout)}
+    assert {name for plan in plans for name in plan.faults} == {
+        n for n, f in REGULAR_FAULTS.items() if f.fits(layout)
+    }
 
 
 def test_chosen_faults_select_a_layout_and_features():

@@ -14,8 +14,8 @@ from benchmarks.loops.failures import (
     failures,
     goodput,
     in_order,
+    median_step_s,
     steps_lost,
-    usual_s,
 )
 
 
@@ -44,14 +44,17 @@ def test_a_job_advances_with_the_first_replica_that_commits_a_step_for_the_first
 
 
 def test_lost_steps_include_uncommitted_and_repeated_steps() -> None:
-    vain = [step(3.0, 2, committed=False), step(4.0, 2, committed=False)]
-    assert steps_lost(in_order({(0, 0): [step(1.0, 1), step(2.0, 2), *vain], (1, 0): vain[:1]})) == 2
-    again = [step(float(number), number) for number in (1, 2, 3, 4, 5)] + [step(6.0, 3), step(7.0, 4)]
-    assert steps_lost(in_order({(0, 0): again})) == 3
+    uncommitted = [step(3.0, 2, committed=False), step(4.0, 2, committed=False)]
+    assert (
+        steps_lost(in_order({(0, 0): [step(1.0, 1), step(2.0, 2), *uncommitted], (1, 0): uncommitted[:1]}))
+        == 2
+    )
+    repeated = [step(float(number), number) for number in (1, 2, 3, 4, 5)] + [step(6.0, 3), step(7.0, 4)]
+    assert steps_lost(in_order({(0, 0): repeated})) == 3
 
 
 def test_usual_step_time_ignores_stalls() -> None:
-    assert usual_s([0.0, 1.0, 2.0, 3.0, 7.0, 8.0, 9.4]) == 1.0
+    assert median_step_s([0.0, 1.0, 2.0, 3.0, 7.0, 8.0, 9.4]) == 1.0
 
 
 @pytest.mark.parametrize(
@@ -60,4 +63,4 @@ def test_usual_step_time_ignores_stalls() -> None:
 )
 def test_goodput_counts_new_steps_weighted_by_replicas(numbers, replicas, percent) -> None:
     steps = [step(at, number) | {"replicas": replicas} for at, number in enumerate(numbers, 1)]
-    assert goodput(steps, start=0, end=4, usual=1, groups=4) == percent
+    assert goodput(steps, start=0, end=4, step_s=1, groups=4) == percent

@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
+from benchmarks.loops.analysis import Journals
 from benchmarks.loops.failures import LIGHTHOUSE, STOP, WEDGE, Failure
-from benchmarks.loops.job import LOOK_EVERY_S, REPOSITORY, Trainer, TrainingStopped
+from benchmarks.loops.job import POLL_S, REPOSITORY, Trainer, TrainingStopped
 from benchmarks.loops.journal import stuck_path
-from benchmarks.loops.verdict import Journals
 from benchmarks.timeouts import COLLECTIVE_TIMEOUT, PROGRESS_TIMEOUT, lighthouse_flags
 from procguard.system.servers import HeldPort
 
@@ -26,12 +26,12 @@ START_S = 180.0
 """The time allowed until all replicas commit their first step together, on a loaded machine."""
 
 
-def procguard_lighthouse(port: int, folder: Path, settings: str) -> list[str]:
-    command = [sys.executable, "-m", "procguard.lighthouse.cli", f"--port={port}", f"--state-dir={folder}"]
+def procguard_lighthouse(port: int, directory: Path, settings: str) -> list[str]:
+    command = [sys.executable, "-m", "procguard.lighthouse.cli", f"--port={port}", f"--state-dir={directory}"]
     return [*command, "--min-replicas=1", *lighthouse_flags(settings)]
 
 
-def torchft_lighthouse(port: int, folder: Path, settings: str) -> list[str]:
+def torchft_lighthouse(port: int, directory: Path, settings: str) -> list[str]:
     program = str(Path(sys.executable).with_name("torchft_lighthouse"))
     return [program, f"--bind=127.0.0.1:{port}", "--min_replicas=1", *lighthouse_flags(settings, "_")]
 
@@ -54,7 +54,7 @@ def timeout_environment(settings: str) -> dict[str, str]:
     return {name: f"{timeout.total_seconds():g}" for name, timeout in timeouts.items() if timeout}
 
 
-class Kept:
+class RestartedProcess:
     """A process that is restarted shortly after each exit."""
 
     def __init__(self, command: list[str], environment: Mapping[str, str], log: Path, stuck: Path) -> None:
@@ -64,7 +64,7 @@ class Kept:
 
     def begin(self) -> None:
         """Start the process."""
-        self._again_at = self._killed_at = float("inf")
+        self._restart_at = self._kill_at = float("inf")
         self._stuck.unlink(missing_ok=True)
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
@@ -78,46 +78,48 @@ class Kept:
             )
 
     @property
-    def has_ended(self) -> bool:
+    def has_exited(self) -> bool:
         return self._process.poll() is not None
 
-    def strike(self, kind: str, now: float) -> None:
+    def inject(self, kind: str, now: float) -> None:
         """Inject a fault of this kind."""
         if kind == WEDGE:
             self._stuck.touch()
         else:
             self._process.send_signal(signal.SIGSTOP if kind == STOP else signal.SIGKILL)
         if kind in (STOP, WEDGE):
-            self._killed_at = now + STUCK_S
+            self._kill_at = now + STUCK_S
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Kill the process if it has been stuck for ``STUCK_S``, and restart it if that is due."""
-        if now >= self._killed_at:
+        if now >= self._kill_at:
             self._process.kill()
-        if self.has_ended:
-            self._again_at = min(self._again_at, now + RESTART_AFTER_S)
-            if now >= self._again_at:
+        if self.has_exited:
+            self._restart_at = min(self._restart_at, now + RESTART_AFTER_S)
+            if now >= self._restart_at:
                 self.begin()
 
 
-class LastingJob:
-    """Replicas that run ``lasting_trainer``, and their lighthouse, with all files in one directory.
+class RestartingJob:
+    """Replicas that run ``checkpointing_trainer``, and their lighthouse, with all files in one directory.
 
     The caller must clean up the processes, for example with ``ended_at_last``.
     """
 
-    def __init__(self, contender: str, settings: str, folder: Path, groups: int, step_time_s: float) -> None:
-        self._trainers = [Trainer(folder, group, 0) for group in range(groups)]
-        self._folder = folder
+    def __init__(self, library: str, settings: str, directory: Path, groups: int, step_time_s: float) -> None:
+        self._trainers = [Trainer(directory, group, 0) for group in range(groups)]
+        self._directory = directory
         with closing(HeldPort()) as held:
             port = held.port
-        command = LIGHTHOUSES[contender](port, folder / "lighthouse", settings)
-        self._lighthouse = Kept(command, ENVIRONMENT, folder / "lighthouse.log", folder / "none")
+        command = LIGHTHOUSES[library](port, directory / "lighthouse", settings)
+        self._lighthouse = RestartedProcess(
+            command, ENVIRONMENT, directory / "lighthouse.log", directory / "none"
+        )
         self._await_lighthouse(port)
         address = f"127.0.0.1:{port}"
-        trainer = [sys.executable, "-m", "benchmarks.loops.lasting_trainer", contender, str(folder)]
+        trainer = [sys.executable, "-m", "benchmarks.loops.checkpointing_trainer", library, str(directory)]
         self._replicas = [
-            Kept(
+            RestartedProcess(
                 [*trainer, str(step_time_s)],
                 {
                     **ENVIRONMENT,
@@ -126,8 +128,8 @@ class LastingJob:
                     "TORCHFT_LIGHTHOUSE": f"http://{address}",
                     "REPLICA_GROUP_ID": str(group),
                 },
-                folder / f"{group}.log",
-                stuck_path(folder, group),
+                directory / f"{group}.log",
+                stuck_path(directory, group),
             )
             for group in range(groups)
         ]
@@ -138,20 +140,20 @@ class LastingJob:
         while not all(trainer.trains_with(len(self._trainers)) for trainer in self._trainers):
             if time.monotonic() > deadline:
                 raise TrainingStopped(f"no step with all replicas within {START_S:g} s\n{self._log_of('0')}")
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_S)
 
-    def go_on(self, until: float) -> None:
+    def run_until(self, until: float) -> None:
         """Keep restarting processes that exit, until the monotonic time ``until``."""
         while (now := time.monotonic()) < until:
-            for kept in (self._lighthouse, *self._replicas):
-                kept.look(now)
-            time.sleep(min(LOOK_EVERY_S, until - now))
+            for process in (self._lighthouse, *self._replicas):
+                process.poll(now)
+            time.sleep(min(POLL_S, until - now))
 
-    def strike(self, failure: Failure) -> float:
+    def inject(self, failure: Failure) -> float:
         """Inject a fault, and return its monotonic time."""
         now = time.monotonic()
-        struck = self._lighthouse if failure.kind == LIGHTHOUSE else self._replicas[failure.group]
-        struck.strike(failure.kind, now)
+        target = self._lighthouse if failure.kind == LIGHTHOUSE else self._replicas[failure.group]
+        target.inject(failure.kind, now)
         return now
 
     def journals(self) -> Journals:
@@ -160,11 +162,11 @@ class LastingJob:
 
     def _await_lighthouse(self, port: int) -> None:
         deadline = time.monotonic() + START_S
-        while time.monotonic() < deadline and not self._lighthouse.has_ended:
+        while time.monotonic() < deadline and not self._lighthouse.has_exited:
             with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
                 return
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_S)
         raise TrainingStopped(f"the lighthouse does not answer\n{self._log_of('lighthouse')}")
 
     def _log_of(self, name: str) -> str:
-        return (self._folder / f"{name}.log").read_text()[-LOG_TAIL_CHARS:]
+        return (self._directory / f"{name}.log").read_text()[-LOG_TAIL_CHARS:]

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from benchmarks.loops.journal import Event
-from benchmarks.loops.verdict import (
+from benchmarks.loops.analysis import (
     Kill,
     differing_steps,
     false_notices,
     notices_of,
 )
+from benchmarks.loops.journal import Event
 
 FIRST, SECOND = [1, 1], [1, 4]
 """Two incarnations of replica 0."""
 
 
-def told(at: float, replica: int, incarnation: list[int]) -> Event:
+def notification(at: float, replica: int, incarnation: list[int]) -> Event:
     return {"at": at, "event": "notified", "replica_id": str(replica), "incarnation": incarnation}
 
 
@@ -37,7 +37,7 @@ START: Event = {"at": 0.0, "event": "start", "pid": 1}
 
 def test_notifications_are_matched_to_the_kill_that_caused_them() -> None:
     first, second = Kill(10.0, 0), Kill(20.0, 0)
-    one, two = told(10.5, 0, FIRST), told(20.25, 0, SECOND)
+    one, two = notification(10.5, 0, FIRST), notification(20.25, 0, SECOND)
     journals = {(0, 0): [], (1, 0): [one, two], (2, 0): [two]}
     assert notices_of(first, [first, second], journals) == [one, None]
     assert notices_of(second, [first, second], journals) == [two, two]
@@ -45,8 +45,12 @@ def test_notifications_are_matched_to_the_kill_that_caused_them() -> None:
 
 def test_a_notification_about_an_incarnation_that_was_not_killed_is_false() -> None:
     kill = Kill(10.0, 0)
-    right, before, after = told(10.5, 0, FIRST), told(9.0, 0, [1, 0]), told(15.0, 0, SECOND)
-    other = told(10.6, 1, [1, 2])
+    right, before, after = (
+        notification(10.5, 0, FIRST),
+        notification(9.0, 0, [1, 0]),
+        notification(15.0, 0, SECOND),
+    )
+    other = notification(10.6, 1, [1, 2])
     assert false_notices([kill], {(1, 0): [before, right], (2, 0): [right, other, after]}) == [
         before,
         other,
@@ -57,7 +61,7 @@ def test_a_notification_about_an_incarnation_that_was_not_killed_is_false() -> N
 
 def test_a_restarted_replica_may_be_notified_of_an_earlier_kill() -> None:
     kill = Kill(10.0, 0)
-    journals = {(0, 0): [told(15.0, 0, FIRST)], (1, 0): [told(10.5, 0, FIRST)]}
+    journals = {(0, 0): [notification(15.0, 0, FIRST)], (1, 0): [notification(10.5, 0, FIRST)]}
     assert false_notices([kill], journals) == []
 
 

@@ -46,7 +46,7 @@ class Agent:
 
     def is_watched(self) -> None:
         trainers = [trainer for group in self.groups.values() for trainer in group]
-        self.job.until(lambda: all(trainer.is_watched for trainer in trainers), "listeners watch all of them")
+        self.job.until(lambda: all(trainer.is_watched for trainer in trainers), "all ranks have a listener")
 
 
 @pytest.fixture(scope="module")
@@ -72,43 +72,45 @@ def test_a_rank_exit_fails_its_group_until_restarted(agent: Agent, rank: int, nu
     victim, other = group[rank], group[1 - rank]
     victim.hang()
     victim.strike(number)
-    assert job.told(victim, survivors) == {f"{how} (rank {rank})"}
+    assert job.await_notifications(victim, survivors) == {f"{how} (rank {rank})"}
     assert other.exit_code() == LOST_PEERS
     assert f"ReplicaGroupLost: replica group 1 has failed ({how} (rank {rank}))" in other.log
     agent.trains("0")
     agent.start("1")
     agent.trains("0", "1")
     agent.is_watched()
-    assert agent.groups["1"][0].incarnation == agent.groups["1"][1].incarnation != victim.struck[0]
+    assert (
+        agent.groups["1"][0].incarnation == agent.groups["1"][1].incarnation != victim.faulted_incarnations[0]
+    )
     job.check()
 
 
 def test_a_group_survives_losing_the_listener_that_hosts_its_server(agent: Agent) -> None:
-    lives = [trainer.incarnation for group in agent.groups.values() for trainer in group]
+    incarnations = [trainer.incarnation for group in agent.groups.values() for trainer in group]
     for name in ("0", "1"):
         rank_0 = agent.groups[name][0]
         (listener,) = rank_0.last["listeners"]
         os.kill(listener, signal.SIGKILL)
         agent.job.until(
             lambda rank_0=rank_0, gone=listener: rank_0.is_watched and gone not in rank_0.last["listeners"],
-            "another listener has taken over",
+            "a new listener is running",
         )
         agent.trains("0", "1")
-    assert [trainer.incarnation for group in agent.groups.values() for trainer in group] == lives
+    assert [trainer.incarnation for group in agent.groups.values() for trainer in group] == incarnations
     agent.job.check()
 
 
 def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
-    lives = [trainer.incarnation for group in agent.groups.values() for trainer in group]
+    incarnations = [trainer.incarnation for group in agent.groups.values() for trainer in group]
     agent.job.kill_lighthouse()
     agent.job.start_lighthouse()
     agent.trains("0", "1")
-    assert [trainer.incarnation for group in agent.groups.values() for trainer in group] == lives
+    assert [trainer.incarnation for group in agent.groups.values() for trainer in group] == incarnations
 
     def states() -> list[tuple[MemberState, int]]:
         return [(member.state, len(member.ranks)) for member in agent.job.members().values()]
 
-    agent.job.until(lambda: states() == [(MemberState.ALIVE, RANKS)] * 2, "it knows them again")
+    agent.job.until(lambda: states() == [(MemberState.ALIVE, RANKS)] * 2, "both groups have registered again")
     agent.job.check()
 
 
@@ -116,7 +118,7 @@ def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
 def test_a_group_rejoins_in_place_after_one_rank_was_stopped(agent: Agent, rank: int) -> None:
     job, survivors, victim = agent.job, agent.groups["0"], agent.groups["1"][rank]
     victim.strike(signal.SIGSTOP)
-    assert job.told(victim, survivors) == {f"process stopped (SIGSTOP) (rank {rank})"}
+    assert job.await_notifications(victim, survivors) == {f"process stopped (SIGSTOP) (rank {rank})"}
     agent.trains("0")
     victim.process.send_signal(signal.SIGCONT)
     agent.trains("0", "1")

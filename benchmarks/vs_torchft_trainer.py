@@ -19,25 +19,25 @@ import torchft
 
 import procguard.adapters.torch as procguard
 from benchmarks.loops.journal import Journal
-from benchmarks.managers import OURS, new_manager
+from benchmarks.managers import PROCGUARD, new_manager
 from benchmarks.timeouts import COLLECTIVE_TIMEOUT, PROGRESS_TIMEOUT
 
 ELEMENTS = 1 << 16
 STEP_TIME_S = 0.05
 """Simulates the computation of a larger model."""
-WEDGE_SIGNAL = signal.SIGUSR1
+HANG_SIGNAL = signal.SIGUSR1
 
 
-def train(kind: str, group: int, address: str, settings: str, folder: Path) -> None:
+def train(kind: str, group: int, address: str, settings: str, directory: Path) -> None:
     """Run the training loop of one replica group."""
     wedged = threading.Event()
-    signal.signal(WEDGE_SIGNAL, lambda number, frame: wedged.set())
+    signal.signal(HANG_SIGNAL, lambda number, frame: wedged.set())
     os.environ["REPLICA_GROUP_ID"] = str(group)
-    log = os.open(folder / f"{group}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    log = os.open(directory / f"{group}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(log, 1)
     os.dup2(log, 2)
     torch.set_num_threads(1)
-    journal = Journal(folder)
+    journal = Journal(directory)
     weights = torch.zeros(ELEMENTS)
     manager = join(kind, group, address, settings, weights)
     while True:
@@ -64,8 +64,10 @@ def join(kind: str, group: int, address: str, settings: str, weights: torch.Tens
         weights.copy_(state["weights"])
 
     timeout = COLLECTIVE_TIMEOUT[settings]
-    pg = procguard.ProcessGroupGloo() if kind == OURS else torchft.ProcessGroupGloo(timeout=timeout)
-    ours_alone: dict[str, Any] = {"progress_timeout": PROGRESS_TIMEOUT[settings]} if kind == OURS else {}
+    pg = procguard.ProcessGroupGloo() if kind == PROCGUARD else torchft.ProcessGroupGloo(timeout=timeout)
+    procguard_options: dict[str, Any] = (
+        {"progress_timeout": PROGRESS_TIMEOUT[settings]} if kind == PROCGUARD else {}
+    )
     return new_manager(
-        kind, pg, address, f"r{group}", 1, load, lambda: {"weights": weights}, timeout, **ours_alone
+        kind, pg, address, f"r{group}", 1, load, lambda: {"weights": weights}, timeout, **procguard_options
     )

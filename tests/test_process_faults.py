@@ -46,27 +46,27 @@ from tests.lighthouse.running import closed_port
 REPLICAS = ("0", "1", "2")
 
 
-class Stage:
+class SharedJob:
     """Holds the shared job, and replaces it if it does not recover from a test."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._stack = ExitStack()
         self._jobs = 0
         self.job: Job | None = None
 
-    def whole_job(self) -> Job:
+    def restored_job(self) -> Job:
         if self.job is not None:
             try:
-                self.job.dismiss_all_but(*REPLICAS)
+                self.job.kill_all_except(*REPLICAS)
                 self.job.fill(*REPLICAS)
                 return self.job
             except AssertionError:
                 self.close()
         self._jobs += 1
-        folder = self._folder / f"job-{self._jobs}"
-        folder.mkdir()
-        self.job = self._stack.enter_context(Job(folder))
+        directory = self._directory / f"job-{self._jobs}"
+        directory.mkdir()
+        self.job = self._stack.enter_context(Job(directory))
         self.job.fill(*REPLICAS)
         return self.job
 
@@ -76,17 +76,17 @@ class Stage:
 
 
 @pytest.fixture(scope="module")
-def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
-    stage = Stage(tmp_path_factory.mktemp("bad-luck"))
-    yield stage
-    stage.close()
+def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedJob]:
+    shared_job = SharedJob(tmp_path_factory.mktemp("faults"))
+    yield shared_job
+    shared_job.close()
 
 
 @pytest.fixture
-def job(stage: Stage) -> Iterator[Job]:
-    job = stage.whole_job()
+def job(shared_job: SharedJob) -> Iterator[Job]:
+    job = shared_job.restored_job()
     yield job
-    job.dismiss_all_but(*REPLICAS)
+    job.kill_all_except(*REPLICAS)
     job.fill(*REPLICAS)
     job.check()
 
@@ -103,16 +103,16 @@ def test_a_trainer_killed_mid_step_is_reported_and_replaced(job: Job, trio: list
     *survivors, victim = trio
     victim.hang()
     victim.strike(signal.SIGKILL)
-    assert job.told(victim, survivors) == {"killed by SIGKILL"}
+    assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
     job.trains(*survivors)
     replacement = job.start(victim.replica_id)
     job.trains(*survivors, replacement)
-    assert replacement.incarnation not in victim.struck
+    assert replacement.incarnation not in victim.faulted_incarnations
     assert replacement.said("healed")
     assert all(trainer.lives for trainer in survivors)
 
 
-ENDINGS = {
+EXITS = {
     "sys.exit(3)": "exited with code 3",
     "raise ValueError('the disk is on fire')": "exited with code 1 (ValueError: the disk is on fire)",
     "raise KeyError": "exited with code 1 (KeyError)",
@@ -125,11 +125,11 @@ ENDINGS = {
 
 
 def test_each_kind_of_exit_is_reported_with_its_cause(job: Job, trio: list[Trainer]) -> None:
-    doomed = [f"doomed-{number}" for number in range(len(ENDINGS))]
-    victims = job.fill(*REPLICAS, *doomed)[len(trio) :]
-    for victim, (words, cause) in zip(victims, ENDINGS.items(), strict=True):
-        victim.end(words)
-        assert job.told(victim, trio) == {cause}, words
+    victim_ids = [f"victim-{number}" for number in range(len(EXITS))]
+    victims = job.fill(*REPLICAS, *victim_ids)[len(trio) :]
+    for victim, (code, cause) in zip(victims, EXITS.items(), strict=True):
+        victim.fail_with(code)
+        assert job.await_notifications(victim, trio) == {cause}, code
     job.trains(*trio)
     victims[-1].close()  # still running after exec
 
@@ -139,9 +139,9 @@ def test_ctrl_c_is_reported_as_a_departure(job: Job, trio: list[Trainer]) -> Non
     (listener,) = victim.last["listeners"]
     for number in SENT_TO_ALL:
         os.kill(listener, number)
-    victim.struck.append(victim.incarnation)
+    victim.faulted_incarnations.append(victim.incarnation)
     os.killpg(victim.pid, signal.SIGINT)
-    assert job.told(victim, survivors) == {"left after receiving SIGINT"}
+    assert job.await_notifications(victim, survivors) == {"left after receiving SIGINT"}
     job.trains(*survivors)
 
 
@@ -160,7 +160,7 @@ def test_trainers_survive_a_lighthouse_restart(job: Job, trio: list[Trainer], em
     before = [trainer.incarnation for trainer in trio]
     job.kill_lighthouse()
     job.start_lighthouse(empty=empty)
-    job.knows(*trio)
+    job.await_registered(*trio)
     job.trains(*trio)
     assert [trainer.incarnation for trainer in trio] == before
 
@@ -171,8 +171,9 @@ def test_a_trainer_is_killed_while_the_lighthouse_is_down(job: Job, trio: list[T
     victim.strike(signal.SIGKILL)
     victim.exit_code()
     job.start_lighthouse()
-    told = {"killed by SIGKILL", "did not come back after the lighthouse restarted"}
-    assert job.told(victim, survivors) <= told  # its listener retries the report for ten seconds
+    causes = {"killed by SIGKILL", "did not come back after the lighthouse restarted"}
+    # The victim's listener retries its exit report for ten seconds.
+    assert job.await_notifications(victim, survivors) <= causes
     job.trains(*survivors)
 
 
@@ -182,7 +183,7 @@ def test_a_trainer_is_replaced_while_the_lighthouse_is_down(job: Job, trio: list
     victim.strike(signal.SIGKILL)
     replacement = job.start(victim.replica_id)
     job.start_lighthouse()
-    job.told(victim, survivors)
+    job.await_notifications(victim, survivors)
     job.trains(*survivors, replacement)
 
 
@@ -194,7 +195,7 @@ def test_trainers_survive_a_long_lighthouse_suspension(job: Job, trio: list[Trai
         lambda: all(
             t.log.count("No response from the lighthouse for") > n for t, n in zip(trio, lines, strict=True)
         ),
-        "all have noticed",
+        "all have logged the outage",
     )
     job.lighthouse.send(signal.SIGCONT)
     job.trains(*trio)
@@ -210,12 +211,12 @@ def test_a_killed_listener_is_replaced_by_one_that_reports_exits(job: Job, trio:
     os.kill(listener, signal.SIGKILL)
     job.until(
         lambda: victim.last["listeners"] not in ([], [listener]) and victim.is_watched,
-        "a new listener watches",
+        "a new listener is running",
     )
     job.trains(*trio)
     assert victim.incarnation == incarnation
     victim.strike(signal.SIGKILL)
-    assert job.told(victim, survivors) == {"killed by SIGKILL"}
+    assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
     job.trains(*survivors)
 
 
@@ -223,11 +224,11 @@ def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trio
     victim = trio[-1]
     (listener,) = victim.last["listeners"]
     before = victim.incarnation
-    victim.struck.append(before)
+    victim.faulted_incarnations.append(before)
     os.kill(listener, signal.SIGSTOP)
     job.until(
         lambda: victim.incarnation != before and victim.last["listeners"] not in ([], [listener]),
-        "it joins again, with another listener",
+        "the trainer has rejoined with a new listener",
     )
     job.trains(*trio)
 
@@ -237,7 +238,7 @@ def test_killing_both_listener_and_trainer_is_reported(job: Job, trio: list[Trai
     (listener,) = victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
     victim.strike(signal.SIGKILL)
-    assert job.told(victim, survivors) <= {"connection lost", "killed by SIGKILL"}
+    assert job.await_notifications(victim, survivors) <= {"connection lost", "killed by SIGKILL"}
     job.trains(*survivors)
 
 
@@ -248,12 +249,12 @@ def test_killing_both_listener_and_trainer_is_reported(job: Job, trio: list[Trai
 def test_a_suspended_trainer_rejoins(job: Job, trio: list[Trainer], number: signal.Signals) -> None:
     *survivors, victim = trio
     victim.strike(number)
-    assert job.told(victim, survivors) == {"process stopped (SIGSTOP)"}
+    assert job.await_notifications(victim, survivors) == {"process stopped (SIGSTOP)"}
     job.trains(*survivors)
     healed = len(victim.said("healed"))
     os.killpg(victim.pid, signal.SIGCONT)
     job.trains(*trio)
-    assert victim.incarnation not in victim.struck
+    assert victim.incarnation not in victim.faulted_incarnations
     assert len(victim.said("healed")) > healed
 
 
@@ -263,7 +264,7 @@ def test_a_suspension_shorter_than_the_heartbeat_timeout_is_not_a_failure(tmp_pa
         before = [trainer.incarnation for trainer in both]
         os.kill(both[1].pid, signal.SIGSTOP)
         stopped_at_s = job.snapshot().uptime_s
-        job.until(lambda: job.snapshot().uptime_s > stopped_at_s + 0.5, "it was stopped for half a second")
+        job.until(lambda: job.snapshot().uptime_s > stopped_at_s + 0.5, "half a second has passed")
         os.kill(both[1].pid, signal.SIGCONT)
         job.trains(*both)
         assert [trainer.incarnation for trainer in both] == before
@@ -274,35 +275,35 @@ def test_a_suspension_shorter_than_the_heartbeat_timeout_is_not_a_failure(tmp_pa
 # --- Progress timeouts ---
 
 
-@pytest.mark.parametrize("words", ["spin()", "hold_the_gil()"])
-def test_a_stalled_trainer_fails_and_rejoins_when_it_resumes(tmp_path: Path, words: str) -> None:
+@pytest.mark.parametrize("code", ["spin()", "hold_the_gil()"])
+def test_a_stalled_trainer_fails_and_rejoins_when_it_resumes(tmp_path: Path, code: str) -> None:
     with Job(tmp_path) as job:
         both = survivor, victim = job.fill("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
-        victim.struck.append(victim.incarnation)
-        victim.hang(words)
-        assert job.told(victim, [survivor]) == {"no progress (none for 2 s in compute)"}
+        victim.faulted_incarnations.append(victim.incarnation)
+        victim.hang(code)
+        assert job.await_notifications(victim, [survivor]) == {"no progress (none for 2 s in compute)"}
         job.trains(survivor)
-        assert job.members()["1"].state is MemberState.FAILED, "its listener does not revive it"
+        assert job.members()["1"].state is MemberState.FAILED, "heartbeats must not revive it"
         healed = len(victim.said("healed"))
         os.kill(victim.pid, signal.SIGUSR1)
         job.trains(*both)
-        assert victim.incarnation not in victim.struck
+        assert victim.incarnation not in victim.faulted_incarnations
         assert len(victim.said("healed")) > healed
         job.check()
 
 
 @pytest.mark.parametrize(
-    "words",
+    "code",
     ["spin(manager.report_progress)", "with manager.pause_progress('an evaluation'): spin()"],
-    ids=["signs", "pause"],
+    ids=["report_progress", "pause_progress"],
 )
-def test_a_long_step_that_reports_progress_or_a_pause_is_not_a_failure(tmp_path: Path, words: str) -> None:
+def test_a_long_step_that_reports_progress_or_a_pause_is_not_a_failure(tmp_path: Path, code: str) -> None:
     with Job(tmp_path) as job:
         both = job.fill("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         before = [trainer.incarnation for trainer in both]
-        both[1].hang(words)
+        both[1].hang(code)
         begun_at_s = job.snapshot().uptime_s
-        job.until(lambda: job.snapshot().uptime_s > begun_at_s + 3, "it was at it for three seconds")
+        job.until(lambda: job.snapshot().uptime_s > begun_at_s + 3, "three seconds have passed")
         os.kill(both[1].pid, signal.SIGUSR1)
         job.trains(*both)
         assert [trainer.incarnation for trainer in both] == before
@@ -315,16 +316,16 @@ def test_a_long_step_that_reports_progress_or_a_pause_is_not_a_failure(tmp_path:
 BALLAST = {"BALLAST_BYTES": str(3 << 24)}
 
 
-def midway(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
+def pause_mid_transfer(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
     """Return three trainers, the healing source among them, and a joining trainer paused mid-transfer."""
     trio = job.fill(*REPLICAS, **BALLAST)
     for trainer in trio:
-        trainer.do(f"hesitate({str(mark)!r})")
-    job.until(lambda: all(trainer.said("hesitates") for trainer in trio), "all will hesitate")
-    newcomer = job.start("newcomer", **BALLAST)
-    job.until(lambda: any(trainer.said("midway") for trainer in trio), "one serves its state")
-    (source,) = [trainer for trainer in trio if trainer.said("midway")]
-    return trio, source, newcomer
+        trainer.do(f"pause_first_transfer({str(mark)!r})")
+    job.until(lambda: all(trainer.said("pause_armed") for trainer in trio), "all have armed the pause")
+    joiner = job.start("newcomer", **BALLAST)
+    job.until(lambda: any(trainer.said("transfer_paused") for trainer in trio), "one has paused its transfer")
+    (source,) = [trainer for trainer in trio if trainer.said("transfer_paused")]
+    return trio, source, joiner
 
 
 @pytest.mark.parametrize(
@@ -335,28 +336,28 @@ def midway(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
 def test_healing_survives_a_source_failure(tmp_path: Path, number: signal.Signals, cause: str) -> None:
     mark = tmp_path / "mark"
     with Job(tmp_path) as job:
-        trio, source, newcomer = midway(job, mark)
+        trio, source, joiner = pause_mid_transfer(job, mark)
         survivors = [trainer for trainer in trio if trainer is not source]
         source.strike(number)
-        assert job.told(source, survivors) == {cause}
-        job.trains(*survivors, newcomer)
-        assert len(newcomer.said("healed")) == 1, "from another source"
+        assert job.await_notifications(source, survivors) == {cause}
+        job.trains(*survivors, joiner)
+        assert len(joiner.said("healed")) == 1, "it heals once, from another source"
         mark.with_suffix(".go").touch()
         if number is signal.SIGSTOP:
             os.killpg(source.pid, signal.SIGCONT)
-            job.trains(*trio, newcomer)
+            job.trains(*trio, joiner)
         job.check()
 
 
 def test_peers_continue_when_a_healing_replica_is_killed(tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     with Job(tmp_path) as job:
-        trio, _, newcomer = midway(job, mark)
-        job.until(lambda: job.is_watched(newcomer), "the newcomer's listener has taken over")
-        newcomer.struck.append(str(job.members()["newcomer"].incarnation))
-        newcomer.process.kill()
+        trio, _, joiner = pause_mid_transfer(job, mark)
+        job.until(lambda: job.is_watched(joiner), "the joining trainer has a listener")
+        joiner.faulted_incarnations.append(str(job.members()["newcomer"].incarnation))
+        joiner.process.kill()
         mark.with_suffix(".go").touch()
-        assert job.told(newcomer, trio) == {"killed by SIGKILL"}
+        assert job.await_notifications(joiner, trio) == {"killed by SIGKILL"}
         job.trains(*trio)
         job.check()
 
@@ -372,10 +373,10 @@ def test_jobs_with_the_same_replica_ids_are_isolated(tmp_path: Path) -> None:
         steps = [len(trainer.said("step", committed=False)) for trainer in ours]
         victim.hang()
         victim.strike(signal.SIGKILL)
-        assert job.told(victim, [survivor]) == {"killed by SIGKILL"}
+        assert job.await_notifications(victim, [survivor]) == {"killed by SIGKILL"}
         job.trains(survivor)
         job.trains(*ours)
-        assert not any(trainer.said("told") for trainer in ours)
+        assert not any(trainer.said("notified") for trainer in ours)
         assert [trainer.incarnation for trainer in ours] == before
         assert [len(trainer.said("step", committed=False)) for trainer in ours] == steps
         alive, failed = MemberState.ALIVE, MemberState.FAILED
@@ -393,9 +394,9 @@ def test_jobs_with_the_same_replica_ids_are_isolated(tmp_path: Path) -> None:
 def test_the_exit_of_a_forked_data_loader_is_not_a_failure(job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
     parent = trio[-1]
-    parent.do("say('reaped', status=os.waitpid(fork(manager, lives_on=False), 0)[1])")
-    job.until(lambda: parent.said("reaped", status=0), "the child has ended")
-    errors = parent.said("inert")
+    parent.do("emit('reaped', status=os.waitpid(fork(manager, keep_running=False), 0)[1])")
+    job.until(lambda: parent.said("reaped", status=0), "the child has exited")
+    errors = parent.said("usage_error")
     assert len(errors) == 3
     assert all(f"belongs to process {parent.pid}" in error["text"] for error in errors)
     job.trains(*trio)
@@ -405,17 +406,19 @@ def test_the_exit_of_a_forked_data_loader_is_not_a_failure(job: Job, trio: list[
 def test_surviving_children_do_not_hide_a_trainer_crash(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     earlier = len(victim.said("child"))
-    victim.do("fork(manager, lives_on=True)")
+    victim.do("fork(manager, keep_running=True)")
     victim.do(
         "import multiprocessing\n"
-        "of_fork = multiprocessing.get_context('fork')\n"
-        "of_fork.Process(target=data_loader, args=(manager,), kwargs={'lives_on': True}).start()"
+        "context = multiprocessing.get_context('fork')\n"
+        "context.Process(target=data_loader, args=(manager,), kwargs={'keep_running': True}).start()"
     )
-    victim.do("import subprocess\nsay('child', pid=subprocess.Popen(['sleep', '1000'], close_fds=False).pid)")
-    job.until(lambda: len(victim.said("child")) == earlier + 3, "it has children")
+    victim.do(
+        "import subprocess\nemit('child', pid=subprocess.Popen(['sleep', '1000'], close_fds=False).pid)"
+    )
+    job.until(lambda: len(victim.said("child")) == earlier + 3, "the trainer has three children")
     job.trains(*trio)
     victim.strike(signal.SIGKILL)
-    assert job.told(victim, survivors) == {"killed by SIGKILL"}
+    assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
     children = [psutil.Process(event["pid"]) for event in victim.said("child")[earlier:]]
     assert all(child.status() != psutil.STATUS_ZOMBIE for child in children)
     job.trains(*survivors)
@@ -434,7 +437,7 @@ def test_without_proactive_recovery_a_killed_trainer_costs_its_step(job: Job) ->
     victim.strike(signal.SIGKILL)
     job.trains(*survivors)
     assert job.members("threaded")["t2"].cause == Cause(CauseKind.CONNECTION_LOST)
-    assert not any(trainer.said("told") for trainer in survivors)
+    assert not any(trainer.said("notified") for trainer in survivors)
 
 
 # --- Invalid settings ---
@@ -487,14 +490,14 @@ def test_invalid_settings_raise_one_clear_error(job: Job, trio: list[Trainer]) -
                 f"{socket.gethostname()})",
             ),
         ]
-        hopeless = [
-            job.start("hopeless", PROCGUARD_CONNECT_TIMEOUT_SEC="1", **environ) for environ, _ in cases
+        misconfigured = [
+            job.start("misconfigured", PROCGUARD_CONNECT_TIMEOUT_SEC="1", **environ) for environ, _ in cases
         ]
         codes = [USAGE] * 2 + [LOST_PEERS] * 4 + [FAILED]
-        for trainer, (_, words), code in zip(hopeless, cases, codes, strict=True):
+        for trainer, (_, message), code in zip(misconfigured, cases, codes, strict=True):
             assert trainer.exit_code() == code
             *_, error = trainer.log.splitlines()
-            assert words in error
+            assert message in error
             assert error.startswith("procguard.errors.")
             assert trainer.log.count("Traceback") == 1
     job.trains(*trio)
@@ -502,7 +505,7 @@ def test_invalid_settings_raise_one_clear_error(job: Job, trio: list[Trainer]) -
 
 # --- Invalid traffic ---
 
-SILENT_COUNT = 200
+IDLE_CONNECTIONS = 200
 
 
 def tls_client_hello() -> bytes:
@@ -513,7 +516,7 @@ def tls_client_hello() -> bytes:
     return outgoing.read()
 
 
-STRANGERS = {
+FOREIGN_TRAFFIC = {
     "HTTP": b"GET / HTTP/1.1\r\nHost: lighthouse\r\n\r\n",
     "gRPC": b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0",
     "TLS": tls_client_hello(),
@@ -542,9 +545,9 @@ def test_invalid_traffic_on_both_ports_does_not_affect_training(job: Job, trio: 
     steps = [len(trainer.said("step", committed=False)) for trainer in trio]
     with ExitStack() as noise:
         for port in (job.port, job.port + 1):
-            for words in (*STRANGERS.values(), *[b""] * SILENT_COUNT):
-                stranger = noise.enter_context(socket.create_connection(("127.0.0.1", port)))
-                stranger.sendall(words)
+            for payload in (*FOREIGN_TRAFFIC.values(), *[b""] * IDLE_CONNECTIONS):
+                connection = noise.enter_context(socket.create_connection(("127.0.0.1", port)))
+                connection.sendall(payload)
         context = noise.enter_context(zmq.Context())
         for frame in FRAMES.values():
             dealer = noise.enter_context(context.socket(zmq.DEALER))
@@ -565,8 +568,8 @@ def test_a_failed_incarnation_is_not_brought_back_by_its_heartbeats(job: Job) ->
     assert isinstance(welcome, Welcome)
     killed = Cause(CauseKind.PROCESS_EXIT, signal=signal.SIGKILL)
     assert isinstance(lighthouse.answer(Obituary("ghosts", HELLO.token, HELLO.process, killed)), Ack)
-    beat = Heartbeat(HELLO.token, welcome.incarnation, True, False, Phase.COMPUTE, 1, 1)
-    assert lighthouse.answer(beat) == Rejoin(HELLO.token, welcome.incarnation, killed)
+    heartbeat = Heartbeat(HELLO.token, welcome.incarnation, True, False, Phase.COMPUTE, 1, 1)
+    assert lighthouse.answer(heartbeat) == Rejoin(HELLO.token, welcome.incarnation, killed)
     assert isinstance(lighthouse.answer(HELLO._replace(claim=Claim(welcome.incarnation, None))), Rejected)
     ghost = job.members("ghosts")["ghost"]
     assert (ghost.state, ghost.incarnation) == (MemberState.FAILED, welcome.incarnation)

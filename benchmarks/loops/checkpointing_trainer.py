@@ -16,7 +16,7 @@ from typing import Any
 import click
 import torch
 
-from benchmarks.loops.journal import Journal, WrittenOptimizer, stuck_path
+from benchmarks.loops.journal import Journal, JournaledOptimizer, stuck_path
 from benchmarks.loops.trainer import STEPS
 from examples.train_with_dataloader import Training, digits, join, train
 
@@ -58,16 +58,16 @@ def torchft(training: Training) -> Parts:
     return manager, DistributedDataParallel(manager, training.model), CommittingOptimizer(manager, training)
 
 
-CONTENDERS = {"procguard": procguard, "torchft": torchft}
+LIBRARIES = {"procguard": procguard, "torchft": torchft}
 
 
-class SavedOptimizer(WrittenOptimizer):
+class CheckpointingOptimizer(JournaledOptimizer):
     """Resumes from the last checkpoint, and lets one replica write a new one periodically."""
 
-    def __init__(self, optimizer: Any, manager: Any, folder: Path, training: Training) -> None:
-        super().__init__(optimizer, manager, Journal(folder), training.digest)
-        self._path, self._training = folder / "checkpoint.pt", training
-        self._stuck = stuck_path(folder, int(os.environ["REPLICA_GROUP_ID"]))
+    def __init__(self, optimizer: Any, manager: Any, directory: Path, training: Training) -> None:
+        super().__init__(optimizer, manager, Journal(directory), training.digest)
+        self._path, self._training = directory / "checkpoint.pt", training
+        self._stuck = stuck_path(directory, int(os.environ["REPLICA_GROUP_ID"]))
         if self._path.exists():
             saved = torch.load(self._path)
             training.load_state_dict(saved["training"])
@@ -98,16 +98,16 @@ class SavedOptimizer(WrittenOptimizer):
 
 
 @click.command()
-@click.argument("contender", type=click.Choice(list(CONTENDERS)))
-@click.argument("folder", type=click.Path(path_type=Path))
+@click.argument("library", type=click.Choice(list(LIBRARIES)))
+@click.argument("directory", type=click.Path(path_type=Path))
 @click.argument("step_time_s", type=float)
-def main(contender: str, folder: Path, step_time_s: float) -> None:
+def main(library: str, directory: Path, step_time_s: float) -> None:
     """Train as one replica until killed."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     torch.set_num_threads(1)
     training = Training(STEPS)
-    manager, model, optimizer = CONTENDERS[contender](training)
-    saved = SavedOptimizer(optimizer, manager, folder, training)
+    manager, model, optimizer = LIBRARIES[library](training)
+    saved = CheckpointingOptimizer(optimizer, manager, directory, training)
     train(manager, model, saved, digits(workers=0), STEPS, step_time_s)
 
 

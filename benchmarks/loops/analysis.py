@@ -18,7 +18,7 @@ class Kill(NamedTuple):
     group: int
 
 
-def told(kill: Kill, kills: Sequence[Kill], events: Sequence[Event]) -> Event | None:
+def find_notice(kill: Kill, kills: Sequence[Kill], events: Sequence[Event]) -> Event | None:
     """Return the notification of ``kill`` in a survivor's events. It must precede the group's next kill."""
     until = min(
         (other.at for other in kills if other.group == kill.group and other.at > kill.at), default=None
@@ -31,7 +31,9 @@ def told(kill: Kill, kills: Sequence[Kill], events: Sequence[Event]) -> Event | 
 
 def notices_of(kill: Kill, kills: Sequence[Kill], journals: Journals) -> list[Event | None]:
     """Return the notification of ``kill`` for each trainer of the other groups, or None if it got none."""
-    return [told(kill, kills, events) for (group, _), events in journals.items() if group != kill.group]
+    return [
+        find_notice(kill, kills, events) for (group, _), events in journals.items() if group != kill.group
+    ]
 
 
 def false_notices(kills: Sequence[Kill], journals: Journals) -> list[Event]:
@@ -42,12 +44,12 @@ def false_notices(kills: Sequence[Kill], journals: Journals) -> list[Event]:
     """
     killed: set[tuple[str, tuple[int, ...]]] = set()
     for kill in kills:
-        killed |= {_who(notice) for notice in notices_of(kill, kills, journals) if notice}
+        killed |= {_identity(notice) for notice in notices_of(kill, kills, journals) if notice}
     notices = [event for events in journals.values() for event in events if event["event"] == "notified"]
-    return [notice for notice in notices if _who(notice) not in killed]
+    return [notice for notice in notices if _identity(notice) not in killed]
 
 
-def _who(notice: Event) -> tuple[str, tuple[int, ...]]:
+def _identity(notice: Event) -> tuple[str, tuple[int, ...]]:
     return notice["replica_id"], tuple(notice["incarnation"])
 
 
@@ -65,12 +67,12 @@ def differing_steps(journals: Journals) -> list[int]:
 
 def _weights(events: Sequence[Event]) -> Iterator[tuple[int, str]]:
     """Yield each step of a trainer with its weights digest. For a repeated step, the last attempt counts."""
-    life: dict[int, str] = {}
+    current: dict[int, str] = {}
     for event in events:
-        if event["event"] == "start" and life:
-            del life[max(life)]
-            yield from life.items()
-            life = {}
+        if event["event"] == "start" and current:
+            del current[max(current)]
+            yield from current.items()
+            current = {}
         elif event["event"] == "step":
-            life[event["step"]] = event["weights"]
-    yield from life.items()
+            current[event["step"]] = event["weights"]
+    yield from current.items()

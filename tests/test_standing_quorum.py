@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -12,7 +11,7 @@ from procguard.wire.messages import Phase
 from tests.job import Job, Trainer
 
 REPLICAS = ("0", "1", "2", "3")
-STEPS_ALONE = 100
+STEPS_WITHOUT_LIGHTHOUSE = 100
 """Steps to take without the lighthouse: about 3 s on an idle machine, and longer than a quorum timeout."""
 
 
@@ -22,15 +21,15 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
         yield job
 
 
-def stands(job: Job) -> bool:
+def is_standing(job: Job) -> bool:
     """Return whether the members are reusing a standing quorum."""
     (view,) = job.snapshot().jobs
     return view.quorum is not None and view.quorum.stands
 
 
-def whole(job: Job) -> list[Trainer]:
+def full_job(job: Job) -> list[Trainer]:
     trainers = job.fill(*REPLICAS)
-    job.until(lambda: stands(job), "their quorum stands")
+    job.until(lambda: is_standing(job), "the quorum is reused")
     return trainers
 
 
@@ -38,7 +37,7 @@ def phase_of(job: Job, trainer: Trainer) -> Phase:
     return job.members()[trainer.replica_id].ranks[0].phase
 
 
-def lost(trainers: list[Trainer], seen: list[int]) -> list[str]:
+def replicas_with_lost_steps(trainers: list[Trainer], seen: list[int]) -> list[str]:
     """Return the IDs of the replicas with an uncommitted step since ``seen``."""
     steps = {t.replica_id: t.said("step")[count:] for t, count in zip(trainers, seen, strict=True)}
     return [name for name, taken in steps.items() if not all(step["committed"] for step in taken)]
@@ -50,21 +49,21 @@ def leave_and_return(job: Job, nth: int) -> list[str]:
     The peers receive the departure while they compute their next step. A peer that entered a collective
     before that would lose the step.
     """
-    trainers = whole(job)
+    trainers = full_job(job)
     leaver = trainers.pop(nth % len(trainers))
     seen = [len(trainer.said("step")) for trainer in trainers]
     leaver.hang("trainer.leaves = True; spin()")  # its peers wait in a collective
-    leaver.struck.append(leaver.incarnation)
-    job.until(lambda: all(phase_of(job, t) is Phase.COLLECTIVE for t in trainers), "the others wait for it")
+    leaver.faulted_incarnations.append(leaver.incarnation)
+    job.until(lambda: all(phase_of(job, t) is Phase.COLLECTIVE for t in trainers), "its peers are blocked")
     for trainer in trainers:
-        trainer.do(f"hear_of(manager, {leaver.incarnation!r})")
+        trainer.do(f"await_peer_exit(manager, {leaver.incarnation!r})")
     leaver.process.send_signal(signal.SIGUSR1)
     assert leaver.exit_code() == 0
     job.trains(*trainers)
-    newcomer = job.start(leaver.replica_id)
-    job.trains(*trainers, newcomer)
-    assert newcomer.said("healed")
-    return lost(trainers, seen)
+    joiner = job.start(leaver.replica_id)
+    job.trains(*trainers, joiner)
+    assert joiner.said("healed")
+    return replicas_with_lost_steps(trainers, seen)
 
 
 def test_peers_lose_no_step_when_a_replica_leaves_and_rejoins(job: Job) -> None:
@@ -77,45 +76,48 @@ def test_peers_lose_no_step_in_twenty_departures_and_rejoins(job: Job) -> None:
 
 
 def test_killing_the_lighthouse_costs_no_step(job: Job) -> None:
-    trainers = whole(job)
+    trainers = full_job(job)
     seen = [len(trainer.said("step")) for trainer in trainers]
     quorum = trainers[0].last["quorum"]
     job.kill_lighthouse()
-    enough = [count + STEPS_ALONE for count in seen]
+    enough = [count + STEPS_WITHOUT_LIGHTHOUSE for count in seen]
     job.until(
         lambda: all(len(t.said("step")) >= count for t, count in zip(trainers, enough, strict=True)),
-        "they have trained on without the lighthouse",
+        "all have trained without the lighthouse",
     )
     job.start_lighthouse()
-    job.until(lambda: len(job.members()) == len(REPLICAS) and stands(job), "it knows them again")
+    job.until(lambda: len(job.members()) == len(REPLICAS) and is_standing(job), "all have registered again")
     job.trains(*trainers)
-    assert lost(trainers, seen) == []
+    assert replicas_with_lost_steps(trainers, seen) == []
     assert {trainer.last["quorum"] for trainer in trainers} == {quorum}
     job.check()
 
 
 def test_failures_and_joins_are_handled_after_a_lighthouse_restart(job: Job) -> None:
-    *survivors, victim = whole(job)
+    *survivors, victim = full_job(job)
     job.kill_lighthouse()
     job.start_lighthouse()
-    job.knows(*survivors, victim)
-    job.until(lambda: stands(job), "their quorum stands")
+    job.await_registered(*survivors, victim)
+    job.until(lambda: is_standing(job), "the quorum is reused")
     victim.hang()
     victim.strike(signal.SIGKILL)
-    assert job.told(victim, survivors) == {"killed by SIGKILL"}
+    assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
     job.fill(*REPLICAS)
     job.check()
 
 
-def test_a_lighthouse_outage_is_logged_once(job: Job, tmp_path: Path) -> None:
-    """The warning says that training continues, not that it waits."""
-    trainers = whole(job)
-    before = [len(trainer.log) for trainer in trainers]
+def test_a_lighthouse_outage_logs_only_one_warning(job: Job) -> None:
+    """Later attempts to reconnect are logged at INFO level."""
+    offsets = {trainer: len(trainer.log) for trainer in full_job(job)}
+
+    def levels(text: str) -> list[list[str]]:
+        """Return the log level of each trainer's new lines that contain ``text``."""
+        logs = (trainer.log[offset:].splitlines() for trainer, offset in offsets.items())
+        return [[line.split()[2] for line in lines if text in line] for lines in logs]
+
+    outage = "training continues without it for up to 45 s"
     job.kill_lighthouse()
-    said = "training continues without it for up to 45 s"
-    job.until(lambda: all(said in t.log[n:] for t, n in zip(trainers, before, strict=True)), "all say so")
+    job.until(lambda: all(len(each) > 1 for each in levels(outage)), "all have tried to reconnect twice")
     job.start_lighthouse()
-    job.until(
-        lambda: all("The lighthouse is reachable again" in t.log for t in trainers), "and that it is back"
-    )
-    assert [t.log[n:].count(said) for t, n in zip(trainers, before, strict=True)] == [1] * len(trainers)
+    job.until(lambda: all(levels("The lighthouse is reachable again")), "all have reconnected")
+    assert [each.count("WARNING") for each in levels(outage)] == [1] * len(REPLICAS)

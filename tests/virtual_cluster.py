@@ -2,8 +2,8 @@
 
 The lighthouse consists of its service and core. A trainer consists of its requests, its listener's session
 and its fence. ``MemoryNetwork`` carries encoded frames between them. A test scripts the quorum requests,
-crashes and network faults. ``Stage.advance`` moves the clock from deadline to deadline and delivers all
-messages at each.
+crashes and network faults. ``VirtualCluster.advance`` moves the clock from deadline to deadline and delivers
+all messages at each.
 """
 
 from __future__ import annotations
@@ -54,22 +54,22 @@ from tests.transport.memory import MemoryMember, MemoryNetwork
 
 TICK_S = 0.05
 """Half a heartbeat interval. The service checks its clock at least this often."""
-PATIENCE_S = 10.0
-ASK_S = 600.0
+TIMEOUT_S = 10.0
+QUORUM_TIMEOUT_S = 600.0
 
 
-class Wire:
-    """A trainer's connection. While ``is_dead`` is set, it silently drops frames until it reconnects."""
+class Connection:
+    """A trainer's connection. With ``is_blackholed``, it silently drops frames until it reconnects."""
 
     def __init__(self, network: MemoryNetwork) -> None:
         self.end: MemoryMember = network.member()
-        self.is_dead = False
-        self.lost: tuple[type, ...] = ()
+        self.is_blackholed = False
+        self.dropped_types: tuple[type, ...] = ()
         """The types of incoming messages to drop while the connection stays up."""
         self.reconnects = 0
 
     def send(self, message: Message) -> None:
-        if not self.is_dead:
+        if not self.is_blackholed:
             self.end.send(codec.encode(message))
 
     def receive(self) -> Iterable[Message]:
@@ -80,11 +80,11 @@ class Wire:
 
     def _take(self, frames: Iterable[bytes]) -> list[Message]:
         messages = [codec.decode(frame) for frame in frames]
-        return [m for m in messages if not self.is_dead and not isinstance(m, self.lost)]
+        return [m for m in messages if not self.is_blackholed and not isinstance(m, self.dropped_types)]
 
     def reconnect(self) -> None:
         self.reconnects += 1
-        self.is_dead = False
+        self.is_blackholed = False
         self.end.reconnect()
 
 
@@ -93,7 +93,7 @@ class Listener:
 
     def __init__(self, trainer: Trainer, number: int, *, proactive: bool) -> None:
         self.trainer = trainer
-        self.wire = Wire(trainer.stage.network)
+        self.wire = Connection(trainer.cluster.network)
         topic = listener_topic(f"{trainer.name} {number}".encode())
         self.session = Session(threaded=False, topic=topic, pass_notices=proactive)
         self.is_ready = False
@@ -109,20 +109,20 @@ class Listener:
             elif isinstance(effect.message, Ready):
                 self.is_ready = True
             else:
-                self.trainer.hear(effect.message)
+                self.trainer.receive_from_listener(effect.message)
 
-    def tell(self, message: Joined | InQuorum | UncaughtError | Stop) -> None:
-        self.perform(self.session.receive_from_trainer(message, self.trainer.stage.clock()))
+    def send(self, message: Joined | InQuorum | UncaughtError | Stop) -> None:
+        self.perform(self.session.receive_from_trainer(message, self.trainer.cluster.clock()))
 
     def pump(self) -> bool:
-        now = self.trainer.stage.clock()
+        now = self.trainer.cluster.clock()
         received, published = list(self.wire.receive()), list(self.wire.published())
         for message in received:
             self.perform(self.session.receive(message, now))
         for message in published:
             self.perform(self.session.receive_published(message, now))
         if now >= self.session.next_deadline():
-            self.perform(self.session.time_passed(self.trainer.seen, now))
+            self.perform(self.session.time_passed(self.trainer.status, now))
             return True
         return bool(received or published)
 
@@ -130,116 +130,120 @@ class Listener:
 class Trainer:
     """A simulated trainer process. It requests quorums on the test's command, and its listener does the rest.
 
-    ``name`` is the replica ID, or ``job:replica_id`` for a job other than ``JOB``. ``said`` overrides fields
-    of its ``Hello``.
+    ``name`` is the replica ID, or ``job:replica_id`` for a job other than ``JOB``. ``overrides`` overrides
+    fields of its ``Hello``.
     """
 
-    def __init__(self, stage: Stage, name: str, *, proactive: bool = True, **said: Any) -> None:
-        self.stage = stage
+    def __init__(
+        self, cluster: VirtualCluster, name: str, *, proactive: bool = True, **overrides: Any
+    ) -> None:
+        self.cluster = cluster
         self.name = name
         job, _, self.replica_id = name.rpartition(":")
         self.proactive = proactive
-        number = stage.next_number()
+        number = cluster.next_number()
         self.process = Process("host", "boot", number, 7 * number)
         token = f"token {number:010d}".encode()
         hello = Hello(job or JOB, self.replica_id, token, self.process, 0, 1, "", None, b"", "", 0, 1, 0.0)
-        self.hello = hello._replace(**said)
+        self.hello = hello._replace(**overrides)
         self.requests = Requests(self.hello)
-        self.wire = Wire(stage.network)
+        self.wire = Connection(cluster.network)
         self.listener: Listener | None = None
-        self.seen = TrainerStatus(Phase.COMPUTE)
+        self.status = TrainerStatus(Phase.COMPUTE)
         self.is_running = True
         self.pg = FakeGroup()
         self.abort = FencedAbort(
-            self.replica_id, self.pg, FakeCheckpoints(), lambda: self.seen.step, self._call_later
+            self.replica_id, self.pg, FakeCheckpoints(), lambda: self.status.step, self._call_later
         )
-        self.told: list[Notice] = []
-        self.abort.on_failure(self.told.append)
-        self.lives: list[Incarnation] = []
-        self.over: IncarnationOver | None = None
+        self.notifications: list[Notice] = []
+        self.abort.on_failure(self.notifications.append)
+        self.incarnations: list[Incarnation] = []
+        self.eviction: IncarnationOver | None = None
         self.round = 0
         self.installed: Quorum | None = None
         """The last quorum that the fence accepted."""
-        self._enrolled: Joined | None = None
+        self._joined: Joined | None = None
         self._in_quorum: InQuorum | None = None
 
     @property
     def incarnation(self) -> Incarnation:
-        return self.lives[-1]
+        return self.incarnations[-1]
 
     # --- Actions ---
 
     def join(self) -> None:
-        self._perform(self.requests.join(self.stage.clock()))
+        self._perform(self.requests.join(self.cluster.clock()))
 
     def ask(self) -> None:
         """Begin a step."""
         self.abort.begin_round()
         self._ask(0)
 
-    def _ask(self, broken: int) -> None:
+    def _ask(self, commit_failures: int) -> None:
         self.round += 1
-        if self.over is not None:
-            self._perform(self.requests.incarnation_ended(self.over.incarnation, self.over.epoch))
-        asks = participant(self.replica_id, 0, round=self.round, step=self.seen.step, commit_failures=broken)
-        self._perform(self.requests.ask(asks, ASK_S, self.stage.clock()))
+        if self.eviction is not None:
+            self._perform(self.requests.incarnation_ended(self.eviction.incarnation, self.eviction.epoch))
+        request = participant(
+            self.replica_id, 0, round=self.round, step=self.status.step, commit_failures=commit_failures
+        )
+        self._perform(self.requests.ask(request, QUORUM_TIMEOUT_S, self.cluster.clock()))
 
     def commit(self) -> None:
-        self.seen = self.seen._replace(step=self.seen.step + 1)
+        self.status = self.status._replace(step=self.status.step + 1)
 
-    def does(self, phase: Phase) -> None:
+    def enter_phase(self, phase: Phase) -> None:
         """Enter ``phase``, which counts as progress."""
-        self.seen = self.seen._replace(phase=phase, progress=self.seen.progress + 1)
+        self.status = self.status._replace(phase=phase, progress=self.status.progress + 1)
 
     def leave(self) -> None:
-        self._perform(self.requests.leave(self.seen.step, self.stage.clock()))
-        self.stage.settle()
+        self._perform(self.requests.leave(self.status.step, self.cluster.clock()))
+        self.cluster.settle()
         assert self.requests.done, "the departure is acknowledged"
         assert self.listener is not None
-        self.listener.tell(Stop())
-        self.vanish()
+        self.listener.send(Stop())
+        self.lose_host()
 
-    def die(self, cause: Cause = KILLED) -> None:
+    def crash(self, cause: Cause = KILLED) -> None:
         """Simulate a process exit that the listener survives and reports."""
         assert self.listener is not None
         self.is_running = False
         self.wire.end.close()
-        now = self.stage.clock()
-        self.listener.perform(self.listener.session.trainer_died(cause, self.seen.step, now))
+        now = self.cluster.clock()
+        self.listener.perform(self.listener.session.trainer_died(cause, self.status.step, now))
 
-    def vanish(self) -> None:
+    def lose_host(self) -> None:
         """Stop the trainer and its listener together, as in a host failure."""
         self.is_running = False
         self.wire.end.close()
         if self.listener is not None:
             self.listener.wire.end.close()
-        self.stage.trainers.pop(self.name, None)
+        self.cluster.trainers.pop(self.name, None)
 
-    def stop(self) -> None:
+    def suspend(self) -> None:
         self.is_running = False
-        self.seen = self.seen._replace(stopped=True)
+        self.status = self.status._replace(stopped=True)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.is_running = True
-        self.seen = self.seen._replace(stopped=False)
+        self.status = self.status._replace(stopped=False)
 
     def start_listener(self) -> Listener:
         """Start a listener, replacing the current one if there is one."""
         if self.listener is not None:
             self.listener.wire.end.close()
-        self.listener = Listener(self, self.stage.next_number(), proactive=self.proactive)
-        for message in (self._enrolled, self._in_quorum):
+        self.listener = Listener(self, self.cluster.next_number(), proactive=self.proactive)
+        for message in (self._joined, self._in_quorum):
             if message is not None:
-                self.listener.tell(message)
+                self.listener.send(message)
         return self.listener
 
     # --- Incoming messages ---
 
-    def hear(self, message: object) -> None:
+    def receive_from_listener(self, message: object) -> None:
         if isinstance(message, PeerNotices):
             self.abort.peers_over(message.epoch, message.notices)
         elif isinstance(message, IncarnationOver):
-            self.over = message
+            self.eviction = message
             self.abort.incarnation_over(message.epoch, message.incarnation, message.cause)
         elif isinstance(message, ExcludedFromQuorum):
             self.abort.excluded(message.quorum_id)
@@ -251,10 +255,10 @@ class Trainer:
             return busy
         for message in self.wire.receive():
             busy = True
-            self._perform(self.requests.receive(message, self.stage.clock()))
-        if self.stage.clock() >= self.requests.next_deadline():
+            self._perform(self.requests.receive(message, self.cluster.clock()))
+        if self.cluster.clock() >= self.requests.next_deadline():
             busy = True
-            self._perform(self.requests.time_passed(self.stage.clock()))
+            self._perform(self.requests.time_passed(self.cluster.clock()))
         return busy
 
     def next_deadline(self) -> float:
@@ -268,37 +272,37 @@ class Trainer:
             elif isinstance(effect, Reconnect):
                 self.wire.reconnect()
             elif isinstance(effect, NewIncarnation):
-                self._be_born(effect)
+                self._begin_incarnation(effect)
         quorum = self.requests.quorum
         if quorum is not None and self.requests.done and quorum is not self.installed:
             self._install(quorum)
 
-    def _be_born(self, reborn: NewIncarnation) -> None:
-        welcome = reborn.welcome
-        self.lives.append(welcome.incarnation)
+    def _begin_incarnation(self, effect: NewIncarnation) -> None:
+        welcome = effect.welcome
+        self.incarnations.append(welcome.incarnation)
         claimed = self.hello._replace(claim=Claim(welcome.incarnation, None), epoch=welcome.epoch)
-        self._enrolled = Joined(claimed, welcome.notice_port, welcome.seq, welcome.settings, "")
-        self._in_quorum = self.over = None
+        self._joined = Joined(claimed, welcome.notice_port, welcome.seq, welcome.settings, "")
+        self._in_quorum = self.eviction = None
         if self.listener is None:
             self.start_listener()
         else:
-            self.listener.tell(self._enrolled)
+            self.listener.send(self._joined)
 
     def _install(self, quorum: Quorum) -> None:
         members = tuple([(p.replica_id, p.incarnation) for p in quorum.participants])
         self._in_quorum = InQuorum(self.requests.epoch, QuorumClaim(quorum.quorum_id, members))
         assert self.listener is not None
-        self.listener.tell(self._in_quorum)
+        self.listener.send(self._in_quorum)
         if self.abort.install(quorum):
             self.installed = quorum
         else:
             self._ask(1)
 
     def _call_later(self, delay_s: float, call: Callable[[], None]) -> None:
-        self.stage.later.append((self.stage.clock() + delay_s, call))
+        self.cluster.timers.append((self.cluster.clock() + delay_s, call))
 
 
-class Stage:
+class VirtualCluster:
     """A lighthouse, its trainers by name, and the virtual clock."""
 
     def __init__(self, min_replicas: int = 1) -> None:
@@ -307,7 +311,7 @@ class Stage:
         self._min_replicas = min_replicas
         self._is_hanging = False
         self.trainers: dict[str, Trainer] = {}
-        self.later: list[tuple[float, Callable[[], None]]] = []
+        self.timers: list[tuple[float, Callable[[], None]]] = []
         self._numbers = 0
         self.start_lighthouse(EPOCH)
 
@@ -316,16 +320,16 @@ class Stage:
         return self._numbers
 
     def start_lighthouse(self, epoch: int, *, restarted: bool = False) -> None:
-        self._ear = self.network.lighthouse()
-        options = LighthouseOptions(SETTINGS, self._min_replicas, self._ear.notice_port, restarted)
+        self._endpoint = self.network.lighthouse()
+        options = LighthouseOptions(SETTINGS, self._min_replicas, self._endpoint.notice_port, restarted)
         self.core = Core(options, epoch, self.clock())
         self.service: Service | None = Service(
-            self.core, self._ear, lambda epoch: None, self.clock, pause=lambda seconds: None
+            self.core, self._endpoint, lambda epoch: None, self.clock, pause=lambda seconds: None
         )
 
     def kill_lighthouse(self) -> None:
         self.service = None
-        self._ear.close()
+        self._endpoint.close()
 
     def restart_lighthouse(self, epoch: int | None = None) -> None:
         """Restart with the saved state or, if ``epoch`` is given, without it."""
@@ -338,10 +342,10 @@ class Stage:
         self.advance(seconds)
         self._is_hanging = False
 
-    def add(self, *names: str, proactive: bool = True, **said: Any) -> None:
+    def add(self, *names: str, proactive: bool = True, **overrides: Any) -> None:
         """Create trainers, which join and start sending heartbeats."""
         for name in names:
-            trainer = Trainer(self, name, proactive=proactive, **said)
+            trainer = Trainer(self, name, proactive=proactive, **overrides)
             self.trainers[name] = trainer
             trainer.join()
         self.settle()
@@ -359,7 +363,7 @@ class Stage:
                 bugs = {"errors of the lighthouse itself", "invalid frames"}
                 assert not bugs & dict(self.core.snapshot("", self.clock()).counters).keys()
                 return
-        raise AssertionError("they never stop talking")
+        raise AssertionError("messages are still in flight after 1,000 rounds")
 
     def advance(self, seconds: float) -> None:
         end = self.clock() + seconds
@@ -369,16 +373,16 @@ class Stage:
                 return
             due = [trainer.next_deadline() for trainer in self.trainers.values()]
             self.clock.now = max(self.clock(), min([*due, self.clock() + TICK_S, end]))
-            for when, call in tuple(self.later):
+            for when, call in tuple(self.timers):
                 if when <= self.clock():
-                    self.later.remove((when, call))
+                    self.timers.remove((when, call))
                     call()
 
     def advance_until(self, what: Callable[[], bool]) -> None:
-        """Advance until ``what()`` is true, and fail after ``PATIENCE_S``."""
-        give_up_at = self.clock() + PATIENCE_S
+        """Advance until ``what()`` is true, and fail after ``TIMEOUT_S``."""
+        deadline = self.clock() + TIMEOUT_S
         while not what():
-            assert self.clock() < give_up_at, "it has not come to pass"
+            assert self.clock() < deadline, "timed out"
             self.advance(TICK_S)
 
     def quorum(self, *names: str, among: tuple[str, ...] | None = None) -> Quorum:
@@ -391,13 +395,13 @@ class Stage:
     def await_quorum(self, *names: str, among: tuple[str, ...] | None = None) -> Quorum:
         waiting = [self[name] for name in names]
 
-        def stands() -> bool:
+        def is_installed() -> bool:
             return all(t.installed is not None and t.installed is t.requests.quorum for t in waiting)
 
-        self.advance_until(stands)
+        self.advance_until(is_installed)
         formed = [t.installed for t in waiting]
         assert formed[0] is not None
-        assert formed == [formed[0]] * len(formed), "all have the same"
+        assert formed == [formed[0]] * len(formed), "all trainers must get the same quorum"
         members = [(p.replica_id, p.incarnation) for p in formed[0].participants]
         trainers = [self[name] for name in sorted(among or names)]
         assert members == [(trainer.replica_id, trainer.incarnation) for trainer in trainers]
@@ -411,13 +415,15 @@ class Stage:
         job_id, _, replica_id = name.rpartition(":")
         return next(m for m in self.job(job_id or JOB).members if m.replica_id == replica_id)
 
-    def wires(self) -> Iterator[Wire]:
+    def wires(self) -> Iterator[Connection]:
         """Yield each trainer's connection, followed by its listener's."""
         for trainer in self.trainers.values():
             yield trainer.wire
             assert trainer.listener is not None
             yield trainer.listener.wire
 
-    def nobody_was_told(self) -> None:
-        assert [trainer.told for trainer in self.trainers.values()] == [[] for _ in self.trainers]
-        assert all(len(trainer.lives) == 1 for trainer in self.trainers.values()), "nor reborn"
+    def assert_no_failures(self) -> None:
+        assert [trainer.notifications for trainer in self.trainers.values()] == [[] for _ in self.trainers]
+        assert all(len(trainer.incarnations) == 1 for trainer in self.trainers.values()), (
+            "no trainer may have rejoined"
+        )

@@ -31,8 +31,8 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
 
 @pytest.fixture(scope="module")
 def job(keys: Keys, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
-    folder = tmp_path_factory.mktemp("job")
-    with Job(folder, f"--keys={keys.directory}", *FLAGS) as job:
+    directory = tmp_path_factory.mktemp("job")
+    with Job(directory, f"--keys={keys.directory}", *FLAGS) as job:
         job.lighthouse.keys = keys.member()
         yield job
 
@@ -63,29 +63,29 @@ def test_no_key_secret_appears_in_logs_status_or_process_environments(
 def test_a_job_with_keys_survives_kill_9(job: Job, duo: list[Trainer], keys: Keys) -> None:
     survivor, victim = duo
     victim.strike(signal.SIGKILL)
-    assert job.told(victim, [survivor]) == {"killed by SIGKILL"}
+    assert job.await_notifications(victim, [survivor]) == {"killed by SIGKILL"}
     job.trains(survivor)
     job.fill("a", "b", PROCGUARD_KEYS=str(keys.path("b")))
     job.check()
 
 
 def test_a_job_with_keys_survives_a_lighthouse_restart(job: Job, duo: list[Trainer], keys: Keys) -> None:
-    lives = [trainer.incarnation for trainer in duo]
+    incarnations = [trainer.incarnation for trainer in duo]
     job.kill_lighthouse()
     job.start_lighthouse()
     job.lighthouse.keys = keys.member()
-    job.knows(*duo)
+    job.await_registered(*duo)
     job.trains(*duo)
-    assert [trainer.incarnation for trainer in duo] == lives
+    assert [trainer.incarnation for trainer in duo] == incarnations
     job.check()
 
 
 def test_only_an_operator_can_evict_a_replica(job: Job, duo: list[Trainer], keys: Keys) -> None:
     survivor, victim = duo
     key_of_a, key_of_op = str(keys.path("a")), str(keys.directory)
-    refused = procguard(job, "kill", "b", PROCGUARD_KEYS=key_of_a)
-    assert refused.exit_code == 1
-    assert "member a" in refused.stderr and "is not an operator" in refused.stderr
+    rejected = procguard(job, "kill", "b", PROCGUARD_KEYS=key_of_a)
+    assert rejected.exit_code == 1
+    assert "member a" in rejected.stderr and "is not an operator" in rejected.stderr
     keyless = procguard(job, "kill", "b")
     assert keyless.exit_code == 2
     assert "requires an operator key" in keyless.stderr
@@ -94,15 +94,15 @@ def test_only_an_operator_can_evict_a_replica(job: Job, duo: list[Trainer], keys
     assert "no replica zz in any job; known replicas: a (job default), b (job default)" in unknown.stderr
     nowhere = procguard(job, "kill", "b", "--job=other", PROCGUARD_KEYS=key_of_op)
     assert "no replica b in job other; known replicas: none" in nowhere.stderr
-    assert not survivor.said("told", incarnation=victim.incarnation)
+    assert not survivor.said("notified", incarnation=victim.incarnation)
 
-    victim.struck.append(life := victim.incarnation)
+    victim.faulted_incarnations.append(incarnation := victim.incarnation)
     done = procguard(job, "kill", "b", "--job=default", PROCGUARD_KEYS=key_of_op)
     assert done.exit_code == 0, done.stderr
-    assert done.stdout == f"Replica b of job default: incarnation {life} was evicted\n"
-    assert job.told(victim, [survivor]) == {"ended by an operator (op)"}
+    assert done.stdout == f"Replica b of job default: incarnation {incarnation} was evicted\n"
+    assert job.await_notifications(victim, [survivor]) == {"ended by an operator (op)"}
     job.trains(survivor, victim)
-    assert victim.incarnation != life
+    assert victim.incarnation != incarnation
     assert victim.process.poll() is None, "its process was not touched"
     shown = json.loads(procguard(job, "status", "--json", PROCGUARD_KEYS=key_of_op).stdout)
     assert shown["counters"]["kills asked for without an operator's key"] == 1
@@ -112,18 +112,18 @@ def test_only_an_operator_can_evict_a_replica(job: Job, duo: list[Trainer], keys
 
 def test_an_operator_drains_a_replica_without_losing_a_step(job: Job, duo: list[Trainer], keys: Keys) -> None:
     survivor, leaver = duo
-    refused = procguard(job, "drain", "b", PROCGUARD_KEYS=str(keys.path("a")))
-    assert refused.exit_code == 1
-    assert "is not an operator. procguard drain requires an operator key" in refused.stderr
+    rejected = procguard(job, "drain", "b", PROCGUARD_KEYS=str(keys.path("a")))
+    assert rejected.exit_code == 1
+    assert "is not an operator. procguard drain requires an operator key" in rejected.stderr
     lost_before = survivor.said("step", committed=False)
-    leaver.struck.append(leaver.incarnation)
+    leaver.faulted_incarnations.append(leaver.incarnation)
     done = procguard(job, "drain", "b", "--reason=new disk", PROCGUARD_KEYS=str(keys.directory))
     assert done.exit_code == 0, done.stderr
     assert done.stdout.startswith(
         "Replica b of job default will stop after the next step\nReplica b has left at step "
     )
     assert leaver.exit_code() == 0
-    assert job.told(leaver, [survivor]) == {"left (op: new disk)"}
+    assert job.await_notifications(leaver, [survivor]) == {"left (op: new disk)"}
     job.trains(survivor)
     assert survivor.said("step", committed=False) == lost_before
     job.fill("a", "b", PROCGUARD_KEYS=str(keys.path("b")))
@@ -134,16 +134,16 @@ def test_a_member_key_is_added_and_revoked_while_the_job_trains(
     job: Job, duo: list[Trainer], keys: Keys
 ) -> None:
     path = add_key(keys.directory, Listed(MEMBER, "c"))
-    newcomer = job.start("c", PROCGUARD_KEYS=str(path))
-    job.trains(*duo, newcomer)
-    job.until(lambda: newcomer.is_watched, "its listener watches it")
-    newcomer.struck.append(newcomer.incarnation)
+    joiner = job.start("c", PROCGUARD_KEYS=str(path))
+    job.trains(*duo, joiner)
+    job.until(lambda: joiner.is_watched, "the new trainer has a listener")
+    joiner.faulted_incarnations.append(joiner.incarnation)
     revoke_key(keys.directory, "c")
-    job.told(newcomer, duo)
+    job.await_notifications(joiner, duo)
     job.trains(*duo)
     assert job.members()["c"].state is MemberState.FAILED
-    newcomer.close()
-    for pid in newcomer.last["listeners"]:  # it would keep retrying its exit report with a revoked key
+    joiner.close()
+    for pid in joiner.last["listeners"]:  # it would keep retrying its exit report with a revoked key
         os.kill(pid, signal.SIGKILL)
 
 
@@ -165,18 +165,20 @@ def test_keys_on_only_one_side_give_a_clear_error(keys: Keys, tmp_path: Path, ha
         }
         with Running("tests.trainer", environ=environ) as trainer:
             assert trainer.exit_code() == LOST_PEERS
-            said = trainer.rest_of_errors().splitlines()[-1]
-        assert said.startswith("procguard.errors.LighthouseUnreachable: no lighthouse answered at 127.0.0.1:")
-        assert ("unset PROCGUARD_KEYS" if has_key else "set PROCGUARD_KEYS to") in said
+            errors = trainer.rest_of_errors().splitlines()[-1]
+        assert errors.startswith(
+            "procguard.errors.LighthouseUnreachable: no lighthouse answered at 127.0.0.1:"
+        )
+        assert ("unset PROCGUARD_KEYS" if has_key else "set PROCGUARD_KEYS to") in errors
         lighthouse.error_line("PROCGUARD_KEYS")
 
 
 def test_a_public_lighthouse_requires_keys_or_the_insecure_flag(keys: Keys) -> None:
     with Running("procguard.lighthouse.cli", "--port=0", "--bind=0.0.0.0") as lighthouse:
         assert lighthouse.exit_code() == 2
-        said = lighthouse.rest_of_errors()
-    assert "procguard keys new DIR --members a b c" in said
-    assert "--insecure" in said
+        errors = lighthouse.rest_of_errors()
+    assert "procguard keys new DIR --members a b c" in errors
+    assert "--insecure" in errors
     path = keys.path("a")
     with Running("procguard.lighthouse.cli", "--port=0", f"--keys={path.parent}") as lighthouse:
         assert lighthouse.exit_code() == 2

@@ -1,0 +1,833 @@
+"""The protocol between the lighthouse and trainers, with and without faults, in virtual time."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from procguard.client.step.heal_plan import recovery_plan
+from procguard.wire.listener_messages import UncaughtError
+from procguard.wire.messages import (
+    Cause,
+    CauseKind,
+    Incarnation,
+    Notice,
+    NoticeBatch,
+    Phase,
+    QuorumFormed,
+    Reason,
+    Rejection,
+    StopScope,
+)
+from procguard.wire.snapshot_messages import MemberState
+from tests.client.fakes import EPOCH, KILLED, SETTINGS
+from tests.virtual_cluster import Trainer, VirtualCluster
+
+NAMES = ("a", "b", "c")
+
+
+@pytest.fixture
+def cluster() -> VirtualCluster:
+    return VirtualCluster()
+
+
+@pytest.fixture
+def trio() -> VirtualCluster:
+    """Return a cluster with three trainers in a quorum."""
+    cluster = VirtualCluster()
+    cluster.add(*NAMES)
+    cluster.quorum(*NAMES)
+    return cluster
+
+
+def only_notification(cluster: VirtualCluster, replica_id: str, *survivors: str) -> Notice:
+    """Assert that each survivor received exactly one notification, about ``replica_id``, and return it."""
+    notifications = [cluster[name].notifications for name in survivors]
+    assert notifications == [notifications[0]] * len(notifications)
+    (notice,) = notifications[0]
+    assert notice.replica_id == replica_id
+    return notice
+
+
+# --- Normal operation ---
+
+
+def test_trainers_join_form_a_quorum_and_send_heartbeats(trio: VirtualCluster) -> None:
+    assert [trio.member(name).state for name in NAMES] == [MemberState.ALIVE] * 3
+    assert all(trainer.listener and trainer.listener.is_ready for trainer in trio.trainers.values())
+    trio.advance(30.0)
+    trio.assert_no_failures()
+    assert max(trio.member(name).ranks[0].beat_age_s for name in NAMES) <= 0.1
+    assert all(trainer.wire.reconnects == 0 for trainer in trio.trainers.values())
+
+
+def test_a_withdrawn_request_does_not_count_toward_a_quorum() -> None:
+    cluster = VirtualCluster(min_replicas=2)
+    cluster.add("a", "b")
+    cluster["a"].ask()
+    cluster.settle()
+    cluster["a"]._perform(cluster["a"].requests.withdraw(StopScope.GROUP, cluster.clock()))
+    cluster["b"].ask()
+    cluster.advance(1.0)
+    assert cluster["b"].installed is None
+    cluster["a"].ask()
+    cluster.await_quorum("a", "b")
+
+
+def test_the_quorum_id_is_stable_across_steps(trio: VirtualCluster) -> None:
+    first = trio["a"].installed
+    for _ in range(5):
+        for name in NAMES:
+            trio[name].commit()
+        formed = trio.quorum(*NAMES)
+        assert first is not None
+        assert formed.quorum_id == first.quorum_id
+    assert {p.step for p in formed.participants} == {5}
+    trio.advance(0.1)
+    assert trio.member("a").step == 5
+
+
+def test_a_starting_replica_does_not_block_the_quorum(trio: VirtualCluster) -> None:
+    trio.add("d")
+    trio.quorum(*NAMES)
+    trio["d"].ask()
+    trio.advance(0.1)
+    assert trio["d"].installed is None, "it joins at its peers' next step"
+    trio.quorum(*NAMES, among=(*NAMES, "d"))
+
+
+def test_a_quorum_request_waits_for_min_replicas() -> None:
+    cluster = VirtualCluster(min_replicas=2)
+    cluster.add("a")
+    cluster["a"].ask()
+    cluster.advance(5.0)
+    assert cluster["a"].requests.waiting is not None
+    assert cluster["a"].requests.waiting.reason is Reason.TOO_FEW_REPLICAS
+    cluster.add("b")
+    cluster["b"].ask()
+    cluster.await_quorum("a", "b")
+
+
+def test_a_late_replica_is_excluded_aborted_and_readmitted(trio: VirtualCluster) -> None:
+    trio["a"].ask()
+    trio["b"].ask()
+    trio.advance(SETTINGS.join_timeout_s - 1)
+    assert trio["c"].pg.aborted == []
+    trio.await_quorum("a", "b")
+    assert len(trio["c"].pg.aborted) == 1, "its collective is aborted, because its peers have moved on"
+    trio["c"].ask()
+    trio.settle()
+    trio.quorum("a", "b", among=NAMES)
+    trio.assert_no_failures()
+
+
+def test_without_proactive_recovery_a_listener_stays_connected_but_notifies_nothing(
+    cluster: VirtualCluster,
+) -> None:
+    cluster.add("a", "b", proactive=False)
+    cluster.quorum("a", "b")
+    cluster["b"].crash()
+    cluster.advance(30.0)
+    assert cluster.member("b").state is MemberState.FAILED
+    assert cluster["a"].notifications == []
+    assert cluster["a"].listener is not None
+    assert cluster["a"].listener.wire.reconnects == 0
+    cluster.quorum("a")
+
+
+# --- Trainer exits ---
+
+
+def test_a_crash_is_reported_immediately_and_the_survivors_continue(trio: VirtualCluster) -> None:
+    before = trio["a"].installed
+    assert before is not None
+    trio["c"].crash()
+    trio.settle()
+    assert only_notification(trio, "c", "a", "b").cause == KILLED
+    assert trio["a"].pg.aborted == trio["b"].pg.aborted == [before.quorum_id.packed]
+    del trio.trainers["c"]
+    assert trio.quorum("a", "b").quorum_id > before.quorum_id
+
+
+def test_a_failure_notification_includes_the_uncaught_exception(trio: VirtualCluster) -> None:
+    listener = trio["c"].listener
+    assert listener is not None
+    listener.send(UncaughtError("ValueError: no such shape"))
+    trio["c"].crash(Cause(CauseKind.PROCESS_EXIT, exit_code=1))
+    trio.settle()
+    assert (
+        str(only_notification(trio, "c", "a", "b").cause) == "exited with code 1 (ValueError: no such shape)"
+    )
+
+
+def test_a_lost_host_is_reported_after_the_disconnect_grace(trio: VirtualCluster) -> None:
+    trio["c"].lose_host()
+    trio.advance(0.29)
+    assert trio["a"].notifications == []
+    trio.advance(0.1)
+    assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.CONNECTION_LOST
+
+
+def test_a_silent_connection_is_reported_after_the_heartbeat_timeout(trio: VirtualCluster) -> None:
+    listener = trio["c"].listener
+    assert listener is not None
+    listener.wire.is_blackholed = True
+    trio.advance(1.2)
+    assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.HEARTBEAT_TIMEOUT
+
+
+def test_a_crash_unblocks_peers_that_wait_for_a_quorum(trio: VirtualCluster) -> None:
+    trio["a"].ask()
+    trio["b"].ask()
+    trio.advance(1.0)
+    trio["c"].crash()
+    trio.settle()
+    trio.await_quorum("a", "b")
+
+
+def test_a_notification_may_arrive_before_the_quorum_reply(trio: VirtualCluster) -> None:
+    """Replica a is notified of c's crash before it receives the quorum that contains c."""
+    trio["a"].wire.dropped_types = (QuorumFormed,)
+    for name in NAMES:
+        trio[name].ask()
+    trio.settle()
+    trio["c"].crash()
+    trio.settle()
+    trio["a"].wire.dropped_types = ()
+    del trio.trainers["c"]
+    assert trio["a"].notifications == trio["b"].notifications != []
+    trio["b"].ask()
+    trio.await_quorum("a", "b")
+    assert trio["a"].pg.aborted == [], "the outdated quorum was never installed"
+
+
+def test_a_replacement_reuses_the_replica_id_with_a_new_incarnation(trio: VirtualCluster) -> None:
+    trio["c"].crash()
+    trio.settle()
+    trio.add("c")
+    trio.quorum(*NAMES)
+    assert trio["c"].incarnation > trio["a"].incarnation
+    trio.advance(5.0)
+    only_notification(trio, "c", "a", "b")
+
+
+def test_a_replica_id_in_use_becomes_available_when_its_holder_exits(trio: VirtualCluster) -> None:
+    holder = trio["c"]
+    twin = Trainer(trio, "c")
+    trio.trainers["twin"] = twin
+    twin.join()
+    trio.advance(1.0)
+    assert twin.requests.refusal is not None
+    assert twin.requests.refusal.reason is Rejection.ID_IN_USE
+    holder.crash()
+    trio.advance(1.0)
+    assert twin.requests.done
+    assert twin.incarnation > holder.incarnation
+
+
+def test_a_departure_is_reported_and_does_not_block_the_next_quorum(trio: VirtualCluster) -> None:
+    for name in NAMES:
+        trio[name].commit()
+    trio["c"].leave()
+    trio.settle()
+    notice = only_notification(trio, "c", "a", "b")
+    assert notice.left
+    assert notice.step == 1
+    trio.quorum("a", "b")
+    trio.advance(5.0)
+    assert trio["a"].pg.aborted == [], "the next quorum formed within the grace period"
+
+
+def test_exit_code_0_counts_as_a_departure(trio: VirtualCluster) -> None:
+    trio["c"].crash(Cause(CauseKind.PROCESS_EXIT, exit_code=0))
+    trio.settle()
+    assert only_notification(trio, "c", "a", "b").left
+
+
+def test_a_departure_after_finishing_the_step_aborts_nothing(trio: VirtualCluster) -> None:
+    trio["c"].commit()
+    trio["c"].leave()
+    trio.advance(1.0)
+    assert only_notification(trio, "c", "a", "b").step == 1
+    assert trio["a"].pg.aborted == []
+
+
+def test_a_departure_mid_step_aborts_the_step_after_the_grace_period(trio: VirtualCluster) -> None:
+    trio["c"].leave()
+    trio.advance(0.29)
+    assert trio["a"].pg.aborted == []
+    trio.advance(0.1)
+    assert len(trio["a"].pg.aborted) == 1
+
+
+# --- Suspended trainers ---
+
+
+def test_a_suspended_trainer_is_evicted_and_rejoins_when_resumed(trio: VirtualCluster) -> None:
+    first = trio["c"].incarnation
+    trio["c"].suspend()
+    trio.advance(1.3)
+    assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.STOPPED
+    assert len(trio["c"].pg.aborted) == 1, "its own collective is aborted too"
+    trio.quorum("a", "b")
+    trio["c"].resume()
+    trio.advance(1.0)
+    assert trio.member("c").state is MemberState.FAILED, "heartbeats must not revive it"
+    trio["c"].ask()
+    trio.settle()
+    trio.quorum("a", "b", among=NAMES)
+    assert trio["c"].incarnation > first
+    assert trio["c"].notifications == []
+    trio.advance(5.0)
+    trio.quorum(*NAMES)
+
+
+def test_a_briefly_suspended_trainer_is_not_evicted(trio: VirtualCluster) -> None:
+    trio["c"].suspend()
+    trio.advance(0.8)
+    trio["c"].resume()
+    trio.advance(5.0)
+    trio.assert_no_failures()
+    trio.quorum(*NAMES)
+
+
+def test_an_evicted_trainer_gets_a_new_incarnation_from_a_restarted_lighthouse(trio: VirtualCluster) -> None:
+    """The old incarnation would be a member without heartbeats, because its listener stopped sending them."""
+    first = trio["c"].incarnation
+    trio["c"].suspend()
+    trio.advance(1.3)
+    trio.quorum("a", "b")
+    trio.restart_lighthouse()
+    trio.advance(0.5)
+    trio["c"].resume()
+    trio["c"].ask()
+    trio.settle()
+    trio.quorum("a", "b", among=NAMES)
+    assert trio["c"].incarnation > first
+    trio.advance(5.0)
+    assert trio.member("c").state is MemberState.ALIVE
+
+
+# --- Progress timeouts ---
+
+PROGRESS_TIMEOUT_S = 3.0
+
+
+def with_progress_timeout(*names: str) -> VirtualCluster:
+    """Return a cluster with these trainers in a quorum, each with a progress timeout."""
+    cluster = VirtualCluster()
+    cluster.add(*names, progress_timeout_s=PROGRESS_TIMEOUT_S)
+    cluster.quorum(*names)
+    for name in names:
+        cluster[name].enter_phase(Phase.COMPUTE)
+    cluster.advance(0.1)
+    return cluster
+
+
+@pytest.mark.parametrize("holds_gil", [False, True], ids=["spins", "holds the GIL"])
+@pytest.mark.parametrize("names", [("a", "b"), NAMES], ids=["two replicas", "three replicas"])
+def test_a_stalled_trainer_is_evicted_and_can_rejoin(names: tuple[str, ...], holds_gil: bool) -> None:
+    cluster = with_progress_timeout(*names)
+    *survivors, victim = names
+    stalled = cluster[victim]
+    first = stalled.incarnation
+    stalled.is_running = not holds_gil
+    for name in survivors:
+        cluster[name].enter_phase(Phase.COLLECTIVE)
+    cluster.advance(PROGRESS_TIMEOUT_S - 0.2)
+    cluster.assert_no_failures()
+    cluster.advance(0.4)
+    cause = only_notification(cluster, victim, *survivors).cause
+    assert (cause.kind, cause.text) == (CauseKind.STALLED, "none for 3 s in compute")
+    assert [len(cluster[name].pg.aborted) for name in names] == [1] * len(names), "the victim aborts too"
+    cluster.quorum(*survivors)
+    for _ in range(3):
+        for name in survivors:
+            cluster[name].enter_phase(Phase.COMPUTE)
+            cluster[name].commit()
+        cluster.advance(PROGRESS_TIMEOUT_S - 0.5)
+        cluster.quorum(*survivors)
+    assert cluster.member(victim).state is MemberState.FAILED, "heartbeats must not revive it"
+
+    stalled.is_running = True
+    stalled.enter_phase(Phase.COMPUTE)
+    stalled.ask()
+    cluster.settle()
+    formed = cluster.quorum(*survivors, among=names)
+    assert stalled.incarnation > first
+    assert recovery_plan(formed, victim, 0, init_sync=True).is_behind
+    for name in names:
+        cluster[name].enter_phase(Phase.COMPUTE)
+    cluster.advance(PROGRESS_TIMEOUT_S - 0.2)
+    only_notification(cluster, victim, *survivors)
+    assert stalled.notifications == []
+
+
+def test_a_waiting_trainer_does_not_hit_the_progress_timeout() -> None:
+    cluster = with_progress_timeout(*NAMES)
+    cluster.add("d", progress_timeout_s=PROGRESS_TIMEOUT_S)
+    for name, phase in zip(NAMES, (Phase.COLLECTIVE, Phase.HEAL, Phase.PAUSED), strict=True):
+        cluster[name].enter_phase(phase)
+    cluster["d"].enter_phase(Phase.QUORUM)
+    cluster["d"].ask()
+    cluster.advance(SETTINGS.join_timeout_s - 5)
+    cluster.assert_no_failures()
+    cluster["c"].enter_phase(Phase.COMPUTE)
+    cluster.advance(PROGRESS_TIMEOUT_S + 0.2)
+    only_notification(cluster, "c", "a", "b", "d")
+
+
+def test_progress_reports_keep_a_long_step_from_timing_out() -> None:
+    cluster = with_progress_timeout("a", "b")
+    cluster["a"].enter_phase(Phase.COLLECTIVE)
+    for _ in range(20):
+        cluster.advance(PROGRESS_TIMEOUT_S - 0.2)
+        cluster["b"].enter_phase(Phase.COMPUTE)
+    cluster.assert_no_failures()
+
+
+def test_a_lighthouse_restart_resets_the_progress_timeout_once() -> None:
+    cluster = with_progress_timeout(*NAMES)
+    cluster["a"].enter_phase(Phase.COLLECTIVE)
+    cluster["b"].enter_phase(Phase.COLLECTIVE)
+    cluster.advance(PROGRESS_TIMEOUT_S - 0.5)
+    cluster.restart_lighthouse()
+    cluster.advance(PROGRESS_TIMEOUT_S - 0.2)
+    cluster.assert_no_failures()
+    cluster.advance(0.5)
+    assert only_notification(cluster, "c", "a", "b").cause.kind is CauseKind.STALLED
+    cluster.quorum("a", "b")
+
+
+def test_a_lighthouse_hang_does_not_count_toward_the_progress_timeout() -> None:
+    cluster = with_progress_timeout(*NAMES)
+    cluster.hang_lighthouse(2 * PROGRESS_TIMEOUT_S)
+    for name in NAMES:
+        cluster[name].enter_phase(Phase.COMPUTE)
+    cluster.advance(PROGRESS_TIMEOUT_S - 0.2)
+    cluster.assert_no_failures()
+
+
+# --- Multiple jobs ---
+
+
+def test_jobs_with_the_same_replica_ids_are_isolated(trio: VirtualCluster) -> None:
+    """This also holds when one job ID is a prefix of the other."""
+    theirs = ("train2:a", "train2:b")
+    trio.add(*theirs, min_replicas=2)
+    trio.quorum(*theirs)
+    ours = trio.quorum(*NAMES)
+    assert {ours.job_id, trio.await_quorum(*theirs).job_id} == {"train", "train2"}
+
+    trio["train2:b"].crash()
+    trio.advance(5.0)
+    trio.trainers.pop("train2:b")
+    assert only_notification(trio, "b", "train2:a").incarnation > trio["b"].incarnation
+    assert [trio[name].notifications for name in NAMES] == [[], [], []]
+    assert (trio.job("train").seq, trio.job("train2").seq) == (0, 1)
+    assert [m.state for m in trio.job("train2").members] == [MemberState.ALIVE, MemberState.FAILED]
+    assert [m.state for m in trio.job("train").members] == [MemberState.ALIVE] * 3
+
+    trio["train2:a"].ask()
+    trio.advance(5.0)
+    waiting = trio["train2:a"].requests.waiting
+    assert waiting is not None
+    assert waiting.reason is Reason.TOO_FEW_REPLICAS, "each job has its own min_replicas"
+    assert trio.quorum(*NAMES).quorum_id == ours.quorum_id
+
+    trio["a"].crash()
+    trio.settle()
+    trio.trainers.pop("a")
+    only_notification(trio, "a", "b", "c")
+    assert len(trio["train2:a"].notifications) == 1
+    assert len(trio["train2:a"].pg.aborted) == 1, "only the crash in its own job aborted it"
+    trio.quorum("b", "c")
+
+
+def test_a_restarted_lighthouse_keeps_jobs_apart(trio: VirtualCluster) -> None:
+    theirs = ("train2:a", "train2:b", "train2:c")
+    trio.add(*theirs)
+    trio.quorum(*theirs)
+    incarnations = {name: trainer.incarnation for name, trainer in trio.trainers.items()}
+    trio.restart_lighthouse()
+    trio.advance(5.0)
+    assert trio.quorum(*NAMES).quorum_id != trio.quorum(*theirs).quorum_id
+    trio.assert_no_failures()
+    assert {name: trainer.incarnation for name, trainer in trio.trainers.items()} == incarnations
+    trio["train2:c"].crash()
+    trio.settle()
+    only_notification(trio, "c", "train2:a", "train2:b")
+    assert [trio[name].notifications for name in NAMES] == [[], [], []]
+
+
+# --- Message loss ---
+
+
+def test_a_lost_notification_is_recovered_at_the_next_beacon(trio: VirtualCluster) -> None:
+    listener = trio["a"].listener
+    assert listener is not None
+    listener.wire.dropped_types = (NoticeBatch,)
+    trio["c"].crash()
+    trio.settle()
+    assert trio["a"].notifications == []
+    assert len(trio["b"].notifications) == 1
+    listener.wire.dropped_types = ()
+    trio.advance(0.6)
+    only_notification(trio, "c", "a", "b")
+
+
+def test_a_lost_notification_is_recovered_when_a_later_one_arrives(trio: VirtualCluster) -> None:
+    trio.add("d")
+    listener = trio["a"].listener
+    assert listener is not None
+    listener.wire.dropped_types = (NoticeBatch,)
+    trio["c"].crash()
+    trio.settle()
+    listener.wire.dropped_types = ()
+    trio["d"].crash()
+    trio.settle()
+    assert sorted(notice.replica_id for notice in trio["a"].notifications) == ["c", "d"]
+    trio.advance(5.0)
+    assert len(trio["a"].notifications) == 2
+
+
+def test_a_lost_quorum_reply_is_resent(trio: VirtualCluster) -> None:
+    trio["a"].wire.dropped_types = (QuorumFormed,)
+    for name in NAMES:
+        trio[name].ask()
+    trio.advance(0.01)
+    trio["a"].wire.dropped_types = ()
+    trio.await_quorum(*NAMES)
+
+
+def test_a_quorum_reply_lost_in_a_disconnect_is_requested_again(trio: VirtualCluster) -> None:
+    trio["b"].ask()
+    trio["c"].ask()
+    trio.settle()
+    trio["a"].ask()
+    assert trio.service is not None
+    trio.service.run_once()  # the reply is now in flight
+    trio.network.cut(trio["a"].wire.end)
+    trio.network.mend(trio["a"].wire.end)
+    trio.await_quorum(*NAMES)
+
+
+def test_a_silently_broken_connection_is_reopened(trio: VirtualCluster) -> None:
+    trio["a"].wire.is_blackholed = True
+    trio.quorum(*NAMES)
+    assert trio["a"].wire.reconnects == 1
+
+
+def test_a_brief_disconnect_causes_no_failure(trio: VirtualCluster) -> None:
+    for _ in range(5):
+        for wire in trio.wires():
+            trio.network.cut(wire.end)
+        trio.advance(0.2)
+        assert {trio.member(name).state for name in NAMES} == {MemberState.SUSPECT}
+        for wire in trio.wires():
+            trio.network.mend(wire.end)
+        trio.advance(0.5)
+    trio.assert_no_failures()
+    trio.quorum(*NAMES)
+
+
+@pytest.mark.parametrize("connection", [0, 1], ids=["trainer", "listener"])
+def test_a_crash_is_reported_despite_a_brief_disconnect(trio: VirtualCluster, connection: int) -> None:
+    line = list(trio.wires())[connection].end
+    trio.network.cut(line)
+    trio["c"].crash()
+    trio.advance(0.2)
+    trio.network.mend(line)
+    del trio.trainers["c"]
+    trio.quorum("a", "b")
+    trio.advance(1.0)
+    only_notification(trio, "c", "a", "b")
+
+
+def test_a_trainer_rejoins_after_a_long_partition(trio: VirtualCluster) -> None:
+    first = trio["c"].incarnation
+    assert trio["c"].listener is not None
+    ends = [trio["c"].wire.end, trio["c"].listener.wire.end]
+    for end in ends:
+        trio.network.cut(end)
+    trio.advance(0.5)
+    only_notification(trio, "c", "a", "b")
+    trio.quorum("a", "b")
+    for end in ends:
+        trio.network.mend(end)
+    trio.advance(0.5)
+    assert len(trio["c"].pg.aborted) == 1, "it has learned of its eviction"
+    trio["c"].ask()
+    trio.settle()
+    trio.quorum("a", "b", among=NAMES)
+    assert trio["c"].incarnation > first
+    trio.advance(5.0)
+    assert len(trio["a"].notifications) == 1
+
+
+# --- Listener replacement ---
+
+
+def test_a_new_listener_keeps_the_incarnation(trio: VirtualCluster) -> None:
+    trio["c"].start_listener()
+    trio.advance(5.0)
+    trio.assert_no_failures()
+    assert trio.member("c").incarnation == trio["c"].incarnation
+    trio["a"].crash()
+    trio.settle()
+    assert len(trio["c"].notifications) == 1
+    trio["c"].crash()
+    trio.settle()
+    assert len(trio["b"].notifications) == 2
+
+
+def test_a_new_listener_delivers_the_notifications_that_the_old_one_missed(trio: VirtualCluster) -> None:
+    listener = trio["b"].listener
+    assert listener is not None
+    listener.wire.is_blackholed = True
+    trio["c"].crash()
+    trio.settle()
+    assert trio["b"].notifications == []
+    trio["b"].start_listener()
+    trio.settle()
+    only_notification(trio, "c", "a", "b")
+
+
+# --- Lighthouse restarts ---
+
+
+@pytest.mark.parametrize(
+    "epoch", [None, EPOCH + 500, EPOCH - 500], ids=["state", "no state", "clock went back"]
+)
+def test_a_lighthouse_restart_fails_no_member_and_a_new_quorum_forms(
+    trio: VirtualCluster, epoch: int | None
+) -> None:
+    incarnations = [trio[name].incarnation for name in NAMES]
+    before = trio["a"].installed
+    trio.restart_lighthouse(epoch)
+    trio.advance(0.3)
+    formed = trio.quorum(*NAMES)
+    assert before is not None
+    assert formed.quorum_id > before.quorum_id
+    assert [trio[name].incarnation for name in NAMES] == incarnations
+    trio.advance(10.0)
+    trio.assert_no_failures()
+    assert trio.core.epoch > EPOCH
+    trio["c"].crash()
+    trio.settle()
+    only_notification(trio, "c", "a", "b")
+
+
+@pytest.mark.parametrize("down_s", [0.0, 0.2, 3.0, 30.0])
+def test_pending_quorum_requests_survive_a_lighthouse_outage(trio: VirtualCluster, down_s: float) -> None:
+    trio["a"].ask()
+    trio["b"].ask()
+    trio.advance(0.1)
+    trio.kill_lighthouse()
+    trio.advance(down_s)
+    trio.start_lighthouse(EPOCH + 1, restarted=True)
+    trio["c"].ask()
+    trio.await_quorum(*NAMES)
+    trio.advance(5.0)
+    trio.assert_no_failures()
+
+
+def test_a_crash_during_a_lighthouse_outage_is_reported_afterward(trio: VirtualCluster) -> None:
+    trio.kill_lighthouse()
+    trio["c"].crash()
+    trio.advance(1.0)
+    trio.start_lighthouse(EPOCH + 1, restarted=True)
+    trio.advance(2.5)
+    assert only_notification(trio, "c", "a", "b").cause in (KILLED, Cause(CauseKind.LOST_IN_RESTART))
+    trio.quorum("a", "b")
+
+
+def test_a_host_lost_during_a_lighthouse_outage_is_eventually_evicted(trio: VirtualCluster) -> None:
+    trio.kill_lighthouse()
+    trio["c"].lose_host()
+    trio.advance(1.0)
+    trio.start_lighthouse(EPOCH + 1, restarted=True)
+    trio["a"].ask()
+    trio["b"].ask()
+    trio.advance(2.5)
+    assert only_notification(trio, "c", "a", "b").cause.kind is CauseKind.LOST_IN_RESTART
+    trio.await_quorum("a", "b")
+
+
+def test_peers_accept_an_evicted_incarnation_that_a_new_lighthouse_readmits(trio: VirtualCluster) -> None:
+    """Replica c was partitioned and never learned of its eviction, so the new lighthouse accepts it."""
+    assert trio["c"].listener is not None
+    ends = [trio["c"].wire.end, trio["c"].listener.wire.end]
+    for end in ends:
+        trio.network.cut(end)
+    trio.advance(0.5)
+    only_notification(trio, "c", "a", "b")
+    trio.restart_lighthouse()
+    for end in ends:
+        trio.network.mend(end)
+    trio.advance(0.5)
+    assert len(trio["c"].incarnations) == 1
+    formed = trio.quorum(*NAMES)
+    trio["c"].crash()
+    trio.settle()
+    assert trio["a"].pg.aborted[-1] == formed.quorum_id.packed, "its later crash still aborts the quorum"
+
+
+@pytest.mark.parametrize("connection", [0, 1], ids=["trainer", "listener"])
+def test_an_epoch_seen_by_only_one_connection_excludes_no_member(
+    trio: VirtualCluster, connection: int
+) -> None:
+    """A lighthouse with a later epoch ran briefly, and only one connection reached it."""
+    for other in set(trio.wires()) - {list(trio.wires())[connection]}:
+        trio.network.cut(other.end)
+    trio.restart_lighthouse(EPOCH + 600)
+    trio["a"].ask()
+    trio.advance(0.2)
+    trio.restart_lighthouse(EPOCH - 600)
+    for wire in trio.wires():
+        trio.network.mend(wire.end)
+    trio["b"].ask()
+    trio["c"].ask()
+    trio.await_quorum(*NAMES)
+    trio.advance(5.0)
+    trio.assert_no_failures()
+    assert trio.core.epoch > EPOCH + 600
+    trio["c"].crash()
+    trio.settle()
+    only_notification(trio, "c", "a", "b")
+
+
+def test_a_lighthouse_hang_fails_no_member(trio: VirtualCluster) -> None:
+    before = trio["a"].installed
+    trio["a"].ask()
+    trio.hang_lighthouse(5.0)
+    assert trio["a"].wire.reconnects > 0
+    trio["b"].ask()
+    trio["c"].ask()
+    formed = trio.await_quorum(*NAMES)
+    assert before is not None
+    assert formed.quorum_id == before.quorum_id
+    trio.advance(5.0)
+    trio.assert_no_failures()
+
+
+def test_repeated_lighthouse_restarts_fail_no_member(trio: VirtualCluster) -> None:
+    for _ in range(3):
+        trio.restart_lighthouse()
+        trio.advance(0.2)
+        trio.quorum(*NAMES)
+    trio.advance(5.0)
+    trio.assert_no_failures()
+
+
+# --- Random faults ---
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_harmless_faults_cause_no_failure_notification(seed: int) -> None:
+    """All trainers survive disconnects, lost frames and restarts, and every step gets a quorum.
+
+    The test ID contains the seed that reproduces a failure.
+    """
+    rng = random.Random(seed)
+    cluster = VirtualCluster()
+    cluster.add(*NAMES)
+    epochs = rng.sample(range(EPOCH - 900, EPOCH + 900), 400)  # a distinct epoch for each lighthouse
+    for _ in range(12):
+        for name in rng.sample(NAMES, 3):
+            cluster[name].ask()
+            if rng.random() < 0.5:
+                disturb(cluster, rng, epochs)
+            cluster.advance(rng.choice([0.0, 0.0, 0.02, 0.3]))
+        cluster.await_quorum(*NAMES)
+        for name in NAMES:
+            cluster[name].commit()
+    cluster.advance(5.0)
+    cluster.assert_no_failures()
+
+
+def disturb(cluster: VirtualCluster, rng: random.Random, epochs: list[int]) -> None:
+    wires = list(cluster.wires())
+    fault = rng.randrange(5)
+    if fault == 0:
+        for wire in rng.sample(wires, rng.randrange(1, len(wires))):
+            cluster.network.cut(wire.end)
+        cluster.advance(rng.uniform(0.0, 0.25))
+        for wire in wires:
+            cluster.network.mend(wire.end)
+        cluster.advance(0.1)  # let one heartbeat through before the next fault
+    elif fault == 1:
+        wires[
+            2 * rng.randrange(3)
+        ].is_blackholed = True  # a trainer's connection, which carries no heartbeats
+    elif fault == 2:
+        cluster[rng.choice(NAMES)].start_listener()
+    elif fault == 3:
+        cluster.kill_lighthouse()
+        cluster.advance(rng.choice([0.0, 0.1, 1.0, 5.0]))
+        cluster.start_lighthouse(
+            next(e for e in iter(epochs.pop, None) if e != cluster.core.epoch), restarted=True
+        )
+    else:
+        wire = rng.choice(wires)
+        wire.dropped_types = (QuorumFormed, NoticeBatch)
+        cluster.advance(0.05)
+        wire.dropped_types = ()
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_each_exit_is_reported_once_and_the_survivors_continue(seed: int) -> None:
+    """Mix crashes, departures and replacements with harmless faults. Survivors get only true notifications.
+
+    The test ID contains the seed that reproduces a failure.
+    """
+    rng = random.Random(seed)
+    cluster = VirtualCluster()
+    cluster.add(*NAMES)
+    cluster.quorum(*NAMES)
+    ended: list[tuple[str, Incarnation]] = []
+    for _ in range(8):
+        victim = rng.choice(NAMES)
+        ended.append((victim, cluster[victim].incarnation))
+        end = rng.choice([Trainer.crash, Trainer.leave])
+        end(cluster[victim])
+        if rng.random() < 0.5:
+            cluster.settle()
+        if rng.random() < 0.5:
+            disturb_harmlessly_for(cluster, rng, victim)
+        survivors = [name for name in NAMES if name != victim]
+        cluster.advance_until(
+            lambda: all(ended[-1] in notified_incarnations(cluster[name]) for name in survivors)  # noqa: B023
+        )
+        cluster.trainers.pop(victim, None)
+        cluster.quorum(*survivors)
+        cluster.add(victim)
+        cluster.quorum(*NAMES)
+    for trainer in cluster.trainers.values():
+        notifications = notified_incarnations(trainer)
+        assert len(set(notifications)) == len(notifications), "each exit is reported once"
+        assert set(notifications) <= set(ended), "no notification is false"
+        assert len(trainer.incarnations) == 1
+
+
+def notified_incarnations(trainer: Trainer) -> list[tuple[str, Incarnation]]:
+    return [(notice.replica_id, notice.incarnation) for notice in trainer.notifications]
+
+
+def disturb_harmlessly_for(cluster: VirtualCluster, rng: random.Random, victim: str) -> None:
+    """Inject a harmless fault into the victim's peers, possibly before the lighthouse learns of the exit."""
+    bystanders = [name for name in cluster.trainers if name != victim]
+    fault = rng.randrange(3)
+    if fault == 0:
+        for wire in [cluster[name].wire for name in bystanders]:
+            cluster.network.cut(wire.end)
+            cluster.network.mend(wire.end)
+    elif fault == 1:
+        cluster[rng.choice(bystanders)].start_listener()
+    else:
+        listener = cluster[rng.choice(bystanders)].listener
+        assert listener is not None
+        listener.wire.dropped_types = (NoticeBatch,)
+        cluster.advance(rng.choice([0.0, 0.1]))
+        listener.wire.dropped_types = ()
