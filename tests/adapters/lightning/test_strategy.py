@@ -37,7 +37,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and tor
 SAMPLES = 30
 
 
-class Line(lightning.LightningModule):  # type: ignore[misc]
+class LinearModel(lightning.LightningModule):  # type: ignore[misc]
     """A linear model that reports an error in every third ``training_step``, which discards the step."""
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ def job(lighthouse, monkeypatch):
 @pytest.mark.parametrize("accumulation_steps", [1, 2])
 def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, accumulation_steps: int) -> None:
     steps_per_epoch = SAMPLES // 3 // accumulation_steps
-    module = Line()
+    module = LinearModel()
     first = trainer(tmp_path, max_epochs=1, accumulate_grad_batches=accumulation_steps)
     first.fit(module, batches())
     assert first.global_step == steps_per_epoch
@@ -105,7 +105,7 @@ def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, acc
         saved = torch.load(tmp_path / "last.ckpt", weights_only=False)
         del saved["procguard"]
         torch.save(saved, tmp_path / "last.ckpt")
-    again = Line()
+    again = LinearModel()
     second = trainer(tmp_path, max_steps=2 * steps_per_epoch, accumulate_grad_batches=accumulation_steps)
     second.fit(again, batches(), ckpt_path=str(tmp_path / "last.ckpt"))
     assert (second.global_step, second.current_epoch) == (2 * steps_per_epoch, 2)
@@ -116,7 +116,7 @@ def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, acc
 def test_a_requested_stop_ends_training(tmp_path: Path, last: int) -> None:
     """The stop takes effect even if no further step commits."""
 
-    class Preempted(Line):
+    class Preempted(LinearModel):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             if self.trainer.global_step == last:
                 self.trainer.strategy.manager.report_error(RuntimeError("injected"))
@@ -177,7 +177,7 @@ def test_a_checkpoint_written_by_a_peer_is_not_overwritten(
             torch.save(checkpoint | {"writer": "the first"}, path)
         first.ends(LEFT)
 
-    class Ranked(Line):
+    class Ranked(LinearModel):
         def on_train_batch_end(self, *args: Any) -> None:
             ranks.append(self.trainer.global_rank)
 
@@ -210,7 +210,7 @@ def test_checkpoints_of_an_earlier_run_are_not_overwritten(
     )
     saving = ModelCheckpoint(tmp_path, save_last=True)
     training = trainer(tmp_path, max_steps=1, callbacks=[saving])
-    training.fit(Line(), batches())
+    training.fit(LinearModel(), batches())
     assert "last-v1.ckpt" in names
     assert (tmp_path / "last.ckpt").read_bytes() == b"of an earlier training"
 
@@ -221,9 +221,9 @@ def test_a_trainer_that_is_not_the_writer_can_fit_again(
     FirstReplica(monkeypatch)
     monkeypatch.setattr(trainer_manager, "time", HASTE)
     training = trainer(tmp_path, max_steps=1)
-    training.fit(Line(), batches())
+    training.fit(LinearModel(), batches())
     training.fit_loop.epoch_loop.max_steps = 2
-    training.fit(Line(), batches())
+    training.fit(LinearModel(), batches())
     assert training.global_step == 2
 
 
@@ -265,7 +265,7 @@ def test_healing_loads_the_peers_counters_and_keeps_progress_in_the_step(tmp_pat
     assert (progress.current.ready, progress.current.completed) == (8, 7)
 
 
-class FinetunedModel(Line):
+class FinetunedModel(LinearModel):
     """A module whose backbone trains from the second epoch. Given a state, it heals in its first step."""
 
     def __init__(self, state: Any = None) -> None:
@@ -299,7 +299,7 @@ def test_a_healed_replica_trains_layers_that_were_unfrozen(tmp_path: Path) -> No
     assert behind.trained == ahead.trained == (True, 2)
 
 
-class Healing(Line):
+class Healing(LinearModel):
     """A module that heals in its first step or, without a state, captures its own after two steps."""
 
     def __init__(self, state: Any = None) -> None:
@@ -327,7 +327,7 @@ def test_a_healing_replica_does_not_write_the_previous_checkpoint(tmp_path: Path
     assert [*tmp_path.glob("*.ckpt")] == []
 
 
-class CounterRecorder(Line):
+class CounterRecorder(LinearModel):
     """A module that records, per step, the counters that a healing replica would load."""
 
     def __init__(self, *, discards_steps: bool) -> None:
@@ -357,7 +357,7 @@ def test_counters_do_not_depend_on_retried_steps(tmp_path: Path) -> None:
     assert [len(seen) for seen in counted[1].values()] == [1] * 6
 
 
-class PlateauModel(Line):
+class PlateauModel(LinearModel):
     """A module whose learning rate scheduler monitors a metric."""
 
     def __init__(self, monitor: str) -> None:
@@ -420,7 +420,7 @@ def test_validations_draw_the_same_random_numbers(tmp_path: Path) -> None:
     """Replicas must validate identically, however many steps each has run."""
     drawn: list[float] = []
 
-    class Recording(Line):
+    class Recording(LinearModel):
         def validation_step(self, batch: Any, batch_idx: int) -> None:
             drawn.append(batch.item())
 
@@ -434,14 +434,14 @@ def test_validations_draw_the_same_random_numbers(tmp_path: Path) -> None:
 def test_unsupported_configurations_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"one device.*got 2"):
         trainer(tmp_path, devices=2)
-    module = Line()
+    module = LinearModel()
     module.automatic_optimization = False
     with pytest.raises(UsageError, match="automatic_optimization=True"):
         trainer(tmp_path, max_steps=1).fit(module, batches())
-    trainer(tmp_path, max_steps=1, val_check_interval="00:00:01:00").fit(Line(), batches())
+    trainer(tmp_path, max_steps=1, val_check_interval="00:00:01:00").fit(LinearModel(), batches())
     fixed = lightning.Trainer(strategy=ProcGuardStrategy(global_batch_size=6), accumulate_grad_batches=2)
     with pytest.raises(UsageError, match=r"accumulate_grad_batches=2.*global_batch_size=6"):
-        fixed.fit(Line(), batches())
+        fixed.fit(LinearModel(), batches())
 
 
 class Validated(Healing):
@@ -501,7 +501,7 @@ def test_an_epoch_ends_with_the_data_or_the_batch_limit(
 
 
 def test_a_second_fit_continues_with_the_next_epoch(tmp_path: Path) -> None:
-    module, training = Line(), trainer(tmp_path, max_epochs=2)
+    module, training = LinearModel(), trainer(tmp_path, max_epochs=2)
     training.fit(module, batches())
     training.fit_loop.max_epochs = 4
     training.fit(module, batches())
@@ -510,7 +510,7 @@ def test_a_second_fit_continues_with_the_next_epoch(tmp_path: Path) -> None:
 
 
 def test_fit_does_not_resume_a_checkpoint_passed_to_validate(tmp_path: Path) -> None:
-    trainer(tmp_path, max_epochs=2).fit(Line(), batches())
+    trainer(tmp_path, max_epochs=2).fit(LinearModel(), batches())
     module, training = Validated(), trainer(tmp_path, max_epochs=2)
     training.validate(module, batches(), ckpt_path=str(tmp_path / "last.ckpt"))
     training.fit(module, batches())
@@ -518,7 +518,7 @@ def test_fit_does_not_resume_a_checkpoint_passed_to_validate(tmp_path: Path) -> 
 
 
 def test_loaders_of_earlier_epochs_are_released(tmp_path: Path) -> None:
-    class Reloading(Line):
+    class Reloading(LinearModel):
         def train_dataloader(self) -> Any:
             return batches()
 
@@ -544,7 +544,7 @@ class StepTimer(lightning.pytorch.callbacks.Timer):  # type: ignore[misc]
 
 
 def test_a_timer_stops_training_through_the_manager(tmp_path: Path) -> None:
-    class Timed(Line):
+    class Timed(LinearModel):
         def on_train_end(self) -> None:
             agreed.append(self.trainer.strategy.manager.should_stop())
 
@@ -559,7 +559,7 @@ def test_a_timer_stops_training_through_the_manager(tmp_path: Path) -> None:
 
 
 def test_all_gather_is_allowed_only_in_validation(tmp_path: Path) -> None:
-    class Contrastive(Line):
+    class Contrastive(LinearModel):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return self.all_gather(super().training_step(batch, batch_idx))
 
@@ -599,7 +599,7 @@ def test_epochs_of_a_fixed_global_batch_end_with_the_data(tmp_path, streams):
     assert module.validated_after == [5, 10]
 
 
-class OneCycle(Line):
+class OneCycle(LinearModel):
     """A module whose scheduler raises an error if training exceeds ``estimated_stepping_batches``."""
 
     def configure_optimizers(self):

@@ -20,7 +20,7 @@ from lightning.pytorch.callbacks import (
     StochasticWeightAveraging,
 )
 
-from tests.adapters.lightning.test_strategy import Line, batches, trainer
+from tests.adapters.lightning.test_strategy import LinearModel, batches, trainer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
 
@@ -50,4 +50,4 @@ def test_unsupported_trainer_options_are_rejected(
     tmp_path: Path, arguments: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(UsageError, match=words):
-        trainer(tmp_path, **arguments).fit(Line(), batches())
+        trainer(tmp_path, **arguments).fit(LinearModel(), batches())

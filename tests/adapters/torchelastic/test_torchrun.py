@@ -18,7 +18,7 @@ pytest.importorskip("torch")
 
 from procguard.adapters.torchelastic import create
 from procguard.errors import UsageError
-from tests.adapters.torchelastic.meeting import MEET
+from tests.adapters.torchelastic.peer_script import CONNECT_TO_PEERS
 from tests.lighthouse.running import REPOSITORY, Lighthouse, Running
 
 WORKER_S = 120.0
@@ -61,7 +61,7 @@ def environ(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     (about / "METADATA").write_text("Metadata-Version: 2.1\nName: procguard-under-test\nVersion: 1\n")
     (about / "entry_points.txt").write_text(ENTRY_POINT)
     (directory / "train.py").write_text(SCRIPT)
-    (directory / "train_without_torch.py").write_text(REACH_STORE + MEET)
+    (directory / "train_without_torch.py").write_text(REACH_STORE + CONNECT_TO_PEERS)
     python_path = os.pathsep.join([str(REPOSITORY), str(directory)])
     return {"PYTHONPATH": python_path, "OMP_NUM_THREADS": "1", "MEETING": str(directory / "meeting")}
 

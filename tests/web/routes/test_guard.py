@@ -35,7 +35,7 @@ def test_workers_routes_return_the_status_snapshot(client: httpx.Client) -> None
 
 
 @pytest.mark.parametrize(
-    ("body", "told", "changed"),
+    ("body", "call", "changed"),
     [
         ({"command": "start"}, ("start", ["w0"]), False),
         ({"command": "stop"}, ("stop", ["w0"], False), True),
@@ -46,12 +46,12 @@ def test_workers_routes_return_the_status_snapshot(client: httpx.Client) -> None
     ],
 )
 def test_a_command_is_forwarded_to_the_guard(
-    client: httpx.Client, guard: FakePageGuard, body: object, told: object, changed: bool
+    client: httpx.Client, guard: FakePageGuard, body: object, call: object, changed: bool
 ) -> None:
     answer = client.post("/api/workers/w0/command", json=body)
     assert answer.status_code == 200
     assert (answer.json()["ok"], answer.json()["changed"]) == (True, changed)
-    assert guard.told == [told]
+    assert guard.told == [call]
 
 
 def test_a_bulk_command_applies_to_all_workers_and_is_validated(

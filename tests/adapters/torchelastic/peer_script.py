@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-MEET = """
+CONNECT_TO_PEERS = """
 # Connects to all peers, prints its ranks, and exits when a peer disconnects.
 import os, select, socket, sys, time
 rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
