@@ -1,43 +1,23 @@
 """``python -m procguard.web.lighthouse_page OPTIONS``: the dashboard process that a lighthouse starts.
 
-``OPTIONS`` is JSON from ``lighthouse.page_process``. The process exits on SIGTERM, and as soon as the
-lighthouse exits, even during startup, because the next lighthouse needs the port.
+``OPTIONS`` is JSON from ``lighthouse.page_process``. The process exits on SIGTERM. The kernel kills it when
+the lighthouse exits (see ``HelperProcess``), because the next lighthouse needs the port.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import select
 import signal
 import sys
-import threading
-from typing import Any
-
-from procguard.system.kernel_calls import pidfd_open
 
 
 def main(text: str) -> int:
-    """Serve the dashboard until the lighthouse exits."""
+    """Serve the dashboard indefinitely."""
     options = json.loads(text)
-    try:
-        lighthouse = pidfd_open(options["parent"])
-    except ProcessLookupError:
-        return 0
-    if os.getppid() != options["parent"]:  # it already exited, and its PID was reused
-        return 0
     signal.signal(signal.SIGTERM, lambda number, frame: os._exit(0))
-    threading.Thread(target=_exit_with, args=(lighthouse,), daemon=True).start()
-    return _serve(options)
 
-
-def _exit_with(process: int) -> None:
-    select.select([process], [], [])
-    os._exit(0)
-
-
-def _serve(options: dict[str, Any]) -> int:
-    """Serve indefinitely. The imports are slow, so they run after the lighthouse is being watched."""
+    # These imports are slow, so they follow the signal handler.
     import socket
     from pathlib import Path
 

@@ -58,13 +58,6 @@ OF_C10D = {
 """Keys of torch's own backends. They are ignored, so that switching backends needs no other change."""
 
 
-def read(
-    endpoint: str, min_nodes: int, max_nodes: int, conf: Mapping[str, Any], environ: Mapping[str, str]
-) -> Parameters:
-    """Call ``parse_parameters`` with the default lighthouse address from ``environ``."""
-    return parse_parameters(endpoint, min_nodes, max_nodes, conf, environ.get(LIGHTHOUSE, ""))
-
-
 def parse_parameters(
     endpoint: str, min_nodes: int, max_nodes: int, conf: Mapping[str, Any], default_endpoint: str
 ) -> Parameters:
