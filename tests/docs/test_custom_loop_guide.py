@@ -1,4 +1,4 @@
-"""The script of docs/guides/custom-loop.md, run as its reader would run it."""
+"""Runs the script of docs/guides/custom-loop.md with two replicas, and then resumes it."""
 
 from __future__ import annotations
 
@@ -29,21 +29,22 @@ def nursery():
 def test_replicas_agree_and_a_restart_restores_their_weights(nursery: Nursery, tmp_path: Path) -> None:
     script = code_blocks("docs/guides/custom-loop.md", "python")[0]
     script, count = re.subn(r"(?m)^(STEPS, .*) = .*$", r"\1 = 20, 2, 10", script)
-    assert count == 1, "what makes it short"
+    assert count == 1, "the script no longer has the constants that this test shortens"
     (tmp_path / "train.py").write_text(script)
     with Lighthouse("--port=0", "--min-replicas=2").listening() as running:
-        first, second = last_lines(nursery, tmp_path, running.port, "0", "1")
+        first, second = final_weights(nursery, tmp_path, running.port, "0", "1")
     assert first == second
     assert (tmp_path / "checkpoint.pt").exists()
     with Lighthouse("--port=0").listening() as running:
-        assert last_lines(nursery, tmp_path, running.port, "0") == [first]
+        assert final_weights(nursery, tmp_path, running.port, "0") == [first]
 
 
-def last_lines(nursery: Nursery, folder: Path, port: int, *groups: str) -> list[str]:
-    replicas = [Child(folder / f"{len(groups)}-{group}.log") for group in groups]
+def final_weights(nursery: Nursery, directory: Path, port: int, *groups: str) -> list[str]:
+    """Run one replica per group to completion, and return the weight sum that each printed last."""
+    replicas = [Child(directory / f"{len(groups)}-{group}.log") for group in groups]
     for group, replica in zip(groups, replicas, strict=True):
         environ = {"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{port}", "REPLICA_GROUP_ID": group}
-        nursery.start(replica, [str(folder), "train.py"], environ)
+        nursery.start(replica, [str(directory), "train.py"], environ)
     deadline = time.monotonic() + DEADLINE_S
     while any(replica.code is None for replica in replicas):
         assert time.monotonic() < deadline

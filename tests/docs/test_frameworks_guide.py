@@ -11,11 +11,11 @@ import pytest
 from tests.docs.pages import code_blocks
 from tests.lighthouse.running import Lighthouse
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks have many to give
+pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks emit many unrelated warnings
 
 
 @pytest.mark.parametrize("number", [1, 2, 3], ids=["lightning", "transformers", "accelerate"])
-def test_a_script(
+def test_framework_script_reduces_the_loss(
     number: int, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     package = request.node.callspec.id
@@ -25,8 +25,11 @@ def test_a_script(
     assert len(scripts) == 3
     (tmp_path / "train.py").write_text(common + scripts[number - 1])
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "1")  # as procguard-run --replicas 1 does
     with Lighthouse("--port=0").listening() as running:
         monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", f"127.0.0.1:{running.port}")
         trained = runpy.run_path("train.py")
-    learned = trained["loss"](trained["model"](trained["dataset"].tensors[0]), trained["dataset"].tensors[1])
-    assert learned.item() < 1, "of 2.3 at first"
+    final_loss = trained["loss"](
+        trained["model"](trained["dataset"].tensors[0]), trained["dataset"].tensors[1]
+    )
+    assert final_loss.item() < 1, "the initial loss is about 2.3"

@@ -53,6 +53,7 @@ def lighthouse(monkeypatch):
 
 
 def steps(output, replica, replicas, after=0):
+    """Return the steps above ``after`` that ``replica`` committed with ``replicas`` participants."""
     printed = re.findall(rf"\[replica {replica}\] step (\d+): {replicas} replicas", output.read_text())
     return [step for step in map(int, printed) if step > after]
 
@@ -70,8 +71,8 @@ def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
     launcher, output = terminal(f"PET_MASTER_PORT=29510 {launch}")
     together = until(lambda: steps(output, 1, 2), "both replicas train")[-1]
     processes = psutil.Process(launcher.pid).children(recursive=True)
-    workers = [one for one in processes if one.cmdline()[1:] == ["-u", "train.py"]]
-    (victim,) = [one for one in workers if one.environ()["REPLICA_GROUP_ID"] == "1"]
+    workers = [each for each in processes if each.cmdline()[1:] == ["-u", "train.py"]]
+    (victim,) = [each for each in workers if each.environ()["REPLICA_GROUP_ID"] == "1"]
     assert str(victim.pid) in output_of(status)
 
     victim.kill()

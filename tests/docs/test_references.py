@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import fields
 
@@ -20,15 +21,22 @@ def test_every_trainer_and_worker_variable_is_documented():
 
 
 def test_documented_lighthouse_timeouts_are_the_defaults():
-    rows = re.findall(r"\| `(\w+_ms)` \| ([\d,]+) \|", text_of("docs/concepts/timeouts.md"))
+    """The configuration reference includes this file, whose comments state each default."""
+    rows = re.findall(r"Default (\d+)\b[^\n]*\n(?:#.*\n)?(\w+_ms):", text_of("configs/lighthouse.yaml"))
     defaults = {name: value for name, value in LighthouseConfig() if name.endswith("_ms")}
-    assert {name: int(value.replace(",", "")) for name, value in rows} == defaults
+    assert {name: int(value) for value, name in rows} == defaults
 
 
 def test_guard_guide_configuration_loads(tmp_path):
     path = tmp_path / "guard.yaml"
     path.write_text(code_blocks("docs/guides/guard.md", "yaml")[0])
     assert [worker.worker_id for worker in ConfigLoader(path).load().workers] == ["trainer-0", "trainer-1"]
+
+
+def test_public_modules_page_lists_only_recorded_modules():
+    named = re.findall(r"`(procguard[\w.]*)`", text_of("docs/reference/public-modules.md"))
+    recorded = json.loads(text_of("tests/compatibility/releases/431dd16e/api.json"))
+    assert named and set(named) <= set(recorded)
 
 
 @pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md", "examples/ddp_proactive/README.md"])

@@ -30,6 +30,7 @@ EXAMPLES = {
     "train_with_lightning.py": "--steps=8",
     "train_with_transformers.py": "--epochs=1",
 }
+# The names that the manual's shorter scripts use without defining them.
 SETUP = """
 import torch
 from torch.utils.data import DataLoader, TensorDataset
@@ -53,7 +54,6 @@ class Model:
 
 model, batches = Model(), itertools.count()
 """
-"""With ``SETUP``, what the manual's shorter scripts assume."""
 
 
 def manual_scripts():
@@ -76,6 +76,7 @@ def manual_scripts():
 
 
 def shortened(script):
+    """Limit a script to two epochs or eight steps."""
     script = re.sub(r"(\.epochs\(|_epochs=)\d+", r"\g<1>2", script)
     script = re.sub(r"(current_step\(\) < |\.steps\()\d+", r"\g<1>8", script)
     return re.sub(r"(?m)^(STEPS, .*) = .*$", r"\1 = 8, 2, 4", script).replace("sleep(0.1)", "sleep(0)")
@@ -107,6 +108,7 @@ def launched(directory, *command, ranks=1):
 
 
 def assert_survives(directory, *command, ranks=1):
+    """Kill one replica once, and check that both finish at the same step with the same weights."""
     with launched(directory, DRIVER, *command, ranks=ranks) as launcher:
         assert launcher.wait(DEADLINE_S) == 0, (directory / "log").read_text()
     assert (directory / "killed").exists()
@@ -136,7 +138,7 @@ def test_all_examples_are_listed():
         for name in EXAMPLES
     ],
 )
-def test_example(tmp_path, name):
+def test_example_survives_a_kill(tmp_path, name):
     pytest.importorskip("torch")
     if is_sharded := "hsdp" in name:
         save_tiny_gpt(tmp_path / "tiny")
@@ -144,18 +146,18 @@ def test_example(tmp_path, name):
 
 
 @pytest.mark.parametrize("script", list(manual_scripts()))
-def test_script_of_the_manual(tmp_path, script):
+def test_manual_script_survives_a_kill(tmp_path, script):
     pytest.importorskip("torch")
     (tmp_path / "train.py").write_text(shortened(script))
     assert_survives(tmp_path, "train.py")
 
 
 def test_the_guarded_worker_is_restarted(tmp_path):
-    def starts():
+    def start_count():
         return (tmp_path / "log").read_text().count("working on")
 
     with launched(tmp_path, REPOSITORY / "examples" / "guarded_worker.py") as launcher:
-        until(lambda: starts() == 2, "both workers run")
+        until(lambda: start_count() == 2, "both workers run")
         children = psutil.Process(launcher.pid).children(recursive=True)
         next(each for each in children if each.cmdline()[1:2] == ["-u"]).kill()
-        until(lambda: starts() == 3, "the worker runs again")
+        until(lambda: start_count() == 3, "the worker runs again")
