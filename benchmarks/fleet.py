@@ -31,7 +31,9 @@ START_BATCH_SIZE = 8
 class Trainer:
     """One member process."""
 
-    def __init__(self, replica_id: str, lighthouse: str, arguments: Sequence[str], heard: EventQueue) -> None:
+    def __init__(
+        self, replica_id: str, lighthouse: str, arguments: Sequence[str], events: EventQueue
+    ) -> None:
         self.replica_id = replica_id
         self._process = subprocess.Popen(
             [sys.executable, "-m", "benchmarks.member", *arguments],
@@ -41,7 +43,7 @@ class Trainer:
             stderr=subprocess.DEVNULL,
             text=True,
         )
-        threading.Thread(target=self._read, args=(heard,), daemon=True).start()
+        threading.Thread(target=self._read, args=(events,), daemon=True).start()
 
     @property
     def pid(self) -> int:
@@ -56,10 +58,10 @@ class Trainer:
         self._process.kill()
         self._process.wait()
 
-    def _read(self, heard: EventQueue) -> None:
+    def _read(self, events: EventQueue) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            heard.put(self.replica_id, json.loads(line))
+            events.put(self.replica_id, json.loads(line))
 
 
 class EventQueue:
@@ -265,8 +267,8 @@ class Hand:
         line = self._process.stdout.readline()
         if not line:
             raise RuntimeError(f"a helper process exited with code {self._process.wait()}")
-        heard: dict[str, Any] = json.loads(line)
-        return heard
+        reply: dict[str, Any] = json.loads(line)
+        return reply
 
     def order(self, **order: Any) -> dict[str, Any]:
         """Send the arguments as a JSON object, and return the reply."""

@@ -224,8 +224,8 @@ def report_saturation(report: Report, rounds: int, beats: int) -> None:
 
 def report_keys(report: Report, rounds: int, beats: int, knocks: int) -> None:
     saturation = SaturationResult([], [])
-    with tempfile.TemporaryDirectory() as folder:
-        directory = Path(folder) / "keys"
+    with tempfile.TemporaryDirectory() as temporary:
+        directory = Path(temporary) / "keys"
         make_directory(directory, ["all"], [])
         member = f"--keys={directory / 'members' / 'all.key'}"
         with lighthouse_process(f"--keys={directory}") as locked, on_one_core(locked.process):

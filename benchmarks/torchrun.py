@@ -22,7 +22,7 @@ import psutil
 from benchmarks.fleet import lighthouse
 from benchmarks.report import Case, Target, new_report
 
-CANCELED, FORMED = "told", "formed"
+CANCELED, FORMED = "told", "formed"  # also the case labels in saved reports
 """The events that an agent prints: its round was canceled, and it has joined the next one."""
 SCRIPT = """
 import torch

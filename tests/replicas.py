@@ -53,7 +53,7 @@ class World:
             self.transports[rank],
             state.update,
             lambda: dict(state),
-            lambda hears: membership,
+            lambda observer: membership,
         )
 
     def gather(self, *ranks: int, steps: int = 1) -> None:

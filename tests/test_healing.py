@@ -179,7 +179,7 @@ class Replicas:
     """Replicas by name, each starting at a given step."""
 
     def __init__(self, **rules: Any) -> None:
-        self._rules = STEP_OPTIONS._replace(**rules)
+        self._options = STEP_OPTIONS._replace(**rules)
         self._stack = ExitStack()
         self._pool = self._stack.enter_context(ThreadPoolExecutor(8))
         self.lighthouse = FakeLighthouse()
@@ -190,7 +190,7 @@ class Replicas:
 
     def add(self, name: str, step: int) -> None:
         """Add a replica whose weights all equal its step."""
-        timeout = self._rules.timeout
+        timeout = self._options.timeout
         transport = ProxiedTransport(timeout)
         self.weights[name] = np.full(STATE_BYTES // 8, step, np.int64)
 
@@ -199,14 +199,14 @@ class Replicas:
             self.weights[name] = weights
 
         replica = Replica(
-            self._rules,
+            self._options,
             name,
             "127.0.0.1",
             RingProcessGroup(timeout),
             transport,
             load,
             lambda: self.weights[name],
-            lambda hears: FakeLighthouseClient(name, self.lighthouse),  # type: ignore[arg-type, return-value]  # a partial fake
+            lambda observer: FakeLighthouseClient(name, self.lighthouse),  # type: ignore[arg-type, return-value]  # a partial fake
         )
         if step:
             replica.load_state_dict({"step": step, "batches_committed": step, "committed_in": 1})

@@ -322,7 +322,7 @@ def pause_mid_transfer(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Tr
     for trainer in trio:
         trainer.do(f"pause_first_transfer({str(mark)!r})")
     job.until(lambda: all(trainer.said("pause_armed") for trainer in trio), "all have armed the pause")
-    joiner = job.start("newcomer", **BALLAST)
+    joiner = job.start("joiner", **BALLAST)
     job.until(lambda: any(trainer.said("transfer_paused") for trainer in trio), "one has paused its transfer")
     (source,) = [trainer for trainer in trio if trainer.said("transfer_paused")]
     return trio, source, joiner
@@ -354,7 +354,7 @@ def test_peers_continue_when_a_healing_replica_is_killed(tmp_path: Path) -> None
     with Job(tmp_path) as job:
         trio, _, joiner = pause_mid_transfer(job, mark)
         job.until(lambda: job.is_watched(joiner), "the joining trainer has a listener")
-        joiner.faulted_incarnations.append(str(job.members()["newcomer"].incarnation))
+        joiner.faulted_incarnations.append(str(job.members()["joiner"].incarnation))
         joiner.process.kill()
         mark.with_suffix(".go").touch()
         assert job.await_notifications(joiner, trio) == {"killed by SIGKILL"}

@@ -33,8 +33,8 @@ def test_survivors_are_notified_while_the_killed_trainers_loader_workers_run() -
         finally:
             running.terminate()  # the benchmark then stops its trainers
     report = json.loads(output or "{}")
-    (told,) = report["cases"]
-    assert (told["n"], told["note"]) == (2, "killed by SIGKILL"), errors
+    (case,) = report["cases"]
+    assert (case["n"], case["note"]) == (2, "killed by SIGKILL"), errors
     missed = [target["name"] for target in report["targets"] if not target["met"]]
     latency = "the longest notification time in ms (workers variant)"  # a loaded machine may miss it
     assert set(missed) <= {latency}, errors
