@@ -302,12 +302,72 @@ def test_a_listener_imports_only_its_own_packages_zmq_and_msgspec() -> None:
 # --- Environment variable access ---
 
 
-READING = re.compile(r"""(environ\[|environ\.get\(|getenv\()\s*["'](PROCGUARD|TORCHFT)_""")
+OWN_VARIABLE = re.compile(r"(PROCGUARD|TORCHFT)_\w+")
+WITHOUT_ENV_MODULE = ("agent.hook", "transport.progress_channel")
+"""Cannot import ``procguard.env``: the hook runs without ProcGuard, and listeners must start quickly."""
 
 
-@pytest.mark.parametrize("module", [module for module in MODULES if module != "env"])
-def test_only_the_env_module_reads_procguard_environment_variables(module: str) -> None:
-    assert not READING.search(MODULES[module].read_text(encoding="utf-8")), "ask procguard.env for it"
+def string_constants(tree: ast.Module) -> Iterator[tuple[str, object]]:
+    """Yield the module-level names that are assigned a literal, with their values."""
+    for node in tree.body:
+        if isinstance(node, (ast.Assign, ast.AnnAssign)):
+            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+            names, values = getattr(target, "elts", [target]), getattr(node.value, "elts", [node.value])
+            for name, value in zip(names, values, strict=False):
+                if isinstance(value, ast.Constant):
+                    yield ast.unparse(name), value.value
+
+
+def direct_reads(sources: dict[str, str]) -> list[str]:
+    """Return each ``environ[name]``, ``environ.get(name)`` and ``getenv(name)`` of a ProcGuard variable.
+
+    ``sources`` maps module names to source code. The name may be a literal, or a constant that the module
+    defines or imports.
+    """
+    is_relevant = re.compile("PROCGUARD_|TORCHFT_|environ\\b|getenv").search
+    trees = {module: ast.parse(source) for module, source in sources.items() if is_relevant(source)}
+    constants = {
+        f"procguard.{module.removesuffix('.__init__')}.{name}": variable
+        for module, tree in trees.items()
+        for name, variable in string_constants(tree)
+    }
+    found = []
+    for module, tree in trees.items():
+        imported = {name.rpartition(".")[2]: name for name in imports(tree, module)}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Load):
+                reader, key = node.value, node.slice
+            elif isinstance(node, ast.Call) and node.args:
+                reader, key = node.func, node.args[0]
+            else:
+                continue
+            if not ast.unparse(reader).endswith(("environ", "environ.get", "getenv")):
+                continue
+            first, dot, rest = ast.unparse(key).partition(".")
+            origin = imported.get(first, f"procguard.{module.removesuffix('.__init__')}.{first}")
+            variable = key.value if isinstance(key, ast.Constant) else constants.get(origin + dot + rest)
+            if OWN_VARIABLE.fullmatch(str(variable)):
+                found.append(f"{module} reads {variable}")
+    return found
+
+
+def test_only_the_env_module_reads_procguard_environment_variables() -> None:
+    sources = {module: path.read_text(encoding="utf-8") for module, path in MODULES.items()}
+    found = [read for read in direct_reads(sources) if not is_within(read.split()[0], WITHOUT_ENV_MODULE)]
+    assert found == [], "read them with procguard.env.Variable"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'os.environ["PROCGUARD_X"]',
+        'NAME, OTHER = "PROCGUARD_X", 1\nos.getenv(NAME)',
+        "from procguard.names import NAME\nenviron.get(NAME)",
+        "from procguard import names\nos.environ.get(names.NAME)",
+    ],
+)
+def test_a_direct_read_of_an_environment_variable_is_detected(source: str) -> None:
+    assert direct_reads({"names": 'NAME = "PROCGUARD_X"', "reader": source}) == ["reader reads PROCGUARD_X"]
 
 
 @pytest.mark.parametrize("name", ["all_gather_object", "broadcast_object_list", "recv_object_list"])
