@@ -86,7 +86,7 @@ class Adopted:
 
 @dataclass(frozen=True, slots=True)
 class NotJoined:
-    """The result of a failed ``Join``. If the run has ended for all nodes, ``ending`` says how."""
+    """The result of a failed ``Join``. If the run has ended for all nodes, ``ending`` is its result."""
 
     why: str
     ending: Ending = Ending.NO_ROUND

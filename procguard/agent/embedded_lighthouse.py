@@ -64,10 +64,10 @@ class EmbeddedLighthouse:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
-        """Stop it once the other nodes know that the run has ended, or immediately after a stop signal."""
+        """Stop the lighthouse once the other nodes have left, or immediately after a stop signal."""
         is_told_to_end = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
         with closing(self):
-            while kind is None and self._has_running_nodes():  # they need it to learn the job's result
+            while kind is None and self._has_running_nodes():  # they need the job's result
                 time.sleep(10 * LOOK_S)
             until = time.monotonic() + (0.0 if is_told_to_end else LAST_NODES_S)
             while time.monotonic() < until and self._has_members():

@@ -48,7 +48,7 @@ class Nodes(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The mode and its address. For SINGLE and STATIC, rank 0 listens there; port 0 means any."""
+    """A rendezvous mode and its address. For SINGLE and STATIC, rank 0 listens there; port 0 means any."""
 
     mode: Mode
     host: str = ""

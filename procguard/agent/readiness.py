@@ -28,7 +28,7 @@ TOLERANCE_MIB = 512
 
 
 class Readiness:
-    """Call ``await_ready`` from one thread only. ``stop`` may be called from any thread.
+    """Checks whether this node can start workers. Only ``stop`` is thread-safe.
 
     Args:
         check: a program and its arguments, or empty for no check.
@@ -44,7 +44,7 @@ class Readiness:
     def await_ready(self) -> str:
         """Wait for free GPU memory and run the node check. Return why the node is unfit, or an empty string.
 
-        A check that cannot run or times out says nothing about the node, so it is skipped with a warning.
+        A check that cannot run or times out is inconclusive, so it is skipped with a warning.
         """
         self._gpu_memory.await_free()
         if not self._check or self._commands.is_stopped:

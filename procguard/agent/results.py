@@ -33,7 +33,7 @@ class _End:
     hung: str = ""
     """The timeout for which the agent terminated it, if any."""
     has_own_signal: bool = False
-    """Whether it had chosen the signal to receive if it hangs."""
+    """Whether it was sent the signal that its own timer specified."""
     exit: Exit | None = None
     at: float = inf
 

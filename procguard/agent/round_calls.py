@@ -24,7 +24,7 @@ _OF_ALL_NODES = (Ending.SUCCEEDED, Ending.FAILED)
 
 
 class RoundCalls:
-    """All methods except ``end`` return immediately."""
+    """Calls the rendezvous, and passes each result to ``told``. Only ``end`` blocks."""
 
     def __init__(
         self,

@@ -39,7 +39,7 @@ class WorkerStart:
 
 
 class Workers:
-    """Thread-safe, except for ``start`` and ``adopt``.
+    """Starts, signals and stops the worker processes. Thread-safe, except for ``start`` and ``adopt``.
 
     Args:
         folder: stores the records that allow adopting workers. None uses a temporary directory.

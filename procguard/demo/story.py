@@ -20,7 +20,7 @@ STEPS_BEFORE_OUTAGE = 20
 LAST_STEPS = 60
 """How many steps all replicas train together at the end."""
 END_EVERY_STEPS = 50
-"""As in examples/train_digits.py."""
+"""The replicas stop only at multiples of this step count, as in examples/train_digits.py."""
 STEPS_MIN = 300
 """The minimum length of a run, so that the model has time to learn."""
 

@@ -252,7 +252,7 @@ class Chronicle:
                 incident.step = entry.step + 1
 
     def _survived(self, incident: Incident, entry: Stepped) -> None:
-        """A survivor's step after the fault: the last one with the victim, a lost one, or one without it."""
+        """Record a survivor's step after the fault, which committed with or without the victim, or failed."""
         me = entry.name
         if entry.committed and entry.quorum == incident.quorum:
             return

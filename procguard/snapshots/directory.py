@@ -30,7 +30,7 @@ MANIFEST = "manifest.json"
 STAGING = ".procguard-staging"
 ABANDONED_AFTER_S = 3600.0
 SYNC_BYTES = 256 << 20
-"""Limits the dirty pages of a write, and so the time in which a slow disk shows no progress."""
+"""Sync after this many bytes, so that a write to a slow disk shows regular progress."""
 _PUBLISHED = re.compile(r"step-(\d{9,})\.dcp")
 _STAGED = re.compile(r"(\d+)-(.*)")
 

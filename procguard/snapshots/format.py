@@ -27,7 +27,7 @@ class Damaged(CheckpointError):
 
 
 class Job(Struct, frozen=True):
-    """Identifies a running job. Replicas may know their lighthouse under different ``places``."""
+    """Identifies a running job. ``places`` identify its lighthouse, and may differ between replicas."""
 
     name: str
     places: tuple[str, ...]
@@ -58,7 +58,7 @@ class Part(Struct, frozen=True):
     """One rank's share of a snapshot."""
 
     snapshot: str
-    """The same on all ranks, and different for every other state."""
+    """The snapshot's unique ID, which is identical on all ranks."""
     step: int
     rank: int
     ranks: int

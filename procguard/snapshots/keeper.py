@@ -44,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 
 class SnapshotKeeper:
-    """The launcher's side. It holds no memory until a trainer with a ``checkpoint_dir`` connects.
+    """Runs in the agent. It holds no memory until a trainer with a ``checkpoint_dir`` connects.
 
     Attributes:
         stop_requested: whether a trainer has announced that it exits on request.
@@ -65,7 +65,7 @@ class SnapshotKeeper:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The environment variables that lead new trainers to the keeper. Recreates a deleted socket."""
+        """The environment variables with the keeper's socket path. Recreates a deleted socket."""
         if self._path and not os.path.exists(self._path):
             self._listen()
         return {VARIABLE: self._path}
@@ -200,7 +200,7 @@ class KeeperLink:
         return slots
 
     def announce_stop(self) -> None:
-        """Tell the launcher not to restart this trainer."""
+        """Notify the agent that this trainer exits on request and must not be restarted."""
         with suppress(OSError):
             _send(self._socket, {"stopped": True})
 

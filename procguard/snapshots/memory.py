@@ -1,4 +1,4 @@
-"""How much memory snapshots may take without causing an out-of-memory kill."""
+"""Computes how much memory snapshots may use without causing an out-of-memory kill."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CGROUP_FILES = {
 
 
 def spare_bytes(processes: int = 1, root: Path = Path("/")) -> int:
-    """Return what is left under the tightest of the machine's and the cgroups' limits.
+    """Return the free bytes under the tightest of the machine's and the cgroups' limits.
 
     Args:
         processes: the number of processes like this one. Each must be able to return to its peak usage.

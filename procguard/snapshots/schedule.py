@@ -19,7 +19,7 @@ COSTS_KEPT = 3
 
 
 class Vote(NamedTuple):
-    """A rank's view after a step."""
+    """A rank's input to the snapshot decision after a step."""
 
     is_early: bool = False
     """A snapshot now would exceed the overhead."""
@@ -39,7 +39,7 @@ class Plan(NamedTuple):
     """A buffer to free."""
     copy_to: int | None = None
     writes: bool = False
-    """Write a checkpoint: from ``copy_to``, or without that from the live tensors."""
+    """Write a checkpoint: from ``copy_to``, or from the live tensors if that is None."""
 
 
 class Schedule:
@@ -82,11 +82,11 @@ class Schedule:
         self._due_at = -inf
 
     def write_failed(self, now: float) -> None:
-        """Retry before the next interval, if that is long."""
+        """Retry the checkpoint after ``RETRY_S``, unless it is due earlier."""
         self._due_at = min(self._due_at, now + RETRY_S)
 
     def vote(self, step: int, now: float, *, leads: bool) -> Vote:
-        """Return the fields that depend on time. Only the replica that ``leads`` writes checkpoints."""
+        """Return a vote with the time-dependent fields. ``leads`` means that this replica is the writer."""
         self._voted_at = now
         if isinstance(self._checkpoint_every, int) and step % self._checkpoint_every == 0:
             self.request_checkpoint()

@@ -24,7 +24,7 @@ DATA_START = 4096
 PIECE_BYTES = 4 << 20
 GROWTH_BYTES = 64 << 20
 RESUMES_MAX = 2
-"""Resumes without a completed step, after which a snapshot is suspected of crashing the trainer."""
+"""After this many resumes without a completed step, a snapshot is suspected of crashing the trainer."""
 _HEADER = struct.Struct("<QQ16s")
 """The start and length of the index, and a value that is unique to each copy."""
 _RESUMES = struct.Struct("<Q")
@@ -35,7 +35,7 @@ class Overwritten(CheckpointError):
 
 
 class Index(msgspec.Struct, frozen=True):
-    """A part, and what another process needs to know to write it."""
+    """A rank's part, and the settings that the agent needs to write it to disk."""
 
     part: Part
     neighbors: tuple[int, ...]

@@ -1,4 +1,4 @@
-"""Address rules that the differential test cannot run: default ports, remote hosts and lighthouses."""
+"""Address rules that the torchrun comparison cannot cover: default ports, remote hosts and lighthouses."""
 
 from __future__ import annotations
 

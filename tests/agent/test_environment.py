@@ -18,7 +18,7 @@ def environment(local_rank: int = 1, virtual: bool = False, **inherited: str) ->
     return worker_environment(spec, SECOND, places(SECOND, 2)[local_rank], "job", inherited)
 
 
-def test_ranks_count_over_nodes_of_any_size() -> None:
+def test_global_ranks_are_consecutive_across_nodes_of_different_sizes() -> None:
     found = environment()
     assert (found["RANK"], found["LOCAL_RANK"], found["GROUP_RANK"]) == ("4", "1", "1")
     assert (found["WORLD_SIZE"], found["LOCAL_WORLD_SIZE"], found["GROUP_WORLD_SIZE"]) == ("5", "2", "2")

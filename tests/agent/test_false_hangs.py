@@ -58,7 +58,7 @@ def test_a_lost_hook_is_reported_and_is_not_a_hang(run):
     assert "no longer run the hook" in errors
 
 
-def test_importing_the_progress_functions_changes_nothing(run):
+def test_importing_the_progress_functions_does_not_disable_hang_detection(run):
     program = FAKE_COLLECTIVES + (
         "from procguard.client import pause_progress, report_progress\ntrain(0.3)\n"
         "with pause_progress(): time.sleep(2)\nprint('survived', flush=True)\ntime.sleep(100)"
@@ -112,7 +112,7 @@ time.sleep(3)
         (None, True),
     ],
 )
-def test_a_pause_or_progress_on_another_node_holds_the_timer(report, is_hung):
+def test_a_pause_or_progress_on_another_node_prevents_the_timeout(report, is_hung):
     now, notes = 0.0, {}
     watches = [StepWatch(20.0, 0, lambda: now) for _ in range(2)]
 

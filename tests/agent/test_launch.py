@@ -40,7 +40,7 @@ def config(tmp_path: Path, **more: object) -> LaunchConfig:
     return LaunchConfig(1, 1, 2, DefaultLogsSpecs(str(tmp_path)), max_restarts=0, **more)  # type: ignore[arg-type]
 
 
-def test_a_functions_values_come_back_by_rank(tmp_path: Path) -> None:
+def test_the_return_values_of_a_function_are_keyed_by_rank(tmp_path: Path) -> None:
     values = elastic_launch(config(tmp_path), add)(10, "w${local_rank}")
     assert values == {0: (10, "w0"), 1: (11, "w1")}
 

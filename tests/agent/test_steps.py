@@ -43,7 +43,7 @@ def test_a_canceled_round_does_not_count_as_a_stalled_restart() -> None:
     assert rounds([*said(5)], [*said(4)], [*said(4)], has_failed=False) == [0, 0, 0]
 
 
-def test_the_second_timer_of_a_worker_is_a_step() -> None:
+def test_setting_a_second_timer_counts_as_progress() -> None:
     assert rounds([100, 100], [100], [101, 100], [100, 100]) == [0, 1, 2, 0]
 
 
@@ -123,7 +123,7 @@ def test_a_manager_that_hangs_in_its_first_step_causes_a_warning():
     assert worker.after(10.0).is_expected
 
 
-def test_first_startup_only_warns():
+def test_a_timeout_before_the_first_step_only_warns():
     worker = Watched(10.0)
     assert worker.after(100.0).is_early
     late = worker.after(1.0)
@@ -165,7 +165,7 @@ def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_th
 
 
 @pytest.mark.parametrize(("letter", "is_hung"), [("S", False), ("T", True), ("X", True)])
-def test_a_pause_ends_with_its_process(letter, is_hung):
+def test_a_pause_ends_when_its_process_is_suspended_or_exits(letter, is_hung):
     worker = Watched(10.0)
     worker.steps(1, 0.1)
     worker.watch.hear(Report(200, paused=1))
@@ -199,7 +199,7 @@ def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
 
 
 @pytest.mark.parametrize("has_returned", [False, True])
-def test_healing_does_not_excuse_a_replica_that_is_left_behind(has_returned):
+def test_a_replica_that_is_left_behind_while_healing_is_restarted_unless_it_rejoins(has_returned):
     worker = Watched(None)
     healing = Report(100, paused=1, is_healing=True, is_state=True, manager=600.0)
     worker.watch.hear(healing)
@@ -229,7 +229,7 @@ def test_a_worker_and_an_agent_of_different_releases_use_the_pipe(run, tmp_path,
     assert "after step 7" in errors
 
 
-def test_a_hang_without_a_restart_does_not_exit_like_a_preemption(run: Run) -> None:
+def test_a_hang_without_a_restart_exits_with_1_rather_than_143(run: Run) -> None:
     program = "import time; from procguard.client import report_step; report_step(7); time.sleep(1000)"
     running = run(program, "--progress-timeout=0.5")
     _, errors = running.communicate()
@@ -238,7 +238,9 @@ def test_a_hang_without_a_restart_does_not_exit_like_a_preemption(run: Run) -> N
     assert "made no progress; it is in <module> (train.py:1)" in errors
 
 
-def test_a_hang_is_a_failure_and_failures_at_one_step_end_the_job(run: Run, tmp_path: Path) -> None:
+def test_a_hang_causes_a_restart_and_repeated_failures_at_one_step_end_the_job(
+    run: Run, tmp_path: Path
+) -> None:
     program = """\
 import os, sys, time
 from procguard.client import report_step

@@ -46,7 +46,7 @@ def test_a_timer_expires_unless_it_is_released() -> None:
     assert timers.take_expired(99.0) == []
 
 
-def test_a_process_hangs_once_however_many_timers_it_has() -> None:
+def test_only_the_earliest_expired_timer_of_a_process_is_reported() -> None:
     timers = Timers()
     for each in (line(1, "b", 11.0), line(1, "a", 10.0), line(1, "c", 99.0)):
         timers.take(each)
@@ -80,7 +80,7 @@ def test_timers_are_bounded() -> None:
     timers.take(line(0, at=-1.0))
 
 
-def test_state_d_counts_only_when_it_lasts() -> None:
+def test_a_worker_is_stuck_only_after_continuous_uninterruptible_sleep() -> None:
     stuck = StuckWorkers(10.0)
     assert stuck.look({0: "D", 1: "S"}, 100.0) is None
     assert stuck.look({0: "S", 1: "D"}, 109.0) is None

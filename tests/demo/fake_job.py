@@ -13,7 +13,7 @@ UNTIL_STEPS_MAX = 10_000
 
 
 class FakeJob:
-    """Performs the acts of a story. All present replicas commit each step together, in the same quorum."""
+    """Performs a scenario's actions. All present replicas commit each step in the same quorum."""
 
     def __init__(self, chronicle: Chronicle, *, notices: bool = True) -> None:
         self.chronicle = chronicle

@@ -76,7 +76,7 @@ def running(folder: Path, *flags: str) -> Iterator[Demo]:
                     process.kill()
 
 
-def test_the_job_survives(tmp_path: Path) -> None:
+def test_the_demo_job_survives_a_kill_and_a_suspension_with_identical_weights(tmp_path: Path) -> None:
     with running(tmp_path, "--json") as demo:
         code, output, errors = demo.end()
         assert code == 0, errors

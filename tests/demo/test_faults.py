@@ -18,7 +18,7 @@ def test_the_seed_determines_the_faults() -> None:
 
 
 @pytest.mark.parametrize("kills", [0, 1, 5])
-def test_kills_come_first_and_a_stop_last(kills: int) -> None:
+def test_the_schedule_has_the_kills_first_and_one_suspension_last(kills: int) -> None:
     kinds = [fault.kind for fault in draw(Random(1), REPLICAS, kills)]
     assert kinds == [Kind.KILL] * kills + [Kind.STOP]
 

@@ -1,4 +1,4 @@
-"""The demo's sequence of acts, performed by simulated replicas."""
+"""The demo's sequence of faults and waits, run against simulated replicas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def played(*faults: Fault, proactive: bool = True) -> FakeJob:
 
 @pytest.mark.parametrize("kills", [0, 1, 3])
 @pytest.mark.parametrize("proactive", [True, False])
-def test_every_story_finishes_with_all_replicas_healed(kills: int, proactive: bool) -> None:
+def test_every_scenario_finishes_with_all_replicas_healed(kills: int, proactive: bool) -> None:
     job = played(*draw(Random(kills), REPLICAS, kills), proactive=proactive)
     assert job.acts == ["Strike", "BringBack"] * (kills + 1) + ["Finish"]
     assert set(job.chronicle.ends) == set(REPLICAS)
@@ -63,7 +63,7 @@ def test_the_victim_returns_after_the_survivors_have_continued() -> None:
     assert incident.return_step - incident.step + 1 == ALONE_STEPS[Kind.STOP]
 
 
-def test_the_story_waits_until_all_survivors_are_notified() -> None:
+def test_the_scenario_waits_until_all_survivors_are_notified() -> None:
     chronicle = Chronicle(REPLICAS, proactive=True)
     job = FakeJob(chronicle, notices=False)
     with pytest.raises(AssertionError, match="the survivors detect the failure of 3"):

@@ -1,4 +1,4 @@
-"""The spare memory follows the tightest limit. The files stand in for those of the kernel."""
+"""How much memory snapshots may use, computed from fake ``/proc`` and cgroup files."""
 
 from __future__ import annotations
 
@@ -28,14 +28,16 @@ V1_IN_A_CONTAINER = {
 
 
 @pytest.mark.parametrize(("files", "spare_mib"), [({}, 690), (V2, 50), (V1_IN_A_CONTAINER, 50)])
-def test_a_tenth_of_the_limit_and_the_peaks_of_the_ranks_stay_free(tmp_path, files, spare_mib):
+def test_spare_memory_excludes_a_tenth_of_the_tightest_limit_and_the_peak_usage_of_each_rank(
+    tmp_path, files, spare_mib
+):
     for name, content in (MACHINE | files).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)
     assert spare_bytes(2, tmp_path) == spare_mib * MIB
 
 
-def test_a_slot_stops_growing_when_others_take_the_memory():
+def test_reserving_a_slot_raises_if_spare_memory_runs_out_midway():
     slot, spare = Slot(), iter([1 << 40, 0])
     try:
         with pytest.raises(MemoryError):

@@ -1,4 +1,4 @@
-"""The schedule keeps a complete snapshot, protects the one being written, and stays within its overhead."""
+"""When ``Schedule`` takes snapshots and checkpoints, and which buffers it may overwrite."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def test_cheap_snapshots_are_taken_in_every_step():
 
 
 @pytest.mark.parametrize("cost_s", [0.04, 0.5, 3.0])
-def test_expensive_snapshots_use_most_of_the_overhead_and_no_more(cost_s):
+def test_expensive_snapshots_use_between_half_and_all_of_the_overhead_budget(cost_s):
     taken, total_s = snapshot_steps(cost_s)
-    assert OVERHEAD / 2 < (len(taken) - 2) * cost_s / total_s <= OVERHEAD  # the first two allocate
+    assert OVERHEAD / 2 < (len(taken) - 2) * cost_s / total_s <= OVERHEAD  # the first two are forced
 
 
-def test_only_the_leading_replica_writes_and_its_successor_does_so_immediately():
+def test_a_replica_requests_an_overdue_checkpoint_only_once_it_becomes_the_writer():
     schedule = Schedule([0], 0, timedelta(seconds=10), 0.0)
     votes = [schedule.vote(step, float(step), leads=step >= 15) for step in (9, 10, 14, 15)]
     assert [vote.wants_checkpoint for vote in votes] == [False, False, False, True]

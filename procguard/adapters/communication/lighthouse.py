@@ -125,7 +125,7 @@ class LighthouseAdapter(CommunicationAdapter):
         self._thread: threading.Thread | None = None
         self._wakeup: Wakeup | None = None
 
-    # --- the guard's calls --------------------------------------------------------------------------
+    # --- called by the guard ------------------------------------------------------------------------
 
     def initialize(self) -> None:
         with self._changed:
@@ -252,7 +252,7 @@ class LighthouseAdapter(CommunicationAdapter):
     def _members(self) -> dict[str, MemberView]:
         return {member.replica_id: member for member in self._job.members} if self._job else {}
 
-    # --- the thread ---------------------------------------------------------------------------------
+    # --- the polling thread -------------------------------------------------------------------------
 
     def _connected(self) -> MemberTransport:
         try:
@@ -371,7 +371,7 @@ class LighthouseAdapter(CommunicationAdapter):
             worker_ids = self._workers_of(replica_id)
             if not worker_ids or member.state is not MemberState.ALIVE or not member.ranks:
                 continue
-            at = now - max(rank.beat_age_s for rank in member.ranks)  # the least recently heard rank
+            at = now - max(rank.beat_age_s for rank in member.ranks)  # the oldest heartbeat
             if at > self._beat_at.get(replica_id, -inf) + 1e-3:  # ages are rounded in transit
                 self._beat_at[replica_id] = at
                 beats += worker_ids

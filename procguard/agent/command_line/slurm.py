@@ -29,7 +29,7 @@ Ask = Callable[[Sequence[str]], str]
 
 STOP_AT = "PROCGUARD_STOP_AT"
 NOTICE = "USR1"
-"""What ``#SBATCH --signal=USR1@120`` sends. Slurm sends it to every process of a step, the agent too."""
+"""The signal of ``#SBATCH --signal=USR1@120``. Every process of the step receives it, including the agent."""
 ASK_TIMEOUT_S = 20.0
 LOOK_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
@@ -39,7 +39,7 @@ _SPAN = re.compile(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)")
 
 
 def ask(command: Sequence[str]) -> str:
-    """See ``Ask``."""
+    """Run a Slurm command and return its output."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=ASK_TIMEOUT_S, check=True)
     return done.stdout
 

@@ -76,7 +76,7 @@ def blocked_calls(states: States) -> Iterator[tuple[int, str, Call]]:
 
 
 def is_in_cycle(start: Blockage, blockages: Sequence[Blockage]) -> bool:
-    """Whether the ranks that it waits for are, directly or not, waiting for a rank that is blocked in it."""
+    """Whether ``start`` is part of a deadlock: its absent ranks transitively wait for its present ones."""
     awaited, remaining = set(start.absent), [blockage for blockage in blockages if blockage is not start]
     while reached := [blockage for blockage in remaining if blockage.present & awaited]:
         remaining = [blockage for blockage in remaining if not blockage.present & awaited]
@@ -104,5 +104,5 @@ def _lacks_group(state: RankState, wait: Wait) -> bool:
 
 
 def _is_elsewhere(state: RankState) -> bool:
-    """Judge a rank whose collectives are unknown."""
+    """Whether a rank whose collectives are unknown is evidently not waiting for other ranks."""
     return not (state.is_waiting or state.exit) and bool(state.stack or state.condition or state.has_departed)

@@ -53,7 +53,7 @@ class Collector:
         return self._is_final and all(state.has_succeeded for state in self._states.values())
 
     def announce(self) -> None:
-        """Tell the other nodes what is known so far."""
+        """Publish this node's current evidence to the other nodes."""
         self._exchange()
 
     def capture(self, pids: Mapping[int, int], *, may_signal: bool) -> dict[int, RankState]:

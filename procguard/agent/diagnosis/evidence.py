@@ -122,7 +122,7 @@ class RankState(msgspec.Struct, frozen=True):
         exit_call: Where it called an exit function.
         is_exiting: Its script has finished, and the interpreter is shutting down or has exited.
         has_left: It has destroyed its process groups.
-        by_watchdog: Another thread exited the process while its collectives stood still.
+        by_watchdog: Another thread exited the process while its collectives made no progress.
     """
 
     rank: int
@@ -146,7 +146,7 @@ class RankState(msgspec.Struct, frozen=True):
 
     @property
     def lost_peer(self) -> bool:
-        """Whether its exception only reports that another rank was lost or late."""
+        """Whether its exception is a communication error, which another rank caused."""
         return is_communication_error(self.error)
 
     @property
@@ -159,7 +159,7 @@ class RankState(msgspec.Struct, frozen=True):
 
     @property
     def has_departed(self) -> bool:
-        """Whether it will not enter another collective."""
+        """Whether it has finished, is exiting or has destroyed its groups, so that no collective follows."""
         return self.has_succeeded or self.is_exiting or self.has_left
 
     @property

@@ -1,4 +1,4 @@
-"""Decides when the agent collects evidence, and does the slow parts on a thread of its own."""
+"""Decides when the agent collects evidence, and does the slow parts on a separate thread."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Stall(NamedTuple):
 
 
 class Investigator:
-    """All methods are called from the agent's main thread.
+    """Collects and logs the diagnosis of each round. Call it only from the agent's main thread.
 
     Args:
         post: Passes an event to the main thread.

@@ -48,7 +48,7 @@ def live_state(
     Args:
         root: The worker's first process.
         may_signal: The worker is about to be terminated. A stack dump can crash an interpreter that is
-            executing Python code, so otherwise only processes that stand still are signaled.
+            executing Python code, so otherwise only blocked processes are signaled.
     """
     found = []
     for pid, path in hook.processes(local_rank).items():
@@ -91,7 +91,7 @@ def parse(answer: dict[str, Any], known: RankState) -> RankState:
         chain, when = list(_unwrapped(exception.pop("chain"))), exception["when"]
         has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
         lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
-        if lost is not None:  # what was raised after it is a consequence
+        if lost is not None:  # later exceptions are consequences of the communication error
             if has_stopped or (when == "recently" and fields.get("has_left")):
                 fields.update(chain[lost], helpers=())
             chain, when = chain[:lost], "now" if when == "uncaught" else when
@@ -126,7 +126,7 @@ def _recorded(path: Path, known: RankState) -> RankState | None:
 
 
 def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankState | None:
-    """Return None if the process has exited."""
+    """Return the state of one process, or None if it has exited."""
     if (stat := proc.find_stat(pid)) is None or stat.ended:
         return None
     file, threads = path.with_suffix(".stacks"), {}
@@ -171,7 +171,7 @@ def _with_dump(state: RankState, dumped: dict[int, Stack], holder: int) -> RankS
 
 
 def _busy_children(pid: int, file: Path, may_signal: bool) -> Iterator[Helper]:
-    """Yield the child processes that are not waiting for work. They share a file, so they dump in turn."""
+    """Yield the child processes that are not waiting for work. They share a file, so dumps are serial."""
     deadline = time.monotonic() + CHILDREN_TIMEOUT_S
     for child in descendants(pid)[:CHILDREN_MAX]:
         stat = proc.find_stat(child)

@@ -2,7 +2,7 @@
 
 A rank is blamed only with evidence: it failed for its own reason, disagrees with its peers about the next
 operation, or did not enter one that they are waiting in. Waiting and losing a connection are not evidence.
-A summary that blames no rank names none.
+If no rank is blamed, the summary contains no rank numbers.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
 
 
 def _with_unseen_errors(states: States, world_size: int) -> States:
-    """Treat a rank as waiting if it stopped over a collective that a member never entered.
+    """Treat a rank as waiting if it stopped because of a collective that a member never entered.
 
     Scripts discard the collective's error, replace it with their own, or enforce a timeout of their own.
     """
@@ -124,7 +124,7 @@ def _failure(failed: Sequence[RankState]) -> Diagnosis:
 
 
 def _credibility(states: States, ranks: Collection[int], call: Call | None) -> tuple[bool, int, bool]:
-    """Rank the sides of a disagreement: by having no exception, by size, and by repeating an earlier call."""
+    """Score one side of a mismatch. Having no exception counts most, then size, then repeating a call."""
     has_raised = all(states[rank].cause for rank in ranks if rank in states)
     return not has_raised, len(ranks), not (call and call.is_unusual)
 
@@ -164,7 +164,7 @@ def _mismatch(states: States) -> Diagnosis | None:
             culprits = sorted(rank for text in others for rank in variants[text])
             summary = f"mismatched collectives: {shortened([called[t] for t in others])}, but {called[usual]}"
             return _explained(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # An aborted rank's own call is not on record.
+        # An aborted rank's own call was not recorded.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS_IN_GLOO and call.is_unusual
@@ -207,7 +207,7 @@ def _is_unknown(state: RankState) -> bool:
 
 
 def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
-    """Fall back on stacks, for waits that do not identify the rank that they wait for."""
+    """Blame the ranks that are busy while others wait, if the waits do not identify a peer."""
     idle = [state for state in states.values() if not state.is_waiting]
     running = [state for state in idle if not state.has_succeeded]
     if len(idle) == len(states):
@@ -230,7 +230,7 @@ def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool
 
 
 def _held_exception(states: States) -> Diagnosis | None:
-    """Blame the ranks that raised an exception and then waited, or left, in its cleanup."""
+    """Blame the ranks that raised an exception and then blocked or exited while handling it."""
     suspects = [rank for rank, s in states.items() if s.cause and (s.is_waiting or s.has_departed)]
     has_victim = any(not s.cause and (s.is_waiting or s.aborted_in_background) for s in states.values())
     return _explained(states, suspects) if suspects and has_victim else None
@@ -245,7 +245,7 @@ def _aborted_receivers(aborted: Sequence[RankState]) -> Diagnosis | None:
 
 
 def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None:
-    """Let the members of the smallest group in a cycle vote. Ranks outside it only follow them."""
+    """Blame the minority in the smallest deadlocked group. Ranks outside that group are only affected."""
 
     def order(blockage: Blockage) -> tuple[int, bool, int, int]:
         number = int(blockage.new_group) if blockage.new_group.isdigit() else 0

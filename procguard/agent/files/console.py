@@ -63,7 +63,7 @@ class Console:
     def end_round(self) -> None:
         """Show the remaining output after the round's workers have exited."""
         is_shown = self._tee.end_all()
-        # Otherwise the tee thread still writes to them.
+        # If the console is blocked, the tee thread may still write to these files.
         for fd in self._filtered.values() if is_shown else ():
             os.close(fd)
         self._filtered.clear()

@@ -52,7 +52,7 @@ class DefaultStore:
             spec: Any = importlib.util.find_spec(name)
         finally:
             self._is_searching = False
-        if spec is not None and getattr(spec.loader, "name", None) == name:  # a loader of this module alone
+        if spec is not None and getattr(spec.loader, "name", None) == name:  # the loader is not shared
             execute = spec.loader.exec_module
 
             def execute_and_patch(module: Any) -> None:
@@ -97,7 +97,7 @@ class DefaultStore:
         store_class.__init__, c10d.rendezvous = initialize_as_client, rendezvous_with_new_keys
 
     def _hand_over(self, arguments: dict[str, Any]) -> bool:
-        """Ask the agent to serve the store. Returns False if this process has to."""
+        """Ask the agent to serve the store. Return False if this process must serve it."""
         with suppress(OSError), socket.socket(socket.AF_UNIX) as agent:
             with channel.short_path(self._agent) as address:
                 agent.connect(address)

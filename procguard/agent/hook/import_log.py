@@ -13,9 +13,9 @@ STARTUP_MODULES = ("sitecustomize", "usercustomize")
 GENERATED = "_remote_module_"
 """Prefix of the modules that torch writes to a temporary directory during its own import."""
 SEARCH_PATH = "=sys.path"
-"""Stands for ``sys.path`` among the changed variables. No variable can have this name."""
+"""The key of ``sys.path`` in a dict of environment changes. No environment variable can have this name."""
 SEEDED = "=random.seed"
-"""Set among them once the script may have seeded ``random``, so that an import's draws affect its results."""
+"""A key in the same dict, set once the script may have seeded ``random``. Later draws affect its results."""
 UNUSED_STATE = 0x80000000, 624
 """The first word and the position of a Mersenne Twister that has just been seeded."""
 
@@ -63,7 +63,7 @@ class ImportLog:
         return {"modules": modules, "changes": self._changes[:], "own": sorted(own), "command": command}
 
     def _notice_seed(self) -> bool:
-        """Return True once, if anything but a package that draws at import has changed the generator."""
+        """Return True the first time ``random``'s state changes, except by a package's draw at import."""
         if self._is_seeded or (state := self._random.getstate()) == self._random_state:
             return False
         self._random_state = state

@@ -4,7 +4,7 @@ Each process creates these files in the agent's private directory, named ``PREFI
 
 - ``.stacks`` receives ``faulthandler`` output, after a fatal signal or ``HOOK_SIGNAL``. Child processes of
   ``multiprocessing`` dump to it too.
-- ``.threads`` tells the agent where the GIL is, and which thread to signal.
+- ``.threads`` holds the address of the GIL and the ID of the thread to signal.
 - ``.json`` holds the state at an uncaught exception, or else at exit.
 """
 
@@ -38,7 +38,7 @@ else:
 LOCK_TIMEOUT_S = 5.0
 THREADS_MAX = 16
 STALLED_S = 1.0
-"""Only a wait of this length can be the reason that another thread exits the process."""
+"""An exit from another thread counts as a watchdog's only after collectives have stalled this long."""
 ERROR_MARKER = "writtenByHook"
 _REGISTER = """\
 import contextlib, faulthandler, os
@@ -48,7 +48,7 @@ with contextlib.suppress(OSError):
 
 
 class Inspector:
-    """One per worker process, created on its main thread. ``path`` is the common prefix of its files."""
+    """Describes one worker process. Create it on the main thread. ``path`` is the prefix of its files."""
 
     def __init__(self, path: str) -> None:
         self._path, self._pid = path, os.getpid()
@@ -63,7 +63,7 @@ class Inspector:
         self._counters: list[str] = []
         self._changed_at = self._polled_at = 0.0
         self._uncaught: Exception | None = None
-        """Set until it is recorded."""
+        """The uncaught exception, while it is being recorded."""
         self._has_recorded = self._has_exited = False
 
     def install(self) -> None:
@@ -193,7 +193,7 @@ class Inspector:
                 _write(f"{self._path}.json", state)
 
     def _watchdog_exit(self) -> dict[str, Any]:
-        """Describe the main thread if another one exits the process while the collectives stand still."""
+        """Describe the main thread if another one exits the process while the collectives are stalled."""
         if threading.get_ident() == self._main_thread or self._polled_at < self._changed_at + STALLED_S:
             return {}
         stack = stacks.stack_of(stacks.walk(sys._current_frames().get(self._main_thread)))

@@ -22,7 +22,7 @@ REQUEST_TIMEOUT_S = 5.0
 
 
 class Monitor:
-    """One per worker process."""
+    """The hook's entry point in one worker process."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings, self._pid = settings, os.getpid()

@@ -35,7 +35,7 @@ def serve() -> None:
 
 
 class Standby:
-    """One per node."""
+    """The request loop of a node's standby process."""
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None)

@@ -14,7 +14,7 @@ import sys
 from typing import Any
 
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-"""As in ``procguard.system.signals``."""
+"""Signals that a scheduler sends to every process of a job. Copied from ``procguard.system.signals``."""
 
 
 def open_store(request: dict[str, Any]) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class RestartBudget:
-    """With ``refills``, the limit applies to crash loops rather than to the lifetime of a job."""
+    """A restart counter. With ``refills``, each committed step resets it, so it only limits crash loops."""
 
     def __init__(self, limit: int, *, refills: bool) -> None:
         self.limit = limit

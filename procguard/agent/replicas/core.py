@@ -43,7 +43,7 @@ SILENCE_S, SILENCE_OF_NODES_S = 5.0, 60.0
 """After this long without an answer, a launcher evaluates the record itself. With several nodes it waits
 longer, because only the lighthouse knows about the others."""
 LATE_EXIT_S = 10.0
-"""This long after the job has finished, a launcher names the replicas that it is still waiting for."""
+"""A launcher logs the replicas that are still running this long after the job has finished."""
 _RESULTS = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
 
 
@@ -68,7 +68,7 @@ class AgentStatus(NamedTuple):
     """What an agent and its trainers have published."""
 
     attempt: int = 0
-    """Counted from 1."""
+    """The agent's current attempt, counted from 1."""
     step: int | None = None
     """The newest step in that attempt."""
     has_result: bool = False
@@ -107,7 +107,7 @@ class _State(Enum):
     RUNNING = auto()
     STOPPING = auto()
     EXITED = auto()
-    """Its agent has exited, and the consequences are not decided yet."""
+    """Its agent has exited, and whether to restart it is not decided yet."""
     PARKED = auto()
     DONE = auto()
 
@@ -144,7 +144,7 @@ class Supervision:
         self._lost_before = self._lost_shown = 0
         self._name_late_at: float | None = None
         self.forbids_restarts = False
-        """Whether agents must leave failed workers down, because the job has ended."""
+        """Whether agents must not restart failed workers, because the job has ended."""
 
     # --- events
 
@@ -286,7 +286,7 @@ class Supervision:
         if view is None:
             view = self._known.record if self._known else None
             if self._has_result(group) or group.was_stopped:
-                return  # whether it failed or came too late depends on the job's outcome
+                return  # wait for the job's outcome, which decides whether this is a failure
         if group.was_stopped or (view is not None and view.is_final) or self.forbids_restarts:
             self._settle(group, _State.PARKED)
         elif not self._has_result(group) and group.budget.take():
@@ -322,7 +322,7 @@ class Supervision:
     # --- the exit
 
     def _must_deliver(self, view: OutcomeView | None, now: float) -> bool:
-        """Return whether this node must still deliver its report, or other nodes would train again."""
+        """Return whether this node must first deliver its report, without which other nodes would retrain."""
         if self._settings.nodes == 1 or self._is_unsupported or view is None or not view.is_final:
             return False
         is_delivered = self._status is not None and self._status.serial == self._serial

@@ -20,7 +20,7 @@ from procguard.errors import UsageError
 
 MAX_RESTARTS = 3
 UNLIMITED_RESTARTS = 1_000_000
-"""The agents' ``--max-restarts`` while their budget refills."""
+"""The agents' ``--max-restarts`` if only consecutive restarts without a step are limited."""
 OWN_OPTIONS = {
     *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
     *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),

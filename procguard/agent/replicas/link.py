@@ -62,7 +62,7 @@ class SupervisorLink:
                 partial.replace(self._path)
 
     def interrupt(self, reason: LeaveReason | None) -> None:
-        """Tell the trainers why the agent is about to signal them. None withdraws that for new trainers."""
+        """Publish why the agent is about to signal the trainers. None clears the reason for new trainers."""
         if self._path is not None:
             with suppress(OSError):
                 path = self._path.with_suffix(INTERRUPTION_SUFFIX)

@@ -1,4 +1,4 @@
-"""Carries a launcher's reports to the lighthouse, and its answers back."""
+"""Sends a launcher's reports to the lighthouse, and receives the job's status in return."""
 
 from __future__ import annotations
 

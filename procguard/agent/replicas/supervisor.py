@@ -194,7 +194,7 @@ class Supervisor:
             self._manager.kill_worker(effect.group, signal.SIGHUP)  # SIGTERM may request a checkpoint
 
     def _publish(self) -> None:
-        """Tell the agents whether they may restart workers."""
+        """Create or remove the marker file that keeps the agents from restarting workers."""
         with suppress(OSError):
             self._directory.mkdir(mode=0o700, exist_ok=True)  # temporary files may have been cleaned up
             if self._core.forbids_restarts:

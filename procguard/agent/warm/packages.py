@@ -1,6 +1,6 @@
 """The packages that a standby may preload by default, by their top-level import names. Pure.
 
-A package belongs here if importing it leaves nothing behind that forked workers must not share. The
+A package belongs here if importing it creates no state that is unsafe to share after a fork. The
 libraries that such a package imports when they are installed must be listed too, or it cannot be preloaded.
 """
 

@@ -148,7 +148,10 @@ class StepWatch:
             self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
 
     def poll(self, letter_of: Callable[[int], str], *, is_deaf: bool = False) -> None:
-        """End the pauses and waits of stopped (T) or exited (X) processes. ``is_deaf``: reports were lost."""
+        """End the pauses and waits of stopped (T) or exited (X) processes.
+
+        ``is_deaf`` means that reports may have been lost, which resets the timer.
+        """
         with self._lock:
             now = self._now()
             self._watchdog.skip(inf if is_deaf else 0.0, now)

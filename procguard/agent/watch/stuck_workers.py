@@ -14,7 +14,7 @@ STATE = "D"
 
 
 class StuckWorkers:
-    """A ``timeout_s`` of 0 disables the check."""
+    """Tracks how long each worker has been in state D. A ``timeout_s`` of 0 disables the check."""
 
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s

@@ -247,7 +247,7 @@ def test_commands_fail_with_a_hint_to_use_the_zmq_adapter(watched: Watched) -> N
     assert watched.adapter.send_heartbeat("a") is False
 
 
-def test_a_member_may_have_another_name_than_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_ids_maps_a_worker_to_a_differently_named_member(monkeypatch: pytest.MonkeyPatch) -> None:
     watched = Watched(monkeypatch, replica_ids={"a": "group-0"}, job_id="train")
     with watched.adapter as adapter:
         watched.line.knows(job(member("group-0"), job_id="train"))
@@ -374,7 +374,7 @@ def test_substitute_heartbeats_stop_when_the_lighthouse_answers(watched: Watched
     assert told_after(watched) == {"b"}
 
 
-def test_a_lighthouse_that_has_just_started_waits_for_its_members(watched: Watched) -> None:
+def test_workers_get_heartbeats_while_they_reconnect_to_a_restarted_lighthouse(watched: Watched) -> None:
     watched.line.knows(job(member("a"), member("b")))
     watched.line.uptime_s = 0.1
     watched.line.knows(job(member("b", state=MemberState.FAILED)))
@@ -470,7 +470,7 @@ def test_living_here_detects_exits_only_on_the_local_machine() -> None:
 # --- end to end
 
 
-def test_with_a_lighthouse_and_trainers(tmp_path: Path) -> None:
+def test_the_adapter_reports_readiness_heartbeats_and_a_suspension_of_real_trainers(tmp_path: Path) -> None:
     beats: set[str] = set()
     failures: list[WorkerFailure] = []
     with Job(tmp_path, "--heartbeat-timeout-ms=2000") as training:

@@ -26,7 +26,7 @@ def nvml(monkeypatch, tmp_path):
     ("listed", "expected"),
     [("3, 1", ["3", "1"]), ("", []), ("-1", []), ("0,7,1", ["0"]), ("GPU-a,GPU-b", ["GPU-a", "GPU-b"])],
 )
-def test_cuda_visible_devices(nvml, listed, expected):
+def test_cuda_visible_devices_selects_gpus_up_to_the_first_invalid_entry(nvml, listed, expected):
     assert devices.visible_gpus({"CUDA_VISIBLE_DEVICES": listed}) == expected
 
 

@@ -24,12 +24,12 @@ def check(trials, directory):
     assert [str(result) for result in results if not result.is_right] == []
 
 
-def test_each_kind_names_the_rank_and_line(tmp_path):
+def test_the_diagnosis_names_the_faulty_rank_and_line_for_each_fault_kind(tmp_path):
     check(plan(KINDS, 0, [(3,)]), tmp_path)
 
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
-def test_all_faults_name_the_rank_and_line(tmp_path, layout):
+def test_the_diagnosis_names_the_faulty_rank_and_line_in_each_layout(tmp_path, layout):
     names = [name for name in FAULTS if name != "hydra" or find_spec("hydra")]
     check([trial for trial in plan(names, 1) if trial.layout == layout], tmp_path)

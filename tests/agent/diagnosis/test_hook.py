@@ -36,7 +36,7 @@ def test_hook_is_private_and_invisible_to_the_script(run, tmp_path, setting, mod
 
 
 @pytest.mark.parametrize("setup", ["pass", "import sys; sys.excepthook = lambda *error: None"])
-def test_traceback_is_reported_without_record(run, setup):
+def test_traceback_is_reported_without_the_record_decorator(run, setup):
     _, errors = run(f"{setup}\ndef step():\n    raise KeyError('caf\\udce9')\nstep()").communicate()
     report = errors.partition("FAILED")[2]
     assert "raised KeyError in step (train.py:3)" in report
@@ -95,7 +95,7 @@ SLEEP, HOLD_GIL = "time.sleep(1000)", "ctypes.PyDLL(None).sleep(1000)"
     ],
     ids=["gil", "thread at exit", "atexit"],
 )
-def test_hang_outside_the_main_flow_is_located(run, work, start, text):
+def test_hang_in_another_thread_or_at_exit_is_located(run, work, start, text):
     program = HANGS.format(work=work, start=start)
     cause = root_cause(run, program, "--progress-timeout=0.5")
     assert text in cause

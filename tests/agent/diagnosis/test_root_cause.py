@@ -70,7 +70,7 @@ def test_deadlock_between_groups_blames_the_minority_or_else_no_rank():
     assert stalled(waiting(0), waiting(1, group="1"), waiting(2), waiting(3)).culprits == (1,)
 
 
-def test_ranks_that_only_follow_a_deadlock_do_not_vote():
+def test_ranks_outside_the_deadlocked_group_do_not_break_a_tie():
     assert stalled(waiting(0, group="1", members=(0, 1)), waiting(1), waiting(2), waiting(3)).culprits == ()
 
 
@@ -119,11 +119,11 @@ def test_early_exit_and_suspension_are_named():
     assert stalled(waiting(0), RankState(1, "a", condition="is suspended")).culprits == (1,)
 
 
-def test_stacks_decide_before_the_first_collective():
+def test_before_the_first_collective_the_rank_whose_stack_is_not_waiting_is_blamed():
     assert stalled(RankState(0, "a", WAITING), RankState(1, "a", LOADING)).culprits == (1,)
 
 
-def test_notes_are_bounded_and_unreadable_ones_are_skipped():
+def test_encoded_evidence_is_bounded_in_size_and_unreadable_evidence_is_skipped():
     note = NodeNote((waiting(0), loading(1)), is_final=True)
     assert decode([b"", b"junk", encode(note)]) == [note]
     large = encode(NodeNote((replace(waiting(0), traceback=os.urandom(DATA_BYTES_MAX).hex()),)))
@@ -160,7 +160,7 @@ def test_receive_blames_only_its_peer_and_an_unknown_wait_needs_one_suspect():
     assert stalled(blocked(0), loading(1), RankState(2, "a", has_succeeded=True)).culprits == (1,)
 
 
-def test_exception_blocked_by_a_barrier_outweighs_the_majority():
+def test_ranks_that_reach_a_barrier_while_handling_an_exception_are_blamed_even_as_the_majority():
     raising = [
         replace(waiting(rank, "barrier"), caught=Caught("KeyError: 7", LOADING, "trace")) for rank in ALL
     ]
@@ -191,7 +191,7 @@ def test_rank_that_exits_after_a_failed_collective_is_not_blamed():
     assert failed(replaced, replace(loading(1), has_succeeded=True), loading(2)).culprits == (1,)
 
 
-def test_own_timeout_in_a_pending_collective_blames_the_absent_rank():
+def test_a_timeout_raised_by_the_script_in_a_pending_collective_blames_the_absent_rank():
     assert failed(replace(waiting(0), error="TimeoutError: too slow"), loading(1)).culprits == (1,)
     assert failed(replace(waiting(0), error="ValueError: in backward"), loading(1)).culprits == (0,)
 
@@ -230,7 +230,7 @@ def test_communication_error_is_separated_from_the_exceptions_around_it():
     assert state("KeyError: 7", "OSError: wrapped").error == "OSError: wrapped"
 
 
-def test_summary_names_ranks_exactly_when_it_blames_some():
+def test_summary_contains_rank_numbers_if_and_only_if_there_are_culprits():
     rng = random.Random(0)
     kinds = [
         *(

@@ -94,7 +94,9 @@ def leaves(launcher, group, reason=LeaveReason.FINISHED, code=0):
         (LeaveReason.FAILED, 5, 5),
     ],
 )
-def test_the_exit_code_follows_the_outcome(launcher, is_connected, reason, worker_code, expected):
+def test_the_launcher_exit_code_depends_on_why_the_replicas_left(
+    launcher, is_connected, reason, worker_code, expected
+):
     launcher.is_connected = is_connected
     for group in "ab":
         leaves(launcher, group, reason, worker_code)
@@ -128,7 +130,7 @@ def test_an_early_success_does_not_hide_a_later_failure(job, launcher):
     assert launcher.exit_code == 7
 
 
-def test_a_stuck_replica_is_stopped_and_then_killed_after_the_finish(job, launcher):
+def test_a_stuck_replica_is_stopped_and_then_killed_after_the_job_finishes(job, launcher):
     job.silence("b")
     run(launcher, seconds=2)
     job.train("a", start=40, until=100)
@@ -185,7 +187,7 @@ def test_lost_steps_are_shown_immediately_and_at_the_end(job, launcher):
     assert (launcher.exit_code, launcher.console.count("lost 30 steps")) == (0, 2)
 
 
-def test_the_finish_survives_a_restart_of_the_lighthouse(job, launcher):
+def test_a_restarted_lighthouse_learns_from_the_launcher_that_the_job_has_finished(job, launcher):
     job.kill("b")
     job.finish("a")
     launcher.turn()
@@ -198,7 +200,9 @@ def test_the_finish_survives_a_restart_of_the_lighthouse(job, launcher):
 
 
 @pytest.mark.parametrize(("finisher_code", "expected"), [(0, [0, 0]), (5, [5, 93])])
-def test_a_node_whose_replica_came_too_late_waits_for_the_finisher(job, finisher_code, expected):
+def test_a_node_whose_replica_restarted_after_training_finished_waits_for_the_other_nodes_result(
+    job, finisher_code, expected
+):
     nodes = two_nodes(job)
     training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
@@ -212,7 +216,7 @@ def test_a_node_whose_replica_came_too_late_waits_for_the_finisher(job, finisher
 
 
 @pytest.mark.parametrize("second_run", [True, False])
-def test_a_node_that_missed_the_end_trains_only_in_a_second_run(job, second_run):
+def test_a_node_that_starts_after_the_job_finished_trains_only_if_all_nodes_are_relaunched(job, second_run):
     nodes = two_nodes(job)
     training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
@@ -228,7 +232,7 @@ def test_a_node_that_missed_the_end_trains_only_in_a_second_run(job, second_run)
     assert job.request("b").directive.is_late is not second_run
 
 
-def test_a_node_that_is_replaced_after_the_finish_does_not_begin_a_second_run(job):
+def test_replacing_one_node_after_the_job_finished_does_not_rerun_the_job(job):
     nodes = two_nodes(job)
     training(*nodes, launch_ids=("first", "other"))
     job.finish("a")
@@ -252,7 +256,7 @@ def test_a_finished_node_waits_out_an_outage_to_notify_the_other_nodes(job):
     assert (nodes[0].exit_code, job.outcome.is_final) == (0, True)
 
 
-def test_a_node_waits_for_the_result_of_a_finisher_whose_launcher_is_silent(job):
+def test_a_node_waits_for_the_exit_code_of_a_finished_replica_whose_launcher_is_silent(job):
     nodes = two_nodes(job)
     training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
@@ -276,7 +280,7 @@ def test_a_replica_that_rolled_back_is_stopped_if_an_evicted_one_finishes(job, l
     assert launcher.count(StopAgent("b")) == 1
 
 
-def test_the_replacement_of_a_finisher_is_stopped_and_does_not_undo_the_success(job):
+def test_relaunching_a_node_that_finished_stops_its_replica_and_exits_with_0(job):
     nodes = two_nodes(job)
     training(*nodes, launch_ids=("first", "other"))
     job.kill("a")
@@ -290,7 +294,7 @@ def test_the_replacement_of_a_finisher_is_stopped_and_does_not_undo_the_success(
     assert replacement.exit_code == 0
 
 
-def test_a_replica_that_stays_evicted_at_the_last_step_is_named_and_eventually_stopped(job, launcher):
+def test_a_replica_that_stays_evicted_at_the_last_step_is_logged_and_eventually_stopped(job, launcher):
     job.silence("b")
     leaves(launcher, "a")
     run(launcher, seconds=620)
@@ -298,7 +302,7 @@ def test_a_replica_that_stays_evicted_at_the_last_step_is_named_and_eventually_s
     assert launcher.count(StopAgent("b")) == 1
 
 
-def test_a_requeued_job_trains_under_the_id_of_its_stopped_launch(job, launcher):
+def test_a_requeued_job_resumes_training_with_the_launch_id_of_the_stopped_job(job, launcher):
     for group in "ab":
         leaves(launcher, group, LeaveReason.JOB_STOPPED)
     run(launcher)

@@ -96,7 +96,7 @@ def test_slurm_tasks_are_divided_among_the_groups():
     assert "--forward-signals=USR1" in group_command(job, job.shares[0], line, LIGHTHOUSE)
 
 
-def test_only_the_default_restart_budget_refills():
+def test_a_step_resets_the_restart_count_only_if_max_restarts_is_not_given():
     jobs = [
         describe_job(parse(["--replicas=2", *more, "train.py"], {}), {})
         for more in ([], ["--max-restarts=3"])

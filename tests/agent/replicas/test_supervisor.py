@@ -90,7 +90,7 @@ def test_groups_span_nodes_and_learn_that_another_node_has_finished(run, tmp_pat
     assert len(starts(tmp_path, 0, 2)) == 2
 
 
-def test_signal_to_every_process_is_one_signal_and_a_second_one_kills(run, tmp_path):
+def test_sigterm_to_both_agent_and_launcher_stops_gracefully_and_a_second_sigterm_kills(run, tmp_path):
     handler = "import signal; signal.signal(15, lambda *_: open('stopping', 'w').close())\n"
     job = run(handler + SCRIPT + "open('saved', 'w')", "--replicas=2", f"--master-port={free_ports()}")
     pids = starts(tmp_path, 0, 1) + starts(tmp_path, 1, 1)

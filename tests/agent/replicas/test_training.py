@@ -72,7 +72,7 @@ def training(run, tmp_path):
     return Training(run, tmp_path)
 
 
-def test_the_job_outlasts_repeated_failures_and_ends_despite_a_stuck_replica(training):
+def test_the_job_survives_repeated_failures_and_finishes_despite_a_stuck_replica(training):
     for _ in range(4):
         os.kill(pid := training.last("11")[0], signal.SIGKILL)
         training.await_both(without=[pid])
