@@ -67,7 +67,7 @@ PURE = {
     "demo.faults",
     "demo.journal",
     "demo.report",
-    "demo.story",
+    "demo.scenario",
     "guard.control.api",
     "guard.control.protocol",
     "guard.control.snapshot",

@@ -40,11 +40,11 @@ def choose(snapshot: Snapshot, replica_id: str, job_id: str) -> tuple[str, Membe
         for member in job.members
         if member.replica_id == replica_id and job_id in ("", job.job_id)
     ]
-    living = [(job, member) for job, member in found if member.state <= MemberState.SUSPECT]
-    if len(living) == 1:
-        return living[0]
-    if living:
-        jobs = ", ".join(job for job, _ in living)
+    live = [(job, member) for job, member in found if member.state <= MemberState.SUSPECT]
+    if len(live) == 1:
+        return live[0]
+    if live:
+        jobs = ", ".join(job for job, _ in live)
         raise UsageError(f"replica {replica_id} is in several jobs ({jobs}): select one with --job")
     if found:
         job, member = found[0]
@@ -64,14 +64,14 @@ def look_up(
     """Fetch a snapshot and ``choose`` a member, giving replicas time to reconnect after a restart."""
     while True:
         snapshot = ask(target, job_id, timeout_s)
-        all_are_back = idle_s(snapshot) > RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
+        all_reconnected = idle_s(snapshot) > RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
         try:
             job, member = choose(snapshot, replica_id, job_id)
         except UsageError:
-            if all_are_back:
+            if all_reconnected:
                 raise
         else:
-            if member.ranks or all_are_back:  # without ranks, it is known only through its peers
+            if member.ranks or all_reconnected:  # without ranks, it is known only through its peers
                 return snapshot, job, member
         pause(LOOK_INTERVAL_S)
 
@@ -79,8 +79,8 @@ def look_up(
 def idle_s(snapshot: Snapshot) -> float:
     """Return the seconds since a pre-restart member last reconnected, or else the lighthouse's uptime."""
     members = [member for job in snapshot.jobs for member in job.members]
-    back = [each for each in members if each.ranks and each.incarnation.epoch < snapshot.epoch]
-    return min([each.in_state_s for each in back], default=snapshot.uptime_s)
+    reconnected = [each for each in members if each.ranks and each.incarnation.epoch < snapshot.epoch]
+    return min([each.in_state_s for each in reconnected], default=snapshot.uptime_s)
 
 
 def _names(jobs: tuple[JobView, ...], job_id: str) -> str:
@@ -94,7 +94,7 @@ def _names(jobs: tuple[JobView, ...], job_id: str) -> str:
     return ", ".join(names[:NAMES_SHOWN_MAX]) + more if names else "none"
 
 
-def command(target: Target, asks: Kill | Drain, timeout_s: float) -> None:
+def command(target: Target, message: Kill | Drain, timeout_s: float) -> None:
     """Send a command, retrying until the lighthouse responds.
 
     Raises:
@@ -102,7 +102,7 @@ def command(target: Target, asks: Kill | Drain, timeout_s: float) -> None:
         LighthouseUnreachable: There was no response in time.
     """
     try:
-        result = exchange(target, asks, _result_in, timeout_s)
+        result = exchange(target, message, _result_in, timeout_s)
     except LighthouseUnreachable as error:
         text = f"The outcome is unknown; check `procguard status` or retry. {error}"
         raise LighthouseUnreachable(text) from None
@@ -110,17 +110,17 @@ def command(target: Target, asks: Kill | Drain, timeout_s: float) -> None:
         assert target.keys is not None
         raise LighthouseRejected(
             f"the lighthouse at {target.address} rejected the request: {target.keys.role} "
-            f"{target.keys.name} ({target.keys.origin}) is not an operator. {_verb(asks)} "
+            f"{target.keys.name} ({target.keys.origin}) is not an operator. {_subcommand(message)} "
             f"{KEYS_NEEDED}"
         )
     if result is OperatorResult.UNKNOWN:
         raise LighthouseRejected(
-            f"replica {asks.replica_id} is no longer registered with the lighthouse at {target.address}"
+            f"replica {message.replica_id} is no longer registered with the lighthouse at {target.address}"
         )
 
 
-def _verb(asks: Kill | Drain) -> str:
-    return f"procguard {type(asks).__name__.lower()}"
+def _subcommand(message: Kill | Drain) -> str:
+    return f"procguard {type(message).__name__.lower()}"
 
 
 def _result_in(frame: bytes) -> OperatorResult | None:

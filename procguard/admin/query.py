@@ -106,14 +106,14 @@ def find(flag: str | None, keys: str | None = None) -> Target:
 
     Raises ``UsageError`` for an invalid value.
     """
-    person = _keys(keys)
+    member_keys = _keys(keys)
     if flag:
-        return Target(parsed("--lighthouse", parse_address, flag), "from --lighthouse", person)
-    named = Variable(VARIABLE, parse_address).read(os.environ)
-    if isinstance(named, Address):
-        return Target(named, f"from {found_in(VARIABLE)}", person)
+        return Target(parsed("--lighthouse", parse_address, flag), "from --lighthouse", member_keys)
+    configured = Variable(VARIABLE, parse_address).read(os.environ)
+    if isinstance(configured, Address):
+        return Target(configured, f"from {found_in(VARIABLE)}", member_keys)
     default = Address("localhost", LIGHTHOUSE_PORT)
-    return Target(default, f"the default, as {VARIABLE} is not set", person)
+    return Target(default, f"the default, as {VARIABLE} is not set", member_keys)
 
 
 def _keys(flag: str | None) -> MemberKeys | None:
@@ -148,9 +148,9 @@ def exchange(target: Target, question: Message, read: Callable[[bytes], T | None
     with closing(Observer(transport, PATIENCE_S)) as observer:
         if (answer := observer.request(question, read, timeout_s)) is not None:
             return answer
-    refused = transport.explain()
-    if refused:
-        raise LighthouseUnreachable(f"No response from {address} ({target.origin}): {refused}")
+    problem = transport.explain()
+    if problem:
+        raise LighthouseUnreachable(f"No response from {address} ({target.origin}): {problem}")
     raise LighthouseUnreachable(
         f"No lighthouse responded at {address} ({target.origin}) within {timeout_s:g} s. Check that "
         "procguard-lighthouse is running on that port and, if it is remote, that it was started "

@@ -25,7 +25,7 @@ from uuid import uuid4
 from procguard.agent import core
 from procguard.agent.core import AgentCore, Ending, Outcome, Phase
 from procguard.agent.diagnosis.investigator import Stall
-from procguard.agent.environment import places
+from procguard.agent.environment import assign_ranks
 from procguard.agent.files.event_lines import EventLines
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.files.run_record import RunRecord, open_run_directory
@@ -176,7 +176,7 @@ class LocalElasticAgent:
     @property
     def told_to_all(self) -> str:
         """The job-wide failure reason, which may refer to another node."""
-        return self._calls.over_because or self._no_restart_reason
+        return self._calls.failure_reason or self._no_restart_reason
 
     @property
     def restart_count(self) -> int:
@@ -219,18 +219,18 @@ class LocalElasticAgent:
     def _open(self, stack: contextlib.ExitStack) -> RunRecord | None:
         """Create the agent's components. Return the record that a crashed agent left behind, if any."""
         options, state, spec, post = self._options, self._state, self._state.group.spec, self._inbox.put
-        self._folder, record = stack.enter_context(
+        self._directory, record = stack.enter_context(
             open_run_directory(
                 _run_logs(self._logs), self._run_id, lambda: self._core.state is WorkerState.FAILED
             )
         )
-        folder = self._folder.path if self._folder else None
+        directory = self._directory.path if self._directory else None
         common = {"run_id": self._run_id, "role": spec.role, "entry_point": spec.get_entrypoint_name()}
-        events = self._events = EventLines(folder, spec.event_log_handler, common)
+        events = self._events = EventLines(directory, spec.event_log_handler, common)
         stack.callback(events.close)
         share = getattr(self._rendezvous, "share", None)
-        self._monitor = WorkerMonitor(options, state, self._steps, folder, share, events, post, stack)
-        preparation = Preparation(spec, self._logs, folder, self._run_id, self._monitor.hook, stack)
+        self._monitor = WorkerMonitor(options, state, self._steps, directory, share, events, post, stack)
+        preparation = Preparation(spec, self._logs, directory, self._run_id, self._monitor.hook, stack)
         self._runner = WorkerRunner(options, state, preparation, events, post, stack)
         if self._health_check_server:
             self._health_check_server.start()
@@ -272,7 +272,7 @@ class LocalElasticAgent:
             raise SignalException(f"received {signal_name(outcome.signal)}", outcome.signal)
         if outcome.ending is Ending.NOT_STARTED:
             raise UsageError(outcome.text)
-        if outcome.ending is Ending.NO_ROOM:
+        if outcome.ending is Ending.NO_RESOURCES:
             raise NodeUnfit(f"this node is leaving the job: {outcome.text}")
         if self._calls.error is not None:
             raise self._calls.error
@@ -297,8 +297,8 @@ class LocalElasticAgent:
         return self._log_wait_at - now
 
     def _write_record(self) -> None:
-        if self._folder and self._options.on_agent_death == "keep":
-            self._folder.write(RunRecord(self._run_id, self._state.round, self._state.finished))
+        if self._directory and self._options.on_agent_death == "keep":
+            self._directory.write(RunRecord(self._run_id, self._state.round, self._state.finished))
 
     # --- events ---
 
@@ -341,7 +341,7 @@ class LocalElasticAgent:
         """Reset the hang timers for a new round. Return why it must not start, or an empty string."""
         group, has_stepped = self._state.group, self._steps.last_step is not None
         ranks = {worker.id: worker.global_rank for worker in group.workers if worker.id}
-        next_ranks = [worker.global_rank for worker in places(round_, group.spec.local_world_size)]
+        next_ranks = [worker.global_rank for worker in assign_ranks(round_, group.spec.local_world_size)]
         self._monitor.liveness.begin_round()
         reason = self._steps.begin_round(round_.restart_count, ranks, next_ranks)
         if reason or not self._state.round.number:
@@ -350,7 +350,7 @@ class LocalElasticAgent:
         return self._supervisor.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
 
     def _step(self, event: core.Event) -> None:
-        ends_round = isinstance(event, (core.WorkerExited, core.CalledOff))
+        ends_round = isinstance(event, (core.WorkerExited, core.RoundCanceled))
         if ends_round and self._core.phase is Phase.RUNNING and self._runner.snapshots.stop_requested:
             event = core.Signalled(int(SIGTERM))  # the workers saved a checkpoint; do not restart them
         for effect in self._core.step(event):

@@ -46,7 +46,7 @@ class Ending(Enum):
     SIGNALLED = auto()
     NOT_STARTED = auto()
     """The workers cannot be started, and a restart would not help."""
-    NO_ROOM = auto()
+    NO_RESOURCES = auto()
     """The workers cannot be started on this node, because its disk is full or it has hit another limit."""
     NO_ROUND = auto()
     """The rendezvous failed."""
@@ -136,7 +136,7 @@ class WorkersStopped:
 
 
 @dataclass(frozen=True, slots=True)
-class CalledOff:
+class RoundCanceled:
     """The current round was canceled."""
 
     why: str
@@ -167,7 +167,7 @@ Event = (
     | WorkerHangs
     | FailureCounted
     | WorkersStopped
-    | CalledOff
+    | RoundCanceled
     | OthersFinished
     | Signalled
 )
@@ -272,10 +272,10 @@ class AgentCore:
             case WorkerHangs():
                 if self.phase is Phase.RUNNING:
                     yield from self._failed(event.why, WorkerState.UNHEALTHY, may_restart=not event.is_stuck)
-            case CalledOff():
-                yield from self._called_off(event.why)
+            case RoundCanceled():
+                yield from self._round_canceled(event.why)
             case Signalled():
-                yield from self._signalled(event.number)
+                yield from self._signaled(event.number)
             case _:
                 yield from self._answered(event)
 
@@ -289,7 +289,7 @@ class AgentCore:
                     yield self._end(Outcome(answer.ending, answer.why))
             case FailureCounted():
                 self._may_restart = answer.may_restart
-                yield from self._go_on()
+                yield from self._restart_or_end()
             case WorkersStopped():
                 yield from self._workers_stopped(answer)
             case OthersFinished():
@@ -329,7 +329,7 @@ class AgentCore:
             self.phase, self.state = Phase.FINISHED, WorkerState.SUCCEEDED
             yield AwaitOthers()
 
-    def _called_off(self, why: str) -> Iterator[Effect]:
+    def _round_canceled(self, why: str) -> Iterator[Effect]:
         if self.phase is Phase.FINISHED:
             yield Say(f"The workers on this node succeeded, but the round failed: {why}")
             self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
@@ -361,9 +361,9 @@ class AgentCore:
             ranks = ", ".join(map(str, event.unkillable))
             why = f"local rank {ranks} is still running after SIGKILL (blocked in a system call)"
             self._outcome = self._outcome or Outcome(Ending.FAILED, why)
-        yield from self._go_on()
+        yield from self._restart_or_end()
 
-    def _go_on(self) -> Iterator[Effect]:
+    def _restart_or_end(self) -> Iterator[Effect]:
         """Restart or end the run, once all workers have exited and the restart decision is known."""
         if self.phase is not Phase.STOPPING or not self._is_stopped:
             return
@@ -379,7 +379,7 @@ class AgentCore:
 
     # --- shutdown ---
 
-    def _signalled(self, number: int) -> Iterator[Effect]:
+    def _signaled(self, number: int) -> Iterator[Effect]:
         if self._outcome is not None and self._outcome.ending is Ending.SIGNALLED:
             yield KillWorkers()  # a second signal skips the grace period
             return

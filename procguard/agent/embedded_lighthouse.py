@@ -23,10 +23,10 @@ from procguard.wire.snapshot_messages import MemberState, Snapshot, SnapshotRequ
 CHECK_S = 0.2
 """The delay before the lighthouse is restarted."""
 START_TIMEOUT_S = 60.0
-LAST_NODES_S = 10.0
+LEAVE_TIMEOUT_S = 10.0
 """How long the other nodes get to learn that the run has ended, and to leave."""
-LOOK_S = 0.05
-_LIVING = (MemberState.ALIVE, MemberState.SUSPECT)
+POLL_S = 0.05
+_LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
 class EmbeddedLighthouse:
@@ -65,22 +65,22 @@ class EmbeddedLighthouse:
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
         """Stop the lighthouse once the other nodes have left, or immediately after a stop signal."""
-        is_told_to_end = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
+        is_interrupted = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
         with closing(self):
             while kind is None and self._has_running_nodes():  # they need the job's result
-                time.sleep(10 * LOOK_S)
-            until = time.monotonic() + (0.0 if is_told_to_end else LAST_NODES_S)
+                time.sleep(10 * POLL_S)
+            until = time.monotonic() + (0.0 if is_interrupted else LEAVE_TIMEOUT_S)
             while time.monotonic() < until and self._has_members():
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
 
     def _has_running_nodes(self) -> bool:
-        found = _snapshot(self._loopback, self.port, "", LAST_NODES_S)
+        found = _snapshot(self._loopback, self.port, "", LEAVE_TIMEOUT_S)
         runs = [job.run for job in found.jobs if job.run] if found else []
         return any(run.nodes and run.status.end is RunEnd.OPEN for run in runs)
 
     def _wait_until_listening(self, log: BinaryIO) -> None:
         deadline = time.monotonic() + START_TIMEOUT_S
-        while _snapshot(self._loopback, self.port, "", 10 * LOOK_S) is None:
+        while _snapshot(self._loopback, self.port, "", 10 * POLL_S) is None:
             if self._helper.process.poll() is not None or time.monotonic() > deadline:
                 log.seek(0)
                 *_, why = log.read().decode(errors="replace").strip().split("Error: ")
@@ -91,9 +91,9 @@ class EmbeddedLighthouse:
                 )
 
     def _has_members(self) -> bool:
-        found = _snapshot(self._loopback, self.port, "", LAST_NODES_S)
+        found = _snapshot(self._loopback, self.port, "", LEAVE_TIMEOUT_S)
         return found is not None and any(
-            member.state in _LIVING for job in found.jobs for member in job.members
+            member.state in _LIVE_STATES for job in found.jobs for member in job.members
         )
 
 

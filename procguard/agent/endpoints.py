@@ -31,7 +31,7 @@ class Mode(Enum):
     """A backend from torch's rendezvous registry."""
 
 
-class Nodes(NamedTuple):
+class RendezvousOptions(NamedTuple):
     """The rendezvous options of one node."""
 
     run_id: str
@@ -55,7 +55,7 @@ class Plan(NamedTuple):
     port: int = 0
 
 
-def resolve(job: Nodes, *, has_keys: bool = False) -> Plan:
+def resolve(job: RendezvousOptions, *, has_keys: bool = False) -> Plan:
     """Apply torchrun's precedence rules, assuming that no lighthouse is listening at the endpoint yet."""
     least, most = job.nodes
     if job.backend == "c10d":
@@ -95,7 +95,7 @@ def resolve(job: Nodes, *, has_keys: bool = False) -> Plan:
     return plan
 
 
-def may_be_shared(job: Nodes) -> bool:
+def may_be_shared(job: RendezvousOptions) -> bool:
     """Whether the options allow for a separately started lighthouse at the endpoint."""
     return bool(job.endpoint) and job.run_id not in ("", NO_ID) and "is_host" not in job.conf
 

@@ -19,7 +19,7 @@ ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
 SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 
 
-def places(round_: Round, local_world_size: int) -> list[Worker]:
+def assign_ranks(round_: Round, local_world_size: int) -> list[Worker]:
     """Return this node's workers with their global ranks."""
     sizes = [node.local_world_size for node in round_.nodes]
     first, world_size = sum(sizes[: round_.group_rank]), sum(sizes)

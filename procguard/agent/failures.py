@@ -45,7 +45,7 @@ def report(
     failures: Sequence[ProcessFailure],
     stopped: Sequence[int],
     restarts: int,
-    told_to_all: str = "",
+    job_status: str = "",
     diagnosis: Diagnosis | None = None,
 ) -> str:
     """Format the report that explains why the job failed.
@@ -53,14 +53,14 @@ def report(
     Args:
         name: the name of the program.
         stopped: the ranks that had not failed when the agent terminated them.
-        told_to_all: the job-wide failure reason. This node has details only about its own workers.
+        job_status: the job-wide failure reason. This node has details only about its own workers.
     """
     after = f" after {restarts} restart{'s' if restarts > 1 else ''}" if restarts else ""
     lines = [*_lines(f"{name} FAILED{after}.", failures, diagnosis or Diagnosis())]
     if stopped:
         lines += ["", f"Terminated by the agent: rank {', '.join(map(str, sorted(stopped)))}"]
-    if told_to_all:
-        lines += ["", f"Job status: {told_to_all}"]
+    if job_status:
+        lines += ["", f"Job status: {job_status}"]
     return "\n".join([RULE, *lines, RULE])
 
 

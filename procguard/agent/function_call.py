@@ -42,16 +42,16 @@ class FunctionCall:
     """The function that all workers of a run call.
 
     Args:
-        folder: a directory that is private to the user.
+        directory: a directory that is private to the user.
     """
 
     def __init__(
-        self, folder: Path, function: Callable[..., Any], arguments: Mapping[int, Sequence[Any]]
+        self, directory: Path, function: Callable[..., Any], arguments: Mapping[int, Sequence[Any]]
     ) -> None:
-        self._folder, self._function, self._arguments = folder, function, arguments
+        self._directory, self._function, self._arguments = directory, function, arguments
         preparation = spawn.get_preparation_data("worker")
         preparation["authkey"] = preparation["authkey"].hex()
-        (folder / "prepare.json").write_text(json.dumps(preparation), encoding="utf-8")
+        (directory / "prepare.json").write_text(json.dumps(preparation), encoding="utf-8")
 
     def command(self, local_rank: int) -> list[str]:
         """Prepare one start of this worker. Raises ``UsageError`` if the call cannot be pickled."""
@@ -66,9 +66,9 @@ class FunctionCall:
             ) from None
         finally:
             context.set_spawning_popen(None)
-        (self._folder / f"call_{local_rank}").write_bytes(content)
+        (self._directory / f"call_{local_rank}").write_bytes(content)
         self._result(local_rank).unlink(missing_ok=True)
-        return [sys.executable, "-u", "-c", PROGRAM, str(self._folder), str(local_rank)]
+        return [sys.executable, "-u", "-c", PROGRAM, str(self._directory), str(local_rank)]
 
     def result(self, local_rank: int) -> Any:
         """Return the function's result in this worker, or None if the process exited without returning."""
@@ -76,16 +76,16 @@ class FunctionCall:
         return pickle.loads(path.read_bytes()) if path.exists() else None
 
     def _result(self, local_rank: int) -> Path:
-        return self._folder / f"result_{local_rank}"
+        return self._directory / f"result_{local_rank}"
 
 
-def run(folder: str, local_rank: int) -> None:
+def run(directory: str, local_rank: int) -> None:
     """Call the function. This runs in the worker process."""
-    function, arguments = record(pickle.loads)(Path(folder, f"call_{local_rank}").read_bytes())
+    function, arguments = record(pickle.loads)(Path(directory, f"call_{local_rank}").read_bytes())
     try:
         result = record(function)(*arguments)
     except SystemExit as error:
         if error.code not in (0, None):
             raise
         result = None
-    replace_file(Path(folder, f"result_{local_rank}"), record(pickle.dumps)(result))
+    replace_file(Path(directory, f"result_{local_rank}"), record(pickle.dumps)(result))

@@ -16,13 +16,13 @@ from math import inf
 from typing import Any, Literal
 
 from procguard.agent.agent import STOP_SIGNALS, LocalElasticAgent
-from procguard.agent.endpoints import Mode, Nodes, Plan
+from procguard.agent.endpoints import Mode, Plan, RendezvousOptions
 from procguard.agent.failures import report
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.nodes import choose_plan, joined
 from procguard.agent.spec import Entrypoint, OnAgentDeath, RunResult, WorkerSpec
 from procguard.agent.torch_compat import plugins
-from procguard.agent.watch.health_port import well_meanwhile
+from procguard.agent.watch.health_port import report_healthy
 from procguard.client.rendezvous.rounds import Rendezvous
 from procguard.errors import AgentError, ChildFailedError, UsageError
 
@@ -98,7 +98,7 @@ class elastic_launch:
         config = LaunchConfig(**{name: getattr(self._config, name) for name in names})
         if config.node_rank is None and "rank" in config.rdzv_configs:
             config.node_rank = int(config.rdzv_configs["rank"])
-        job = Nodes(
+        job = RendezvousOptions(
             config.run_id,
             (config.min_nodes, config.max_nodes),
             config.nproc_per_node,
@@ -112,7 +112,7 @@ class elastic_launch:
             config.rdzv_backend,
         )
         with ExitStack() as stack:
-            with well_meanwhile(os.environ):
+            with report_healthy(os.environ):
                 plan, rendezvous = choose_plan(job, os.environ), None
                 if plan.mode is Mode.TORCH:
                     rendezvous = plugins.rendezvous_backend(job)

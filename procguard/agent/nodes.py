@@ -12,7 +12,7 @@ from typing import Any
 from procguard.adapters.torchelastic.parameters import KEYS, LIGHTHOUSE, OF_C10D, Parameters, parse_parameters
 from procguard.agent import endpoints
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, accepts_nodes
-from procguard.agent.endpoints import NO_ID, PORT_MAX, Mode, Nodes, Plan
+from procguard.agent.endpoints import NO_ID, PORT_MAX, Mode, Plan, RendezvousOptions
 from procguard.client.rendezvous.connect import JOB_PREFIX, connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
 from procguard.env import Address, Variable, parse_flag
@@ -29,7 +29,7 @@ LOG_INTERVAL_S = 10.0
 ZMQ_GREETING = b"\xff"
 
 
-def choose_plan(job: Nodes, environment: Mapping[str, str]) -> Plan:
+def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
     """Decide how to meet the other nodes. A lighthouse that listens at the endpoint takes precedence.
 
     A static endpoint is ambiguous: for torchrun it is the address of rank 0. Node 0 decides by whether the
@@ -59,7 +59,9 @@ def choose_plan(job: Nodes, environment: Mapping[str, str]) -> Plan:
 
 
 @contextmanager
-def joined(job: Nodes, plan: Plan, environment: Mapping[str, str]) -> Iterator[LighthouseRendezvous]:
+def joined(
+    job: RendezvousOptions, plan: Plan, environment: Mapping[str, str]
+) -> Iterator[LighthouseRendezvous]:
     """Join the job's lighthouse for the duration of the context, starting it if that is this node's task.
 
     Raises:
@@ -103,7 +105,7 @@ def joined(job: Nodes, plan: Plan, environment: Mapping[str, str]) -> Iterator[L
             ) from None
 
 
-def find_or_host(job: Nodes, plan: Plan, timeout_s: float, stack: ExitStack) -> int:
+def find_or_host(job: RendezvousOptions, plan: Plan, timeout_s: float, stack: ExitStack) -> int:
     """Return the port of the job's own lighthouse. One that this node starts runs until ``stack`` closes."""
     ports = _ports(job, plan)
     target = f"the job's lighthouse on {plan.host}, port {' or '.join(map(str, ports))}"
@@ -115,7 +117,9 @@ def find_or_host(job: Nodes, plan: Plan, timeout_s: float, stack: ExitStack) -> 
     return port
 
 
-def _parameters(job: Nodes, endpoint: str, plan: Plan, environment: Mapping[str, str]) -> Parameters:
+def _parameters(
+    job: RendezvousOptions, endpoint: str, plan: Plan, environment: Mapping[str, str]
+) -> Parameters:
     conf: dict[str, Any] = {key: job.conf[key] for key in job.conf.keys() - {"lighthouse_port", "rank"}}
     if plan.mode is Mode.STATIC:
         conf["node_rank"] = job.node_rank or 0
@@ -130,7 +134,7 @@ def _parameters(job: Nodes, endpoint: str, plan: Plan, environment: Mapping[str,
     return parse_parameters(endpoint, *job.nodes, conf, default_address)
 
 
-def _ports(job: Nodes, plan: Plan) -> tuple[int, ...]:
+def _ports(job: RendezvousOptions, plan: Plan) -> tuple[int, ...]:
     if "lighthouse_port" not in job.conf:
         return endpoints.lighthouse_ports(plan.port)
     text = str(job.conf["lighthouse_port"])
@@ -141,14 +145,14 @@ def _ports(job: Nodes, plan: Plan) -> tuple[int, ...]:
     return (int(text),)
 
 
-def _find(job: Nodes, host: str, ports: Sequence[int]) -> int:
+def _find(job: RendezvousOptions, host: str, ports: Sequence[int]) -> int:
     job_id = f"{JOB_PREFIX}{job.run_id or NO_ID}"
     return next(
         (port for port in ports if _is_lighthouse(host, port) and accepts_nodes(host, port, job_id)), 0
     )
 
 
-def _should_host(job: Nodes, plan: Plan) -> bool:
+def _should_host(job: RendezvousOptions, plan: Plan) -> bool:
     if plan.mode is Mode.STATIC:
         return not job.node_rank
     if "is_host" not in job.conf:

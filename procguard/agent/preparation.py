@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from procguard.agent.environment import ERROR_FILE, arguments_of, places, worker_environment
+from procguard.agent.environment import ERROR_FILE, arguments_of, assign_ranks, worker_environment
 from procguard.agent.files.console import STDERR_FD, STDOUT_FD
 from procguard.agent.files.logs import DefaultLogsSpecs, WorkerFiles, reified_files, worker_files
 from procguard.agent.function_call import FunctionCall
@@ -26,7 +26,7 @@ class Preparation:
     """Prepares the workers for all rounds of one run.
 
     Args:
-        folder: the run directory, or None to write no files.
+        directory: the run directory, or None to write no files.
         stack: owns the resources that must last for the whole run.
     """
 
@@ -34,13 +34,13 @@ class Preparation:
         self,
         spec: WorkerSpec,
         logs: DefaultLogsSpecs,
-        folder: Path | None,
+        directory: Path | None,
         run_id: str,
         hook: WorkerHook,
         stack: ExitStack,
     ) -> None:
         self.hook = hook
-        self._spec, self._logs, self.folder, self._run_id = spec, logs, folder, run_id
+        self._spec, self._logs, self.directory, self._run_id = spec, logs, directory, run_id
         self._reified: dict[int, dict[str, str]] = {}
         """The workers' environments, which a torch ``LogsSpecs`` may have added to."""
         self._call: FunctionCall | None = None
@@ -55,11 +55,11 @@ class Preparation:
         if reify := getattr(self._logs, "reify", None):
             self._reified = {
                 worker.local_rank: worker_environment(self._spec, round_, worker, self._run_id, os.environ)
-                for worker in places(round_, len(ranks))
+                for worker in assign_ranks(round_, len(ranks))
             }
             destinations = reify(self._reified)
             return [reified_files(destinations, rank) for rank in ranks]
-        return [worker_files(self._logs, self.folder, attempt, rank) for rank in ranks]
+        return [worker_files(self._logs, self.directory, attempt, rank) for rank in ranks]
 
     def starts(
         self,

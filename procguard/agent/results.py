@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 
-from procguard.agent.environment import places
+from procguard.agent.environment import assign_ranks
 from procguard.agent.failures import exit_code_of
 from procguard.agent.files.error_files import read_error
 from procguard.agent.files.logs import WorkerFiles
@@ -29,7 +29,7 @@ _ENDED_BY_AGENT = "raised an exception and was terminated by the agent while exi
 
 
 @dataclass
-class _End:
+class _ExitRecord:
     hung: str = ""
     """The timeout for which the agent terminated it, if any."""
     has_own_signal: bool = False
@@ -45,28 +45,28 @@ class RoundState:
         self.group, self.hostname = group, socket.gethostname()
         self.round = Round(0, 0, 0, (), "", 0)
         self.files: Sequence[WorkerFiles] = ()
-        self._ends: list[_End] = []
+        self._exits: list[_ExitRecord] = []
         self._stop_began_at = inf
 
     def begin(self, round_: Round, files: Sequence[WorkerFiles]) -> None:
         """Assign the ranks and reset the records before a round's workers start."""
         self.round, self.files, group = round_, files, self.group
-        group.workers = places(round_, group.spec.local_world_size)
+        group.workers = assign_ranks(round_, group.spec.local_world_size)
         group.group_rank, group.group_world_size = round_.group_rank, len(round_.nodes)
         group.master_addr, group.master_port = round_.master_addr, round_.master_port
-        self._ends, self._stop_began_at = [_End() for _ in files], inf
+        self._exits, self._stop_began_at = [_ExitRecord() for _ in files], inf
 
     def ended(self, local_rank: int, exit_: Exit, at: float) -> None:
         """Record that a worker has exited."""
-        end = self._ends[local_rank]
+        end = self._exits[local_rank]
         end.exit, end.at = exit_, min(end.at, at)
 
-    def hangs(self, local_rank: int, why: str, *, has_own_signal: bool) -> None:
+    def mark_hung(self, local_rank: int, why: str, *, has_own_signal: bool) -> None:
         """Record that a worker has timed out, so that its termination counts as its own failure."""
-        end = self._ends[local_rank]
+        end = self._exits[local_rank]
         end.hung, end.has_own_signal, end.at = end.hung or why, has_own_signal, time.time()
 
-    def keep_stacks(self, local_rank: int, text: str) -> Path | None:
+    def save_stacks(self, local_rank: int, text: str) -> Path | None:
         """Save a worker's stack dump unless ``text`` is empty. Return the file's path if it exists."""
         path = self.files[local_rank].error_file
         if path is None:
@@ -85,37 +85,37 @@ class RoundState:
     @property
     def pids(self) -> dict[int, int]:
         """The PIDs of the running workers."""
-        started = zip(self.group.workers, self._ends, strict=False)
+        started = zip(self.group.workers, self._exits, strict=False)
         return {worker.local_rank: worker.id for worker, end in started if worker.id and not end.exit}
 
     @property
     def finished(self) -> frozenset[int]:
         """The local ranks that have succeeded."""
-        ended = ((rank, end.exit) for rank, end in enumerate(self._ends))
+        ended = ((rank, end.exit) for rank, end in enumerate(self._exits))
         return frozenset(rank for rank, exit_ in ended if exit_ and exit_.kind is ExitKind.CLEAN)
 
     def result(self, state: WorkerState) -> RunResult:
         """Return the result of the run."""
         if state is WorkerState.SUCCEEDED:
-            return RunResult(state, {one.global_rank: None for one in self.group.workers[: len(self._ends)]})
+            return RunResult(state, {one.global_rank: None for one in self.group.workers[: len(self._exits)]})
         return RunResult(state, failures={one.rank: one for one in self.failures().values()})
 
     def failures(self) -> dict[int, ProcessFailure]:
         """The failures so far, by local rank."""
-        found = map(self._failure, self.group.workers[: len(self._ends)])
+        found = map(self._failure, self.group.workers[: len(self._exits)])
         return {failure.local_rank: failure for failure in found if failure}
 
     @property
     def hung_ranks(self) -> set[int]:
         """The local ranks that the agent terminated for a timeout."""
-        return {rank for rank, end in enumerate(self._ends) if end.hung}
+        return {rank for rank, end in enumerate(self._exits) if end.hung}
 
     def _failure(self, worker: Worker) -> ProcessFailure | None:
         """Return a worker's failure, or None if it has not failed or was only terminated with the others.
 
         A worker that wrote an error before the agent terminated it has failed, and may have been the first.
         """
-        end, files = self._ends[worker.local_rank], self.files[worker.local_rank]
+        end, files = self._exits[worker.local_rank], self.files[worker.local_rank]
         error = read_error(files.error_file) if files.error_file else None
         if end.exit is None:
             return None
@@ -135,14 +135,14 @@ class RoundState:
             rank=worker.global_rank,
             text=_ENDED_BY_AGENT if by_agent else end.hung or f"{end.exit.text}{meaning}",
             traceback=error.traceback if error else "",
-            stderr_file=str(files.stderr) if _holds_text(files.stderr) else "",
+            stderr_file=str(files.stderr) if _is_nonempty(files.stderr) else "",
             hostname=self.hostname,
             ended_by_agent=by_agent or bool(end.hung and not end.has_own_signal),
             error_file_data=error.content if error else {},
         )
 
 
-def _holds_text(path: Path | None) -> bool:
+def _is_nonempty(path: Path | None) -> bool:
     try:
         return path is not None and path.is_file() and path.stat().st_size > 0
     except OSError:

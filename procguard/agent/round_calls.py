@@ -18,22 +18,22 @@ from procguard.system.threads import JobThread
 
 _log = logging.getLogger(__name__)
 
-LAST_CALLS_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 """How long to wait for an interrupted call to return."""
-_OF_ALL_NODES = (Ending.SUCCEEDED, Ending.FAILED)
+_JOB_WIDE_ENDINGS = (Ending.SUCCEEDED, Ending.FAILED)
 
 
 class RoundCalls:
-    """Calls the rendezvous, and passes each result to ``told``. Only ``end`` blocks."""
+    """Calls the rendezvous, and passes each result to ``post``. Only ``end`` blocks."""
 
     def __init__(
         self,
         rendezvous: Rendezvous,
         readiness: Readiness,
-        told: Callable[[core.Event], None],
+        post: Callable[[core.Event], None],
         events: EventLines,
     ) -> None:
-        self._rendezvous, self._readiness, self._told, self._events = rendezvous, readiness, told, events
+        self._rendezvous, self._readiness, self._post, self._events = rendezvous, readiness, post, events
         self._thread = JobThread("procguard-rounds")
         self.is_joining = False
         """Whether this node is ready and waiting for other nodes."""
@@ -41,9 +41,9 @@ class RoundCalls:
         """Whether other nodes were still running when the exit barrier timed out."""
         self.error: Exception | None = None
         """The error that prevented a round or broke the exit barrier."""
-        self.over_because = ""
+        self.failure_reason = ""
         """If the run has failed, the reason for which its last round was canceled on all nodes."""
-        rendezvous.on_called_off(lambda: told(core.CalledOff(rendezvous.called_off())))
+        rendezvous.on_called_off(lambda: post(core.RoundCanceled(rendezvous.called_off())))
 
     @property
     def worker_environment(self) -> Mapping[str, str]:
@@ -60,7 +60,7 @@ class RoundCalls:
 
     def count_failure(self, text: str) -> None:
         """Report a local worker failure to all nodes."""
-        self._thread.call(lambda: self._told(core.FailureCounted(self._rendezvous.workers_failed(text))))
+        self._thread.call(lambda: self._post(core.FailureCounted(self._rendezvous.workers_failed(text))))
 
     def await_others(self, timeout_s: float) -> None:
         """Report that the local workers have succeeded, and wait for the other nodes."""
@@ -74,30 +74,30 @@ class RoundCalls:
         """Leave, or end the run for all nodes. This interrupts a blocked call and takes a bounded time."""
         self._readiness.stop()
         if outcome.ending is Ending.FAILED:
-            self.over_because = self._rendezvous.called_off()
-        if outcome.ending in _OF_ALL_NODES and not self._others_run:
+            self.failure_reason = self._rendezvous.called_off()
+        if outcome.ending in _JOB_WIDE_ENDINGS and not self._others_run:
             self._rendezvous.close(outcome.text or "all workers succeeded")
         else:  # a node that was rejected, for example, must not end the job for the others
             self._rendezvous.leave()
-        self._thread.close(LAST_CALLS_S)
+        self._thread.close(CLOSE_TIMEOUT_S)
 
     def _join(self) -> None:
         if why := self._readiness.await_ready():
             self.error = NodeUnfit(f"this node is leaving the job: {why}")
-            self._told(core.NotJoined(why, Ending.UNFIT))
+            self._post(core.NotJoined(why, Ending.UNFIT))
             return
         try:
             self.is_joining = True
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
-            self._told(core.Joined(joined))
+            self._post(core.Joined(joined))
             if why := self._rendezvous.called_off():  # an earlier cancellation was ignored while joining
-                self._told(core.CalledOff(why))
+                self._post(core.RoundCanceled(why))
         except RendezvousClosed as error:
-            self._told(core.NotJoined(str(error), Ending.SUCCEEDED if error.succeeded else Ending.FAILED))
+            self._post(core.NotJoined(str(error), Ending.SUCCEEDED if error.succeeded else Ending.FAILED))
         except Exception as error:  # noqa: BLE001 - a custom rendezvous may raise anything
             self.error = error
-            self._told(core.NotJoined(str(error)))
+            self._post(core.NotJoined(str(error)))
         finally:
             self.is_joining = False
 
@@ -107,11 +107,11 @@ class RoundCalls:
             succeeded = self._rendezvous.all_finished(timeout_s)
         except Exception as error:  # noqa: BLE001 - re-raised by the agent's main thread
             self.error = error
-            self._told(core.OthersFinished(Ending.NO_ROUND, str(error)))
+            self._post(core.OthersFinished(Ending.NO_ROUND, str(error)))
             return
         if not succeeded:
             if self._rendezvous.called_off():
                 return  # the cancellation callback posts the event
             self._others_run = True
             _log.warning("Stopped waiting for the other nodes. The exit code covers only this node's workers")
-        self._told(core.OthersFinished())
+        self._post(core.OthersFinished())

@@ -35,7 +35,7 @@ class StandaloneRendezvous:
     def join(self) -> Round:
         """Return the next round."""
         with self._lock:
-            self._let_port_go()
+            self._release_port()
             self._port = HeldPort()
             number, self._next_round = self._next_round, self._next_round + 1
             return Round(number, self._restart_count, 0, (self._node,), LOOPBACK, self._port.port)
@@ -68,13 +68,13 @@ class StandaloneRendezvous:
     def close(self, reason: str) -> None:
         """Release the port."""
         with self._lock:
-            self._let_port_go()
+            self._release_port()
 
     def leave(self) -> None:
         """Release the port."""
         self.close("")
 
-    def _let_port_go(self) -> None:
+    def _release_port(self) -> None:
         if self._port is not None:
             self._port.close()
             self._port = None

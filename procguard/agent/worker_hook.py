@@ -63,7 +63,7 @@ class WorkerHook:
         """Return False if a process has lost the hook, for example by closing its descriptors."""
         for path in self._directory.glob(f"*-{pid}.sock") if self._directory else ():
             try:
-                ask(path, "import count", 0.1)
+                query_hook(path, "import count", 0.1)
             except OSError as error:
                 return not isinstance(error, ConnectionRefusedError)
         return True
@@ -96,7 +96,7 @@ class WorkerHook:
         return {}
 
 
-def ask(path: Path, request: str, timeout_s: float) -> Any:
+def query_hook(path: Path, request: str, timeout_s: float) -> Any:
     """Send a request to a worker's hook. Raises ``TimeoutError``, or ``OSError`` if it has exited."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(timeout_s)

@@ -35,7 +35,7 @@ class WorkerMonitor:
     """Monitors one node's workers until ``stack`` closes. Call it only from the agent's main thread.
 
     Args:
-        folder: The run directory, if there is one.
+        directory: The run directory, if there is one.
         share: Exchanges data with the other nodes. None if the rendezvous does not support that.
         post: Passes a ``Hang`` or ``Stall`` to the main thread, which then calls ``on_hang`` or ``on_stall``.
     """
@@ -45,7 +45,7 @@ class WorkerMonitor:
         options: AgentOptions,
         state: RoundState,
         steps: StepWatch,
-        folder: Path | None,
+        directory: Path | None,
         share: Share | None,
         events: EventLines,
         post: Callable[[object], None],
@@ -63,7 +63,7 @@ class WorkerMonitor:
         self.investigator = Investigator(self.hook, steps, share, state.hostname, post, events.write)
         stack.callback(self.investigator.close)
         self._other_nodes = stack.enter_context(closing(OtherNodes(steps, share))) if share else None
-        self.liveness = Liveness(os.environ, folder, options.stuck_timeout_s, steps, post, stack)
+        self.liveness = Liveness(os.environ, directory, options.stuck_timeout_s, steps, post, stack)
 
     def begin_round(self) -> None:
         """Begin collecting evidence for the workers of the current round."""
@@ -72,12 +72,12 @@ class WorkerMonitor:
 
     def check(self, *, is_round_active: bool) -> None:
         """Run the periodic checks."""
-        self.liveness.look(self._state.pids)
+        self.liveness.check(self._state.pids)
         self.hook.repair()
         if is_round_active:
-            self.investigator.look(self._state.pids)
+            self.investigator.check(self._state.pids)
             if self._other_nodes and len(self._state.round.nodes) > 1:
-                self._other_nodes.look(self._state.round.number)
+                self._other_nodes.check(self._state.round.number)
 
     def on_hang(self, hang: Hang, workers: Workers) -> core.WorkerHangs | None:
         """Log one worker's timeout and send its timer's signal. Return an event if the round must fail."""
@@ -88,12 +88,12 @@ class WorkerMonitor:
             self._events.write("timer expired", **fields)
         if rank is None:  # it has exited in the meantime, or is not one of this agent's workers
             return None
-        path = self._state.keep_stacks(rank, hang.stacks)
+        path = self._state.save_stacks(rank, hang.stacks)
         if hang.why:
             _log.warning("local rank %d %s%s", rank, hang.why, f" (stacks: {path})" if path else "")
-        if hang.is_only_told:
+        if hang.is_report_only:
             return None
-        self._state.hangs(rank, hang.why, has_own_signal=hang.timer is not None)
+        self._state.mark_hung(rank, hang.why, has_own_signal=hang.timer is not None)
         if hang.timer is not None:
             self.investigator.stop_begins(self._state.pids, hang.why, has_failed=True)
             workers.signal(hang.timer.signal, rank)
@@ -106,8 +106,8 @@ class WorkerMonitor:
             return None
         hung = [rank for rank in running if workers[rank].global_rank in stall.diagnosis.culprits] or running
         for rank in hung:
-            self._state.hangs(rank, stall.why, has_own_signal=False)
-        path = self._state.keep_stacks(min(hung), "")
+            self._state.mark_hung(rank, stall.why, has_own_signal=False)
+        path = self._state.save_stacks(min(hung), "")
         text = "; ".join(part for part in (f"the workers {stall.why}", stall.diagnosis.summary) if part)
         stacks = f" (stacks: {path})" if path else ""
         _log.warning("%s", f"{text}{stacks}\n{stall.diagnosis.details}".rstrip())
@@ -131,9 +131,9 @@ class OtherNodes:
         self._thread = JobThread("procguard-nodes")
         self._exchanging: Future[None] | None = None
         self._due_at = 0.0
-        self._is_asked = self._was_answered = False
+        self._is_requested = self._was_answered = False
 
-    def look(self, round_number: int) -> None:
+    def check(self, round_number: int) -> None:
         """Call regularly while a round with several nodes is active."""
         now = time.monotonic()
         if now >= self._due_at and (self._exchanging is None or self._exchanging.done()):
@@ -141,18 +141,18 @@ class OtherNodes:
             self._exchanging = self._thread.submit(lambda: self.exchange(round_number))
 
     def exchange(self, round_number: int) -> None:
-        idle_s, asks = self._steps.own_idle_s()
-        note = NOTE.pack(round_number, idle_s, asks) if asks or self._is_asked else b""
+        idle_s, is_requesting = self._steps.own_idle_s()
+        note = NOTE.pack(round_number, idle_s, is_requesting) if is_requesting or self._is_requested else b""
         values = self._share("progress", note)
         if values is None:
             if self._was_answered:  # during an outage, another node may be paused
-                self._steps.hear_other_nodes(0.0)
+                self._steps.on_other_nodes(0.0)
             return
         notes = [NOTE.unpack_from(value) for value in values if len(value) >= NOTE.size]
         notes = [each for each in notes if each[0] == round_number]
-        self._is_asked, self._was_answered = any(each[2] for each in notes), True
+        self._is_requested, self._was_answered = any(each[2] for each in notes), True
         if notes:
-            self._steps.hear_other_nodes(min(each[1] for each in notes))
+            self._steps.on_other_nodes(min(each[1] for each in notes))
 
     def close(self) -> None:
         self._thread.close(0.0, cancel=True)

@@ -48,7 +48,9 @@ class WorkerRunner:
         self.snapshots = stack.enter_context(
             closing(SnapshotKeeper())
         )  # closes after the workers have exited
-        self.workers = stack.enter_context(closing(Workers(preparation.folder, post, options.on_agent_death)))
+        self.workers = stack.enter_context(
+            closing(Workers(preparation.directory, post, options.on_agent_death))
+        )
         self._standby = None
         if options.preload is not None:
             self._standby = stack.enter_context(
@@ -85,7 +87,7 @@ class WorkerRunner:
         with self._events.duration("ASSIGN_WORKER_RANKS"):
             self._state.begin(round_, self.preparation.files(round_))
         ranks = ", ".join(str(worker.global_rank) for worker in self._state.group.workers)
-        where = f"; logs in {self.preparation.folder}" if self.preparation.folder else ""
+        where = f"; logs in {self.preparation.directory}" if self.preparation.directory else ""
         _log.info("Round %d: starting ranks %s%s", round_.number, ranks, where)
 
     def start(self, from_rendezvous: Mapping[str, str], from_monitor: Mapping[str, str]) -> None:
@@ -103,7 +105,7 @@ class WorkerRunner:
         except UsageError as error:
             self._post(core.NotStarted(str(error)))
         except (NodeUnfit, OSError) as error:  # the directory was writable before, so the node is at fault
-            self._post(core.NotStarted(str(error), core.Ending.NO_ROOM))
+            self._post(core.NotStarted(str(error), core.Ending.NO_RESOURCES))
 
     def stop(self, stop: core.StopWorkers, began_at: float) -> None:
         """Signal the workers, and post ``WorkersStopped`` once they exit. ``began_at`` is Unix time."""

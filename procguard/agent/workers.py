@@ -24,7 +24,7 @@ from procguard.system.signals import signal_name
 _NAME = "local-rank-"
 _ADOPTED = ("-",)
 """The placeholder command of an adopted worker. It gets a real one when it is restarted."""
-_UNCUT = LogRotation(max_bytes=1 << 62, backups=0)
+_NO_ROTATION = LogRotation(max_bytes=1 << 62, backups=0)
 """Disables log rotation, so that the job's full output is kept, as under torchrun."""
 
 
@@ -42,8 +42,8 @@ class Workers:
     """Starts, signals and stops the worker processes. Thread-safe, except for ``start`` and ``adopt``.
 
     Args:
-        folder: stores the records that allow adopting workers. None uses a temporary directory.
-        told: receives every worker event. It must not block.
+        directory: stores the records that allow adopting workers. None uses a temporary directory.
+        post: receives every worker event. It must not block.
         on_agent_death: whether the workers are killed or kept if this process is killed.
 
     Raises:
@@ -51,11 +51,11 @@ class Workers:
     """
 
     def __init__(
-        self, folder: Path | None, told: Callable[[WorkerEvent], None], on_agent_death: OnAgentDeath
+        self, directory: Path | None, post: Callable[[WorkerEvent], None], on_agent_death: OnAgentDeath
     ) -> None:
         self._on_agent_death = on_agent_death
-        self._manager = ProcessManager(folder)
-        self._manager.subscribe(told)
+        self._manager = ProcessManager(directory)
+        self._manager.subscribe(post)
         self._configs: dict[str, WorkerConfig] = {}
 
     def start(self, starts: Iterable[WorkerStart], forker: Forker | None = None) -> None:
@@ -108,7 +108,7 @@ class Workers:
             self._manager.register_worker_config(name, config.model_copy(update=ending))
         futures = {name: self._manager.begin_stop(name, stop) for name in self._configs}
         threading.Thread(
-            target=_tell_when_done, args=(futures, stopped), name="procguard-stop", daemon=True
+            target=_report_when_stopped, args=(futures, stopped), name="procguard-stop", daemon=True
         ).start()
 
     def kill(self, stop: Stop) -> None:
@@ -128,7 +128,7 @@ class Workers:
 
     def _register(self, name: str, command: Sequence[str]) -> None:
         settings = {"command": tuple(command), "on_supervisor_death": self._on_agent_death}
-        self._configs[name] = parse_worker(name, {**settings, "log_rotation": _UNCUT})
+        self._configs[name] = parse_worker(name, {**settings, "log_rotation": _NO_ROTATION})
         self._manager.register_worker_config(name, self._configs[name])
 
 
@@ -137,5 +137,5 @@ def local_rank_of(worker_id: str) -> int:
     return int(worker_id.removeprefix(_NAME))
 
 
-def _tell_when_done(futures: Mapping[str, Future[bool]], stopped: Callable[[list[int]], None]) -> None:
+def _report_when_stopped(futures: Mapping[str, Future[bool]], stopped: Callable[[list[int]], None]) -> None:
     stopped([local_rank_of(name) for name, future in futures.items() if not future.result()])

@@ -8,64 +8,70 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from procguard.demo.timeline import Chronicle, Incident
+from procguard.demo.timeline import Incident, RunHistory
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
 SLACK_S = 0.1
 """The lighthouse reads its clock once per batch of messages, possibly just before some of them arrive."""
 
 
-class LastLook(NamedTuple):
+class FinalSnapshot(NamedTuple):
     """The lighthouse's final view of the job, and the monotonic times of the request and the response."""
 
     job: JobView
-    asked_at: float
+    requested_at: float
     answered_at: float
     since: float
     """When the lighthouse started. It has no record of earlier incidents."""
 
 
-def disagreements(chronicle: Chronicle, look: LastLook) -> list[str]:
+def disagreements(history: RunHistory, final_snapshot: FinalSnapshot) -> list[str]:
     """Return one sentence for each claim of the lighthouse that the journals contradict."""
-    failures = [incident for incident in reversed(look.job.incidents) if not incident.departure]
-    noted = [incident for incident in chronicle.incidents if incident.at > look.since]
-    struck = [incident.fault.replica_id for incident in noted]
-    if [failure.replica_id for failure in failures] != struck:
-        told = ", ".join(failure.replica_id for failure in failures) or "none"
+    failures = [incident for incident in reversed(final_snapshot.job.incidents) if not incident.departure]
+    expected = [incident for incident in history.incidents if incident.at > final_snapshot.since]
+    targets = [incident.fault.replica_id for incident in expected]
+    if [failure.replica_id for failure in failures] != targets:
+        notified = ", ".join(failure.replica_id for failure in failures) or "none"
         return [
             (
-                f"the lighthouse recorded incidents for replicas {told}, but faults were injected into "
-                f"{', '.join(struck)}"
+                f"the lighthouse recorded incidents for replicas {notified}, but faults were injected into "
+                f"{', '.join(targets)}"
             )
         ]
     found = []
-    for own, seen in zip(noted, failures, strict=True):
-        about = f"for replica {seen.replica_id} the lighthouse reports"
+    for own, reported in zip(expected, failures, strict=True):
+        about = f"for replica {reported.replica_id} the lighthouse reports"
         found += [
-            f"{about} {what}" for what in (*_steps(own, seen), *_times(own, seen, look, chronicle.proactive))
+            f"{about} {what}"
+            for what in (*_steps(own, reported), *_times(own, reported, final_snapshot, history.proactive))
         ]
     return found
 
 
-def _steps(noted: Incident, seen: IncidentView) -> list[str]:
+def _steps(expected: Incident, reported: IncidentView) -> list[str]:
     """Check the lost steps against a range, because survivors may have discarded different steps."""
-    least, most = noted.steps_lost, noted.lost.total()
-    if least <= seen.steps_lost <= most:
+    least, most = expected.steps_lost, expected.lost.total()
+    if least <= reported.steps_lost <= most:
         return []
-    return [f"that {seen.steps_lost} steps were lost, but the survivors lost {least}"]
+    return [f"that {reported.steps_lost} steps were lost, but the survivors lost {least}"]
 
 
-def _times(noted: Incident, seen: IncidentView, look: LastLook, proactive: bool) -> list[str]:
+def _times(
+    expected: Incident, reported: IncidentView, final_snapshot: FinalSnapshot, proactive: bool
+) -> list[str]:
     """Check the order: fault, notification, receipt. The lighthouse also cannot see a step early."""
-    earliest, latest = look.asked_at - seen.age_s - SLACK_S, look.answered_at - seen.age_s + SLACK_S
+    earliest, latest = (
+        final_snapshot.requested_at - reported.age_s - SLACK_S,
+        final_snapshot.answered_at - reported.age_s + SLACK_S,
+    )
     found = []
-    if latest < noted.at:
+    if latest < expected.at:
         found.append("a notification time before the fault")
-    if proactive and noted.told and earliest > min(noted.told.values()):
+    if proactive and expected.notified and earliest > min(expected.notified.values()):
         found.append("a notification time after the survivors received it")
     for what, after_s, done_at in (
-        ("the next step", seen.next_step_s, min(noted.resumed.values(), default=None)),
-        ("healing", seen.healed_s, noted.healed_at),
+        ("the next step", reported.next_step_s, min(expected.resumed.values(), default=None)),
+        ("healing", reported.healed_s, expected.healed_at),
     ):
         if (after_s is None) != (done_at is None):
             found.append(

@@ -18,7 +18,7 @@ from procguard.errors import UsageError
 
 if TYPE_CHECKING:
     from procguard.demo.report import Result
-    from procguard.demo.run import Setting
+    from procguard.demo.run import DemoOptions
 
 REPLICAS_MAX = 32
 RANKS_MAX = 8
@@ -69,7 +69,7 @@ NEEDED = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
 @click.option(
     "--compare", is_flag=True, help="Run with and without failure notifications, using the same seed."
 )
-@click.option("--json", "json_wanted", is_flag=True, help="Print one JSON object.")
+@click.option("--json", "output_json", is_flag=True, help="Print one JSON object.")
 def demo(
     *,
     replicas: int | None,
@@ -79,7 +79,7 @@ def demo(
     seed: int | None,
     no_proactive: bool,
     compare: bool,
-    json_wanted: bool,
+    output_json: bool,
 ) -> None:
     """Inject faults into a small training job and watch it recover.
 
@@ -91,8 +91,8 @@ def demo(
     Exits with code 0 if all survivors were notified, none was restarted, and the final weights are identical.
     """
     _check_extra()
-    from procguard.demo.report import broken_promises, closing_sentence, comparison
-    from procguard.demo.run import Setting
+    from procguard.demo.report import closing_sentence, comparison, failed_checks
+    from procguard.demo.run import DemoOptions
 
     if compare and no_proactive:
         raise UsageError("--compare runs with and without failure notifications; remove --no-proactive")
@@ -102,7 +102,7 @@ def demo(
             "contact the lighthouse before every step; remove --compare and --no-proactive"
         )
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as for Ctrl-C
-    setting = Setting(
+    options = DemoOptions(
         replicas=replicas or (4 if ranks == 1 else 3),
         kills=kills if kills is not None else (1 if ranks == 1 else 2),
         seed=secrets.randbelow(SEEDS) if seed is None else seed,
@@ -110,54 +110,54 @@ def demo(
         ranks=ranks,
         outage_s=outage_s,
     )
-    result = _played(setting, silent=json_wanted)
-    other = _played(setting._replace(proactive=False), silent=json_wanted) if compare else None
-    if json_wanted:
-        facts = _facts(result)
-        click.echo(json.dumps({**facts, "without_proactive": _facts(other)} if other else facts))
-    if broken_promises(result) or (other and broken_promises(other)):
+    result = _run_and_display(options, silent=output_json)
+    other = _run_and_display(options._replace(proactive=False), silent=output_json) if compare else None
+    if output_json:
+        fields = _result_as_json(result)
+        click.echo(json.dumps({**fields, "without_proactive": _result_as_json(other)} if other else fields))
+    if failed_checks(result) or (other and failed_checks(other)):
         sys.exit(1)
-    if not json_wanted:
+    if not output_json:
         click.echo(closing_sentence(result))
         if other:
             click.echo(comparison(result, other))
 
 
-def _played(setting: Setting, *, silent: bool) -> Result:
+def _run_and_display(options: DemoOptions, *, silent: bool) -> Result:
     """Run and display one scenario. Its log directory is kept if a check fails."""
-    from procguard.demo.report import broken_promises
-    from procguard.demo.run import play
+    from procguard.demo.report import failed_checks
+    from procguard.demo.run import run_scenario
     from procguard.demo.view import chosen_view, print_report
 
-    folder = _new_folder()
+    directory = _create_directory()
     try:
         with chosen_view(silent=silent) as view:
-            result = play(setting, folder, view)
+            result = run_scenario(options, directory, view)
     except KeyboardInterrupt:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         raise
     if not silent:
         print_report(result)
-    broken = broken_promises(result)
-    if not broken:
-        shutil.rmtree(folder)
+    failed = failed_checks(result)
+    if not failed:
+        shutil.rmtree(directory)
         return result
-    lines = [f"Check failed: {promise}" for promise in broken]
-    click.echo("\n".join([*lines, f"Logs and journals are in {folder} (seed {setting.seed})"]), err=True)
+    lines = [f"Check failed: {check}" for check in failed]
+    click.echo("\n".join([*lines, f"Logs and journals are in {directory} (seed {options.seed})"]), err=True)
     return result
 
 
-def _facts(result: Result) -> dict[str, Any]:
+def _result_as_json(result: Result) -> dict[str, Any]:
     """Return the result as JSON values, including the lighthouse's view."""
     from procguard.admin.query import as_json as message_as_json
     from procguard.demo.report import as_json
 
-    job = result.look.job if result.look else None
+    job = result.final_snapshot.job if result.final_snapshot else None
     seen = {"cost": message_as_json(job.cost), "incidents": message_as_json(job.incidents)} if job else None
     return {**as_json(result), "lighthouse": seen}
 
 
-def _new_folder() -> Path:
+def _create_directory() -> Path:
     try:
         return Path(tempfile.mkdtemp(prefix="procguard-demo-"))
     except OSError as error:

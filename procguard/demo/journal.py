@@ -22,7 +22,7 @@ class Stepped(NamedTuple):
     """The packed id of the quorum in which ``step`` was committed."""
 
 
-class Told(NamedTuple):
+class Notified(NamedTuple):
     """A process was notified that a replica failed or left."""
 
     name: str
@@ -42,16 +42,16 @@ class Ended(NamedTuple):
     digest: str
 
 
-Entry = Stepped | Told | Ended
+Entry = Stepped | Notified | Ended
 
 
 def parse(name: str, line: str) -> Entry:
     """Parse one journal line of the process called ``name``."""
-    facts = json.loads(line)
-    event, at = facts["event"], facts["at"]
+    fields = json.loads(line)
+    event, at = fields["event"], fields["at"]
     if event == "step":
-        return Stepped(name, at, facts["step"], facts["committed"], facts["quorum"])
+        return Stepped(name, at, fields["step"], fields["committed"], fields["quorum"])
     if event == "told":
-        return Told(name, at, facts["replica_id"], facts["left"])
+        return Notified(name, at, fields["replica_id"], fields["left"])
     assert event == "end", f"unknown journal entry: {line}"
-    return Ended(name, at, facts["step"], facts["accuracy"], facts["digest"])
+    return Ended(name, at, fields["step"], fields["accuracy"], fields["digest"])

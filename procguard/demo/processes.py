@@ -31,7 +31,7 @@ MARK = "PROCGUARD_DEMO_RUN"
 """The marker environment variable. Its value is the run's unique directory."""
 KILL_TIMEOUT_S = 5.0
 LOG_LINES_SHOWN = 5
-STEERING = (
+CLEARED_PREFIXES = (
     "PROCGUARD_",
     "TORCHFT_",
     "REPLICA_",
@@ -44,7 +44,7 @@ STEERING = (
 """Environment variables with these prefixes are removed, so that user settings cannot affect the demo."""
 
 
-class Life:
+class ReplicaProcess:
     """One process of a replica, with its log and journal."""
 
     def __init__(
@@ -61,7 +61,7 @@ class Life:
         self.name = name
         self.process = process
         self.log = log
-        self.doomed = False
+        self.is_exit_expected = False
         """Whether the demo killed a rank of its group, in which case any exit code is expected."""
         self._journal = journal.open("rb")
         self._unread = b""
@@ -77,33 +77,33 @@ class Life:
 
 
 class Processes:
-    """A context manager that runs the demo's processes in ``folder``.
+    """A context manager that runs the demo's processes in ``directory``.
 
     Args:
         port: The lighthouse's port. 0 picks a free one, but then the lighthouse cannot be restarted.
     """
 
-    def __init__(self, folder: Path, *, ranks: int, proactive: bool, seed: int, port: int = 0) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, ranks: int, proactive: bool, seed: int, port: int = 0) -> None:
+        self.directory = directory
         self._port = port
         self._ranks = ranks
         self._proactive = proactive
         self._seed = seed
-        self._environ = _environment(folder)
+        self._environ = _environment(directory)
         self._helpers: list[HelperProcess] = []
-        self.lives: list[Life] = []
+        self.replica_processes: list[ReplicaProcess] = []
         self._lighthouse: subprocess.Popen[bytes] | None = None
         self._starts = 0
         self.start_lighthouse()
 
     @property
     def _lighthouse_log(self) -> Path:
-        return self.folder / "lighthouse.log"
+        return self.directory / "lighthouse.log"
 
     def start_lighthouse(self) -> None:
         """Start or restart the lighthouse."""
         command = ["procguard.lighthouse.cli", f"--port={self._port}", "--log-format=json"]
-        state = [f"--state-dir={self.folder / 'lighthouse'}"] if self._port else []
+        state = [f"--state-dir={self.directory / 'lighthouse'}"] if self._port else []
         self._lighthouse = self._start([*command, *state], self._lighthouse_log, {})
         self._starts += 1
 
@@ -119,26 +119,29 @@ class Processes:
     def lighthouse_address(self) -> str | None:
         """Return the lighthouse's address, or None until its latest start is listening."""
         *lines, _ = self._lighthouse_log.read_text().split("\n")
-        said = [json.loads(line) for line in lines if line.startswith("{")]
-        addresses = [str(each["address"]) for each in said if "address" in each]
+        records = [json.loads(line) for line in lines if line.startswith("{")]
+        addresses = [str(each["address"]) for each in records if "address" in each]
         return addresses[-1] if len(addresses) == self._starts else None
 
     def start_replica(self, replica_id: str, address: str) -> None:
         """Start or restart all ranks of a replica."""
-        run = sum(life.replica_id == replica_id and life.rank == 0 for life in self.lives)
+        run = sum(
+            rank_process.replica_id == replica_id and rank_process.rank == 0
+            for rank_process in self.replica_processes
+        )
         for rank in range(self._ranks):
             self._start_rank(replica_id, rank, run, address)
 
     def _start_rank(self, replica_id: str, rank: int, run: int, address: str) -> None:
         name = name_of(replica_id, rank, self._ranks)
         stem = f"replica-{name.replace('/', '-rank-')}-process-{run + 1}"
-        journal = self.folder / f"{stem}.jsonl"
+        journal = self.directory / f"{stem}.jsonl"
         journal.touch()
         options = {
             "steps": STEPS_MAX,
             "step-time-ms": STEP_TIME_MS,
             "timeout": COLLECTIVE_TIMEOUT_S,
-            "seed": self._seed + len(self.lives),
+            "seed": self._seed + len(self.replica_processes),
             "journal": journal,
         }
         environ = {
@@ -151,66 +154,76 @@ class Processes:
             "TORCHELASTIC_RESTART_COUNT": str(run),
         }
         command = ["procguard.demo.train_digits", *(f"--{key}={value}" for key, value in options.items())]
-        log = self.folder / f"{stem}.log"
+        log = self.directory / f"{stem}.log"
         process = self._start(command, log, environ)
-        self.lives.append(Life(replica_id, rank, name, process, log, journal))
+        self.replica_processes.append(ReplicaProcess(replica_id, rank, name, process, log, journal))
 
-    def group(self, replica_id: str) -> list[Life]:
+    def group(self, replica_id: str) -> list[ReplicaProcess]:
         """Return a replica's current processes, by rank."""
-        return [life for life in self.lives if life.replica_id == replica_id][-self._ranks :]
+        return [
+            rank_process for rank_process in self.replica_processes if rank_process.replica_id == replica_id
+        ][-self._ranks :]
 
-    def strike(self, replica_id: str, rank: int, number: signal.Signals) -> float:
+    def inject_fault(self, replica_id: str, rank: int, number: signal.Signals) -> float:
         """Signal one process, and return the time just before the signal."""
         group = self.group(replica_id)
-        for life in group:
-            life.doomed = number is signal.SIGKILL
+        for rank_process in group:
+            rank_process.is_exit_expected = number is signal.SIGKILL
         at = time.monotonic()
         os.kill(group[rank].process.pid, number)
         return at
 
-    def ask_to_end(self, replica_id: str) -> None:
+    def request_finish(self, replica_id: str) -> None:
         """Ask one replica to finish. Each of its ranks relays that to the same rank of the others."""
-        for life in self.group(replica_id):
-            os.kill(life.process.pid, signal.SIGUSR1)
+        for rank_process in self.group(replica_id):
+            os.kill(rank_process.process.pid, signal.SIGUSR1)
 
     def has_ended(self, replica_id: str) -> bool:
         """Whether all processes of this replica have exited."""
-        return all(life.process.poll() is not None for life in self.group(replica_id))
+        return all(rank_process.process.poll() is not None for rank_process in self.group(replica_id))
 
     def entries(self) -> list[Entry]:
         """Return all replicas' new journal entries, sorted by time."""
-        return sorted((entry for life in self.lives for entry in life.entries()), key=lambda entry: entry.at)
+        return sorted(
+            (entry for rank_process in self.replica_processes for entry in rank_process.entries()),
+            key=lambda entry: entry.at,
+        )
 
-    def unexpected_end(self) -> str:
+    def unexpected_exit(self) -> str:
         """Describe an unexpected exit, or return an empty string. Replicas may exit with code 0."""
         if self._lighthouse is not None and (code := self._lighthouse.poll()) is not None:
-            return _obituary("the lighthouse", code, self._lighthouse_log)
-        for life in self.lives:
-            code = life.process.poll()
-            if code and not life.doomed:
-                return _obituary(f"replica {life.name} (pid {life.process.pid})", code, life.log)
+            return _exit_report("the lighthouse", code, self._lighthouse_log)
+        for rank_process in self.replica_processes:
+            code = rank_process.process.poll()
+            if code and not rank_process.is_exit_expected:
+                return _exit_report(
+                    f"replica {rank_process.name} (pid {rank_process.process.pid})", code, rank_process.log
+                )
         return ""
 
     def all_exited(self) -> bool:
         """Whether all replica processes have exited."""
-        return all(life.process.poll() is not None for life in self.lives)
+        return all(rank_process.process.poll() is not None for rank_process in self.replica_processes)
 
-    def died_count(self) -> int:
+    def crashed_count(self) -> int:
         """Count the processes that failed without being killed by the demo, and would need a restart."""
-        return sum(not life.doomed and bool(life.process.poll()) for life in self.lives)
+        return sum(
+            not rank_process.is_exit_expected and bool(rank_process.process.poll())
+            for rank_process in self.replica_processes
+        )
 
     def close(self) -> None:
         """Kill all remaining processes."""
         deadline = time.monotonic() + KILL_TIMEOUT_S
-        while (remaining := marked_processes(str(self.folder))) and time.monotonic() < deadline:
+        while (remaining := marked_processes(str(self.directory))) and time.monotonic() < deadline:
             for process in remaining:
                 with suppress(psutil.Error):  # already exited
                     process.kill()
             time.sleep(0.02)
         for helper in self._helpers:
             helper.close()
-        for life in self.lives:
-            life.close()
+        for rank_process in self.replica_processes:
+            rank_process.close()
 
     def __enter__(self) -> Processes:
         return self
@@ -221,7 +234,7 @@ class Processes:
     def _start(self, command: Sequence[str], log: Path, environ: dict[str, str]) -> subprocess.Popen[bytes]:
         with log.open("ab") as output:
             helper = HelperProcess(
-                *command, stdout=output, stderr=output, cwd=self.folder, env=self._environ | environ
+                *command, stdout=output, stderr=output, cwd=self.directory, env=self._environ | environ
             )
         self._helpers.append(helper)
         return helper.process
@@ -244,13 +257,13 @@ def free_port() -> int:
             return port
 
 
-def _environment(folder: Path) -> dict[str, str]:
+def _environment(directory: Path) -> dict[str, str]:
     """Return the child environment, with the demo's module search path and one compute thread."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(STEERING)}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(CLEARED_PREFIXES)}
     search = os.pathsep.join(map(os.path.abspath, sys.path))
-    return {**inherited, MARK: str(folder), "PYTHONPATH": search, "OMP_NUM_THREADS": "1"}
+    return {**inherited, MARK: str(directory), "PYTHONPATH": search, "OMP_NUM_THREADS": "1"}
 
 
-def _obituary(name: str, code: int, log: Path) -> str:
-    last_words = "\n".join(log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:])
-    return f"{name} {describe_exit(code)}; its log ends with:\n{last_words}"
+def _exit_report(name: str, code: int, log: Path) -> str:
+    log_tail = "\n".join(log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:])
+    return f"{name} {describe_exit(code)}; its log ends with:\n{log_tail}"

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from procguard.demo.faults import Fault, Kind, name_of
-from procguard.demo.journal import Ended, Entry, Stepped, Told
+from procguard.demo.journal import Ended, Entry, Notified, Stepped
 
 RETURN_S = 2.0
 """The time within which all replicas reconnect to a restarted lighthouse."""
@@ -33,10 +33,10 @@ class Incident:
     """The step in which it happened."""
     quorum: int
     """The quorum in which it happened."""
-    told: dict[str, float] = field(default_factory=dict)
+    notified: dict[str, float] = field(default_factory=dict)
     resumed: dict[str, float] = field(default_factory=dict)
     """When the first step without the victim was committed."""
-    gone_on: Counter[str] = field(default_factory=Counter)
+    steps_without_victim: Counter[str] = field(default_factory=Counter)
     """Steps committed without the victim."""
     lost: Counter[str] = field(default_factory=Counter)
     """Steps that did not commit because of the fault."""
@@ -49,9 +49,9 @@ class Incident:
     healed_at: float | None = None
 
     @property
-    def told_ms(self) -> list[float]:
+    def notified_ms(self) -> list[float]:
         """The notification delays, in the order of ``survivors``, omitting those not notified."""
-        return [(self.told[s] - self.at) * 1000 for s in self.survivors if s in self.told]
+        return [(self.notified[s] - self.at) * 1000 for s in self.survivors if s in self.notified]
 
     @property
     def next_step_ms(self) -> float | None:
@@ -94,7 +94,7 @@ class Outage:
         self._last[entry.name] = entry.at
 
     @property
-    def away_s(self) -> float:
+    def down_s(self) -> float:
         """The time from the kill until the lighthouse was listening again."""
         return 0.0 if self.back_at is None else self.back_at - self.at
 
@@ -109,8 +109,8 @@ class Outage:
 class Stage(Enum):
     TRAINING = auto()
     """All replicas train together for the first time."""
-    STRUCK = auto()
-    TOLD = auto()
+    FAULT_INJECTED = auto()
+    NOTIFIED = auto()
     RESUMED = auto()
     RETURNED = auto()
     HEALED = auto()
@@ -127,7 +127,7 @@ class Milestone(NamedTuple):
     incident: Incident | None = None
 
 
-class Chronicle:
+class RunHistory:
     """The record of one run.
 
     Args:
@@ -149,7 +149,7 @@ class Chronicle:
         """The number of failure notifications that match no injected fault."""
         self.proactive = proactive
         self._quorums: dict[str, int] = dict.fromkeys(self.names, 0)
-        self._stray: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        self._unexplained_losses: defaultdict[int, Counter[str]] = defaultdict(Counter)
 
     # --- queries ---
 
@@ -171,7 +171,7 @@ class Chronicle:
     @property
     def steps_lost(self) -> int:
         """Steps that had to be repeated, whatever the reason."""
-        stray = sum(max(attempts.values()) for attempts in self._stray.values())
+        stray = sum(max(attempts.values()) for attempts in self._unexplained_losses.values())
         return stray + sum(incident.steps_lost for incident in self.incidents)
 
     @property
@@ -181,7 +181,7 @@ class Chronicle:
 
     # --- injected faults ---
 
-    def strike(self, fault: Fault, at: float) -> None:
+    def inject_fault(self, fault: Fault, at: float) -> None:
         """Record a fault. ``at`` is the time just before it was injected."""
         assert self._open is None
         victims = self.names_of(fault.replica_id)
@@ -189,9 +189,9 @@ class Chronicle:
         step = self.steps[victims[fault.rank]] + 1
         incident = Incident(fault, at, survivors, victims, step, max(self._quorums.values()))
         self.incidents.append(incident)
-        self._note(at, Stage.STRUCK, incident)
+        self._note(at, Stage.FAULT_INJECTED, incident)
 
-    def bring_back(self, at: float) -> None:
+    def restore_replica(self, at: float) -> None:
         """Record that the victim was restarted or resumed."""
         incident = self.incidents[-1]
         incident.returned_at = at
@@ -211,32 +211,32 @@ class Chronicle:
 
     # --- journal entries ---
 
-    def hear(self, entry: Entry) -> None:
+    def add_entry(self, entry: Entry) -> None:
         """Record a journal entry."""
         if isinstance(entry, Stepped):
             self._stepped(entry)
-        elif isinstance(entry, Told):
-            self._told(entry)
+        elif isinstance(entry, Notified):
+            self._on_notified(entry)
         else:
             self.ends[entry.name] = entry
             if len(self.ends) == len(self.names):
                 self._note(entry.at, Stage.ENDED)
 
     def _stepped(self, entry: Stepped) -> None:
-        incident, me = self._open, entry.name
+        incident, name = self._open, entry.name
         if self.outage is not None:
             self.outage.stepped(entry)
         if entry.committed:
-            self.steps[me] = entry.step
-            self._quorums[me] = entry.quorum
+            self.steps[name] = entry.step
+            self._quorums[name] = entry.quorum
             if not self.milestones and self.training:
                 self._note(entry.at, Stage.TRAINING)
         if incident is None or entry.at <= incident.at:
             self._stepped_undisturbed(entry)
-        elif me in incident.survivors:
+        elif name in incident.survivors:
             self._survived(incident, entry)
         elif self._has_healed(incident, entry):
-            incident.healed.add(me)
+            incident.healed.add(name)
             if len(incident.healed) == len(incident.victims):
                 incident.healed_at = entry.at
                 self._note(entry.at, Stage.HEALED, incident)
@@ -245,7 +245,7 @@ class Chronicle:
         incident = self._open
         if not entry.committed:
             if self.milestones:
-                self._stray[entry.step][entry.name] += 1
+                self._unexplained_losses[entry.step][entry.name] += 1
         elif incident is not None:  # committed before the fault, but read after it
             incident.quorum = max(incident.quorum, entry.quorum)
             if entry.name == incident.victims[incident.fault.rank]:
@@ -253,21 +253,21 @@ class Chronicle:
 
     def _survived(self, incident: Incident, entry: Stepped) -> None:
         """Record a survivor's step after the fault, which committed with or without the victim, or failed."""
-        me = entry.name
+        name = entry.name
         if entry.committed and entry.quorum == incident.quorum:
             return
         if not self.proactive:
-            self._knows(incident, me, entry.at)
+            self._record_detection(incident, name, entry.at)
         if entry.committed:
-            incident.gone_on[me] += 1
-            if me not in incident.resumed:
-                incident.resumed[me] = entry.at
+            incident.steps_without_victim[name] += 1
+            if name not in incident.resumed:
+                incident.resumed[name] = entry.at
                 if len(incident.resumed) == len(incident.survivors):
                     self._note(max(incident.resumed.values()), Stage.RESUMED, incident)
-        elif me not in incident.resumed:
-            incident.lost[me] += 1
+        elif name not in incident.resumed:
+            incident.lost[name] += 1
         else:
-            self._stray[entry.step][me] += 1
+            self._unexplained_losses[entry.step][name] += 1
 
     @staticmethod
     def _has_healed(incident: Incident, entry: Stepped) -> bool:
@@ -275,22 +275,22 @@ class Chronicle:
         back = incident.returned_at is not None and entry.at > incident.returned_at
         return back and entry.committed and entry.step > incident.return_step
 
-    def _told(self, entry: Told) -> None:
+    def _on_notified(self, entry: Notified) -> None:
         if entry.left:
             return
         for incident in reversed(self.incidents):
-            struck = entry.about == incident.fault.replica_id and entry.at > incident.at
-            if struck and entry.name in incident.survivors and entry.name not in incident.told:
-                self._knows(incident, entry.name, entry.at)
+            matches = entry.about == incident.fault.replica_id and entry.at > incident.at
+            if matches and entry.name in incident.survivors and entry.name not in incident.notified:
+                self._record_detection(incident, entry.name, entry.at)
                 return
         self.false_notices += 1
 
-    def _knows(self, incident: Incident, name: str, at: float) -> None:
-        if name in incident.told:
+    def _record_detection(self, incident: Incident, name: str, at: float) -> None:
+        if name in incident.notified:
             return
-        incident.told[name] = at
-        if len(incident.told) == len(incident.survivors):
-            self._note(max(incident.told.values()), Stage.TOLD, incident)
+        incident.notified[name] = at
+        if len(incident.notified) == len(incident.survivors):
+            self._note(max(incident.notified.values()), Stage.NOTIFIED, incident)
 
     def _note(self, at: float, stage: Stage, incident: Incident | None = None) -> None:
         self.milestones.append(Milestone(at, stage, incident))

@@ -15,9 +15,9 @@ from rich.text import Text
 
 from procguard.admin.query import Observer, read_snapshot
 from procguard.cli import incidents
-from procguard.demo.agreement import LastLook
+from procguard.demo.agreement import FinalSnapshot
 from procguard.demo.report import Result, headings, outcome, rows, timeline
-from procguard.demo.timeline import Chronicle, Milestone
+from procguard.demo.timeline import Milestone, RunHistory
 from procguard.env import parse_address
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, SnapshotRequest
@@ -38,9 +38,9 @@ MEMBER_COLUMNS = {
     "Cause": None,
 }
 """Fixed column widths, which keep the layout stable."""
-DISPENSABLE = ("Incarnation", "Pid", "Phase", "Cause")
+OPTIONAL_COLUMNS = ("Incarnation", "Pid", "Phase", "Cause")
 """The columns to drop, in order, if the terminal is too narrow."""
-WHY_WIDTH_MIN = 17
+CAUSE_WIDTH_MIN = 17
 BORDER_WIDTH = 3
 """The border width per column. The table adds one more character on the left."""
 ROWS_WIDTH_MIN = 70
@@ -60,7 +60,7 @@ class View:
     def watch(self, address: str) -> None:
         """Called when the lighthouse is listening at ``address``."""
 
-    def show(self, chronicle: Chronicle, waiting_for: str) -> None:
+    def show(self, history: RunHistory, waiting_for: str) -> None:
         """Display the progress so far. Called on every tick, so it must be fast."""
 
     def __enter__(self) -> View:
@@ -76,13 +76,13 @@ class LineView(View):
     def __init__(self, console: Console) -> None:
         self._console = console
         self._began_at = time.monotonic()
-        self._said_count = 0
+        self._printed_count = 0
 
-    def show(self, chronicle: Chronicle, waiting_for: str) -> None:
-        news = chronicle.milestones[self._said_count :]
-        self._said_count += len(news)
-        for line in timeline(news, self._began_at):
-            say(self._console, line)
+    def show(self, history: RunHistory, waiting_for: str) -> None:
+        new_milestones = history.milestones[self._printed_count :]
+        self._printed_count += len(new_milestones)
+        for line in timeline(new_milestones, self._began_at):
+            print_line(self._console, line)
 
 
 class LiveView(LineView):
@@ -100,8 +100,8 @@ class LiveView(LineView):
         where = parse_address(address)
         self._lighthouse = Observer(ZmqMemberTransport(where.host, where.port))
 
-    def show(self, chronicle: Chronicle, waiting_for: str) -> None:
-        self._milestones = chronicle.milestones
+    def show(self, history: RunHistory, waiting_for: str) -> None:
+        self._milestones = history.milestones
         now = time.monotonic()
         if now < self._redraw_at:
             return
@@ -110,14 +110,14 @@ class LiveView(LineView):
             for snapshot in self._lighthouse.receive(read_snapshot):
                 self._job = snapshot.jobs[0] if snapshot.jobs else None
             self._lighthouse.send(SnapshotRequest(""))
-        self._live.update(self._picture(self._job, f"{now - self._began_at:7.3f} s  ... until {waiting_for}"))
+        self._live.update(self._render(self._job, f"{now - self._began_at:7.3f} s  ... until {waiting_for}"))
         self._live.refresh()
 
-    def _picture(self, job: JobView | None, present: str) -> RenderableType:
+    def _render(self, job: JobView | None, present: str) -> RenderableType:
         members = job.members if job else ()
         lines_max = self._console.height - LINES_AROUND_TIMELINE - len(members)
-        said = timeline(self._milestones, self._began_at)
-        lines = [*said[-max(LINES_MIN, lines_max) :], present]
+        milestones = timeline(self._milestones, self._began_at)
+        lines = [*milestones[-max(LINES_MIN, lines_max) :], present]
         timeline_text = Text("\n".join(lines), no_wrap=True, overflow="ellipsis")
         table = _members_table(members, self._console.width)
         return Group(table, _quorum_line(job), Panel(timeline_text, title="Timeline"))
@@ -131,7 +131,7 @@ class LiveView(LineView):
         if self._lighthouse:
             self._lighthouse.close()
         for line in timeline(self._milestones, self._began_at):
-            say(self._console, line)
+            print_line(self._console, line)
 
 
 def chosen_view(*, silent: bool) -> View:
@@ -152,21 +152,21 @@ def print_report(result: Result) -> None:
     console.print(
         _wide_table(result, title) if console.width >= ROWS_WIDTH_MIN else _narrow_table(result, title)
     )
-    say(console, outcome(result))
-    if result.look:
-        _print_incidents(console, result.look, since_restart=result.chronicle.outage is not None)
+    print_line(console, outcome(result))
+    if result.final_snapshot:
+        _print_incidents(console, result.final_snapshot, since_restart=result.history.outage is not None)
 
 
-def _print_incidents(console: Console, look: LastLook, *, since_restart: bool) -> None:
+def _print_incidents(console: Console, final_snapshot: FinalSnapshot, *, since_restart: bool) -> None:
     """Print the lighthouse's incidents since its last start, as ``procguard failures`` does."""
-    told = incidents.worth_telling(look.job.incidents)
-    at = time.time() - (time.monotonic() - look.answered_at)
+    notable = incidents.worth_telling(final_snapshot.job.incidents)
+    at = time.time() - (time.monotonic() - final_snapshot.answered_at)
     console.print()
     what = "the time since the lighthouse restarted" if since_restart else "it"
-    say(console, f"`procguard failures` for {what}: {incidents.summary(look.job)}")
-    rows = [incidents.row(incident, at) for incident in told]
+    print_line(console, f"`procguard failures` for {what}: {incidents.summary(final_snapshot.job)}")
+    rows = [incidents.row(incident, at) for incident in notable]
     for line in incidents.table_lines(incidents.HEADINGS, rows, incidents.NUMBERS, console.width):
-        say(console, line)
+        print_line(console, line)
     console.print()
 
 
@@ -188,7 +188,7 @@ def _narrow_table(result: Result, title: str) -> Table:
     return table
 
 
-def say(console: Console, line: str) -> None:
+def print_line(console: Console, line: str) -> None:
     """Print a line without markup or highlighting."""
     console.print(line, markup=False, highlight=False, soft_wrap=True)
 
@@ -217,8 +217,8 @@ def _members_table(members: tuple[MemberView, ...], width: int) -> Table:
 def _columns_within(width: int) -> list[str]:
     """Return the member columns that fit a terminal of this width."""
     shown = list(MEMBER_COLUMNS)
-    for heading in DISPENSABLE:
-        if 1 + sum((MEMBER_COLUMNS[name] or WHY_WIDTH_MIN) + BORDER_WIDTH for name in shown) <= width:
+    for heading in OPTIONAL_COLUMNS:
+        if 1 + sum((MEMBER_COLUMNS[name] or CAUSE_WIDTH_MIN) + BORDER_WIDTH for name in shown) <= width:
             break
         shown.remove(heading)
     return shown

@@ -50,11 +50,10 @@ def page_process(config: LighthouseConfig, port: int, folder: Path | None) -> It
         wait_s=PORT_WAIT_S,
     ) as listener:
         options = {
-            "lighthouse": [_reachable(config.bind), port],
+            "lighthouse": [_connect_address(config.bind), port],
             "host": config.http_host,
             "port": config.http_port,
             "listener": listener.fileno(),
-            "parent": os.getpid(),
             "folder": str(folder) if folder else None,
             "log": [config.log_format, config.log_level],
         }
@@ -78,5 +77,5 @@ def _check(config: LighthouseConfig) -> None:
         )
 
 
-def _reachable(bind: str) -> str:
+def _connect_address(bind: str) -> str:
     return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind, bind)

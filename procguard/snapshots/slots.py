@@ -141,7 +141,9 @@ class Snapshot(NamedTuple):
     def write(self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None) -> bool:
         """Stage this node's parts. Returns whether the checkpoint is complete."""
         done = [
-            directory.write(each.contents.part, partial(_report, each, on_progress), each.contents.keep)
+            directory.write(
+                each.contents.part, partial(_read_with_progress, each, on_progress), each.contents.keep
+            )
             for each in self.held.values()
         ]
         return any(done)
@@ -156,7 +158,9 @@ class Snapshot(NamedTuple):
         for each in self.held.values():
             chunks = tuple(replace(chunk, is_spare=False) for chunk in each.contents.part.chunks)
             part = replace(each.contents.part, snapshot=name, chunks=chunks)
-            done = directory.write(part, partial(_report, each, on_progress), each.contents.keep, self.held)
+            done = directory.write(
+                part, partial(_read_with_progress, each, on_progress), each.contents.keep, self.held
+            )
         return done
 
 
@@ -171,7 +175,7 @@ def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:
     return sorted(complete, key=lambda each: (each.is_suspect, -each.step))
 
 
-def _report(held: Held, on_progress: Callable[[], None], chunk: Chunk) -> Iterator[bytes]:
+def _read_with_progress(held: Held, on_progress: Callable[[], None], chunk: Chunk) -> Iterator[bytes]:
     for piece in held.read(chunk):
         on_progress()
         yield piece

@@ -11,7 +11,6 @@ from procguard.agent.core import (
     AgentCore,
     AwaitOthers,
     Begun,
-    CalledOff,
     CountFailure,
     Effect,
     End,
@@ -26,6 +25,7 @@ from procguard.agent.core import (
     NotStarted,
     OthersFinished,
     Outcome,
+    RoundCanceled,
     Say,
     Signalled,
     StartWorkers,
@@ -39,27 +39,27 @@ from procguard.client.rendezvous.rounds import Node, Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE, USAGE
 from procguard.process.exits import Exit, ExitKind
 
-WELL = Exit(ExitKind.CLEAN, 0)
-BADLY = Exit(ExitKind.ERROR, 1, text="exit code 1")
+CLEAN_EXIT = Exit(ExitKind.CLEAN, 0)
+ERROR_EXIT = Exit(ExitKind.ERROR, 1, text="exit code 1")
 
 
 def round_of(number: int = 0, workers: int = 2) -> Round:
     return Round(number, number, 0, (Node("a", "a", workers),), "a", 29500)
 
 
-def said(core: AgentCore, *events: Event) -> list[Effect]:
+def effects_of(core: AgentCore, *events: Event) -> list[Effect]:
     """Apply the events and return their effects, except for log lines."""
     return [effect for event in events for effect in core.step(event) if not isinstance(effect, Say)]
 
 
 def running() -> AgentCore:
     core = AgentCore()
-    assert said(core, Begun()) == [Join()]
-    assert said(core, Joined(round_of())) == [StartWorkers(round_of())]
+    assert effects_of(core, Begun()) == [Join()]
+    assert effects_of(core, Joined(round_of())) == [StartWorkers(round_of())]
     return core
 
 
-def ended(effects: list[Effect]) -> Outcome:
+def outcome_of(effects: list[Effect]) -> Outcome:
     (effect,) = effects
     assert isinstance(effect, End)
     return effect.outcome
@@ -67,28 +67,28 @@ def ended(effects: list[Effect]) -> Outcome:
 
 def test_a_run_succeeds_when_the_workers_of_all_nodes_have_succeeded() -> None:
     core = running()
-    assert said(core, WorkerExited(1, WELL)) == []
-    assert said(core, WorkerExited(0, WELL)) == [AwaitOthers()]
-    assert ended(said(core, OthersFinished())) == Outcome(Ending.SUCCEEDED)
+    assert effects_of(core, WorkerExited(1, CLEAN_EXIT)) == []
+    assert effects_of(core, WorkerExited(0, CLEAN_EXIT)) == [AwaitOthers()]
+    assert outcome_of(effects_of(core, OthersFinished())) == Outcome(Ending.SUCCEEDED)
     assert core.state is WorkerState.SUCCEEDED
 
 
 def test_a_failure_is_reported_before_all_workers_are_stopped_and_restarted() -> None:
     core = running()
-    count, stop = said(core, WorkerExited(1, BADLY))
+    count, stop = effects_of(core, WorkerExited(1, ERROR_EXIT))
     assert isinstance(count, CountFailure)
     assert isinstance(stop, StopWorkers)
     assert not stop.for_good
-    assert said(core, WorkerExited(0, BADLY)) == [], "its echo is no failure of its own"
-    assert said(core, FailureCounted(True)) == [], "something still lives"
-    assert said(core, WorkersStopped()) == [Join()]
-    assert said(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
+    assert effects_of(core, WorkerExited(0, ERROR_EXIT)) == [], "a second failure in the round is not counted"
+    assert effects_of(core, FailureCounted(True)) == [], "the workers have not exited yet"
+    assert effects_of(core, WorkersStopped()) == [Join()]
+    assert effects_of(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
 
 
 def test_without_a_restart_left_the_run_has_failed() -> None:
     core = running()
-    said(core, WorkerExited(1, BADLY), WorkersStopped())
-    outcome = ended(said(core, FailureCounted(False)))
+    effects_of(core, WorkerExited(1, ERROR_EXIT), WorkersStopped())
+    outcome = outcome_of(effects_of(core, FailureCounted(False)))
     assert outcome.ending is Ending.FAILED
     assert "exit code 1" in outcome.text
     assert core.state is WorkerState.FAILED
@@ -97,97 +97,97 @@ def test_without_a_restart_left_the_run_has_failed() -> None:
 @pytest.mark.parametrize("code", [USAGE, DO_NOT_RETRY])
 def test_a_non_retryable_exit_code_fails_the_run_without_a_restart(code: int) -> None:
     core = running()
-    (stop,) = said(core, WorkerExited(0, Exit(ExitKind.ERROR, code)))
+    (stop,) = effects_of(core, WorkerExited(0, Exit(ExitKind.ERROR, code)))
     assert isinstance(stop, StopWorkers)
-    assert ended(said(core, WorkersStopped())).ending is Ending.FAILED
+    assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.FAILED
 
 
 def test_the_unfit_node_exit_code_makes_the_node_leave() -> None:
     core = running()
-    leave, stop = said(core, WorkerExited(0, Exit(ExitKind.ERROR, UNFIT_NODE)))
+    leave, stop = effects_of(core, WorkerExited(0, Exit(ExitKind.ERROR, UNFIT_NODE)))
     assert leave == Leave()
     assert isinstance(stop, StopWorkers)
     assert stop.for_good
-    assert ended(said(core, WorkersStopped())).ending is Ending.UNFIT
+    assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.UNFIT
 
 
 def test_a_canceled_round_restarts_all_workers_without_counting_a_failure() -> None:
     core = running()
-    (stop,) = said(core, CalledOff("node b is gone"))
+    (stop,) = effects_of(core, RoundCanceled("node b is gone"))
     assert isinstance(stop, StopWorkers)
-    assert said(core, CalledOff("once more")) == []
-    assert said(core, WorkerExited(0, BADLY)) == [], "it lost its peers"
-    assert said(core, WorkersStopped()) == [Join()]
+    assert effects_of(core, RoundCanceled("once more")) == []
+    assert effects_of(core, WorkerExited(0, ERROR_EXIT)) == [], "an exit in a canceled round is not a failure"
+    assert effects_of(core, WorkersStopped()) == [Join()]
 
 
 def test_the_log_line_for_a_canceled_round_does_not_announce_a_restart() -> None:
-    assert running().step(CalledOff("workers failed on b"))[0] == Say(
+    assert running().step(RoundCanceled("workers failed on b"))[0] == Say(
         "Stopping all workers: workers failed on b"
     )
 
 
 def test_finished_workers_restart_if_the_round_is_canceled() -> None:
     core = running()
-    said(core, WorkerExited(0, WELL), WorkerExited(1, WELL))
-    assert said(core, CalledOff("workers failed on b")) == [Join()]
-    assert said(core, OthersFinished()) == [], "of the round before"
-    assert said(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
+    effects_of(core, WorkerExited(0, CLEAN_EXIT), WorkerExited(1, CLEAN_EXIT))
+    assert effects_of(core, RoundCanceled("workers failed on b")) == [Join()]
+    assert effects_of(core, OthersFinished()) == [], "this result belongs to the previous round"
+    assert effects_of(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
 
 
 def test_a_hang_counts_as_a_failure_and_an_unkillable_worker_ends_the_run() -> None:
     core = running()
-    count, _ = said(core, WorkerHangs(0, "no progress"))
+    count, _ = effects_of(core, WorkerHangs(0, "no progress"))
     assert isinstance(count, CountFailure)
     assert core.state is WorkerState.UNHEALTHY
     core = running()
-    said(core, WorkerHangs(0, "state D", is_stuck=True))
-    assert ended(said(core, WorkersStopped((0,)))) == Outcome(Ending.FAILED, "state D")
+    effects_of(core, WorkerHangs(0, "state D", is_stuck=True))
+    assert outcome_of(effects_of(core, WorkersStopped((0,)))) == Outcome(Ending.FAILED, "state D")
 
 
 def test_a_worker_that_survives_sigkill_ends_the_run() -> None:
     core = running()
-    said(core, WorkerExited(0, BADLY), FailureCounted(True))
-    assert "SIGKILL" in ended(said(core, WorkersStopped((1,)))).text
+    effects_of(core, WorkerExited(0, ERROR_EXIT), FailureCounted(True))
+    assert "SIGKILL" in outcome_of(effects_of(core, WorkersStopped((1,)))).text
 
 
 def test_a_signal_stops_the_workers_and_a_second_signal_kills_them() -> None:
     core = running()
-    leave, stop = said(core, Signalled(signal.SIGINT))
-    assert leave == Leave(), "the others need not find out by themselves"
+    leave, stop = effects_of(core, Signalled(signal.SIGINT))
+    assert leave == Leave(), "the other nodes are notified first"
     assert isinstance(stop, StopWorkers)
     assert (stop.signal, stop.for_good) == (signal.SIGINT, True)
-    assert said(core, Signalled(signal.SIGINT)) == [KillWorkers()]
-    assert ended(said(core, WorkersStopped())) == Outcome(Ending.SIGNALLED, signal=signal.SIGINT)
+    assert effects_of(core, Signalled(signal.SIGINT)) == [KillWorkers()]
+    assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(Ending.SIGNALLED, signal=signal.SIGINT)
 
 
 def test_a_signal_during_a_restart_ends_the_run_without_restarting() -> None:
     core = running()
-    said(core, WorkerExited(0, BADLY), Signalled(signal.SIGTERM))
-    assert ended(said(core, WorkersStopped())).ending is Ending.SIGNALLED
+    effects_of(core, WorkerExited(0, ERROR_EXIT), Signalled(signal.SIGTERM))
+    assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.SIGNALLED
 
 
 @pytest.mark.parametrize("late", [Joined(round_of()), NotJoined("closed")])
 def test_a_signal_during_rendezvous_ends_the_run_immediately(late: Event) -> None:
     core = AgentCore()
-    said(core, Begun())
-    assert ended(said(core, Signalled(signal.SIGTERM))).signal == signal.SIGTERM
-    assert said(core, late) == []
+    effects_of(core, Begun())
+    assert outcome_of(effects_of(core, Signalled(signal.SIGTERM))).signal == signal.SIGTERM
+    assert effects_of(core, late) == []
 
 
 def test_a_worker_that_cannot_be_started_ends_the_run_without_a_restart() -> None:
     core = running()
-    (stop,) = said(core, NotStarted("no such program"))
+    (stop,) = effects_of(core, NotStarted("no such program"))
     assert isinstance(stop, StopWorkers)
-    assert ended(said(core, WorkersStopped())) == Outcome(Ending.NOT_STARTED, "no such program")
+    assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(Ending.NOT_STARTED, "no such program")
 
 
 def test_a_failed_rendezvous_ends_the_run() -> None:
     core = AgentCore()
-    said(core, Begun())
-    assert ended(said(core, NotJoined("1 of 2 nodes"))) == Outcome(Ending.NO_ROUND, "1 of 2 nodes")
+    effects_of(core, Begun())
+    assert outcome_of(effects_of(core, NotJoined("1 of 2 nodes"))) == Outcome(Ending.NO_ROUND, "1 of 2 nodes")
 
 
 def test_adopted_workers_keep_running() -> None:
     core = AgentCore()
-    assert said(core, Adopted(round_of(3, workers=3), frozenset({0, 2}))) == []
-    assert said(core, WorkerExited(2, WELL), WorkerExited(0, WELL)) == [AwaitOthers()]
+    assert effects_of(core, Adopted(round_of(3, workers=3), frozenset({0, 2}))) == []
+    assert effects_of(core, WorkerExited(2, CLEAN_EXIT), WorkerExited(0, CLEAN_EXIT)) == [AwaitOthers()]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.agent.endpoints import Mode, Nodes, Plan, lighthouse_ports, resolve, split
+from procguard.agent.endpoints import Mode, Plan, RendezvousOptions, lighthouse_ports, resolve, split
 from procguard.errors import UsageError
 
-JOB = Nodes("job", (2, 2), 1, 0)
+JOB = RendezvousOptions("job", (2, 2), 1, 0)
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.agent.environment import places, worker_environment
+from procguard.agent.environment import assign_ranks, worker_environment
 from procguard.agent.spec import WorkerSpec
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.errors import UsageError
@@ -15,7 +15,7 @@ SECOND = Round(7, 1, 1, NODES, "10.0.0.1", 29500)
 
 def environment(local_rank: int = 1, virtual: bool = False, **inherited: str) -> dict[str, str]:
     spec = WorkerSpec("trainer", 2, entrypoint="python", max_restarts=4, virtual_local_rank=virtual)
-    return worker_environment(spec, SECOND, places(SECOND, 2)[local_rank], "job", inherited)
+    return worker_environment(spec, SECOND, assign_ranks(SECOND, 2)[local_rank], "job", inherited)
 
 
 def test_global_ranks_are_consecutive_across_nodes_of_different_sizes() -> None:

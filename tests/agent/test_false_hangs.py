@@ -128,7 +128,7 @@ def test_a_pause_or_progress_on_another_node_prevents_the_timeout(report, is_hun
         watch.hear(Report(1, step=1))
         node.exchange(1)
         node.close()
-    assert not any(notes.values()), "nodes that are on time leave no notes"
+    assert not any(notes.values()), "nodes that make progress post no notes"
     hung_at = None
     while now < 100 and hung_at is None:
         now += 2.0

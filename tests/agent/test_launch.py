@@ -32,7 +32,7 @@ def fail(rank: str) -> None:
         sys.exit("no data")
 
 
-def no_room(*arguments: object, **options: object) -> NoReturn:
+def raise_enomem(*arguments: object, **options: object) -> NoReturn:
     raise OSError(errno.ENOMEM, "Cannot allocate memory")
 
 
@@ -74,20 +74,20 @@ def test_the_local_agent_reports_the_worker_group_state(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("where", "full"),
+    ("target", "replacement"),
     [
-        ("procguard.agent.files.logs.tempfile", SimpleNamespace(mkdtemp=no_room)),
-        ("procguard.agent.preparation.Preparation.starts", no_room),
+        ("procguard.agent.files.logs.tempfile", SimpleNamespace(mkdtemp=raise_enomem)),
+        ("procguard.agent.preparation.Preparation.starts", raise_enomem),
         (
             "procguard.process.spawn.subprocess",
-            SimpleNamespace(Popen=no_room, DEVNULL=subprocess.DEVNULL),
+            SimpleNamespace(Popen=raise_enomem, DEVNULL=subprocess.DEVNULL),
         ),
     ],
 )
 def test_running_out_of_memory_at_launch_marks_the_node_as_unfit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str, full: object
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, replacement: object
 ) -> None:
-    monkeypatch.setattr(where, full)
+    monkeypatch.setattr(target, replacement)
     with pytest.raises(NodeUnfit, match="Cannot allocate memory"):
         elastic_launch(config(tmp_path), sys.executable)("-c", "pass")
 

@@ -18,7 +18,7 @@ LAUNCHERS = ("torch.distributed.run", "procguard.agent")
 TIMEOUT_S = 300
 
 
-def run(launcher: str, folder: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
+def run(launcher: str, directory: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", launcher, *words],
         cwd=SCRIPTS,
@@ -26,7 +26,7 @@ def run(launcher: str, folder: Path, *words: str, **variables: str) -> subproces
         text=True,
         check=False,
         timeout=TIMEOUT_S,
-        env={**os.environ, "PYTHONPATH": str(REPOSITORY), "TMPDIR": str(folder), **variables},
+        env={**os.environ, "PYTHONPATH": str(REPOSITORY), "TMPDIR": str(directory), **variables},
     )
 
 
@@ -42,7 +42,7 @@ def test_a_ddp_script_gives_the_same_output_and_error_as_under_torchrun(
         )
         assert finished.returncode == 1
         assert "rank 1 of 2: sum 3" in finished.stdout
-        assert "ValueError: rank 1 was told to fail" in finished.stderr
+        assert "ValueError: rank 1 failed on request" in finished.stderr
         message = json.loads(path.read_text())["message"]
         error = message["message"], message["errorCode"], message["extraInfo"]["py_callstack"]
         found.append((sorted(finished.stdout.splitlines()), error))

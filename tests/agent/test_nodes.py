@@ -42,32 +42,34 @@ class Job:
     The file is named after the worker's agent.
     """
 
-    def __init__(self, run: Run, folder: Path, *options: str) -> None:
-        self._run, self._folder, self._options = run, folder, options
+    def __init__(self, run: Run, directory: Path, *options: str) -> None:
+        self._run, self._directory, self._options = run, directory, options
         self._agents: list[subprocess.Popen[str]] = []
 
     def agent(self, name: str, *options: str) -> subprocess.Popen[str]:
         self._agents.append(self._run(PROGRAM, *self._options, *options, arguments=(name,)))
         return self._agents[-1]
 
-    def told(self, name: str, *lines: str) -> None:
+    def wait_for_starts(self, name: str, *lines: str) -> None:
         """Wait until the agent's file contains exactly ``lines``, one per worker start."""
-        path = self._folder / name
+        path = self._directory / name
 
-        def look() -> bool:
+        def has_lines() -> bool:
             return path.exists() and path.read_text().splitlines() == list(lines)
 
         try:
-            until(look, f"{lines} in {name}")
+            until(has_lines, f"{lines} in {name}")
         except AssertionError as error:
-            ends = [agent.communicate()[1] for agent in self._agents if agent.poll() is not None]
-            raise AssertionError("\n".join([f"{error}; agents that ended said:", *ends])) from None
+            errors = [agent.communicate()[1] for agent in self._agents if agent.poll() is not None]
+            raise AssertionError(
+                "\n".join([f"{error}; stderr of the agents that exited:", *errors])
+            ) from None
 
-    def do(self, name: str) -> None:
-        (self._folder / name).touch()
+    def touch(self, name: str) -> None:
+        (self._directory / name).touch()
 
 
-def waiting(agent: subprocess.Popen[str]) -> subprocess.Popen[str]:
+def wait_until_spare(agent: subprocess.Popen[str]) -> subprocess.Popen[str]:
     """Wait until the agent logs that it is a spare, and return it."""
     assert agent.stderr is not None
     line = agent.stderr.readline()
@@ -85,11 +87,11 @@ def job(run: Run, tmp_path: Path, address: str) -> Job:
 def test_a_failure_on_one_node_restarts_the_workers_of_all_nodes(job: Job) -> None:
     agents = [job.agent(name, "--nnodes=2", "--max-restarts=1", f"--node-rank={name}") for name in "01"]
     for name in "01":
-        job.told(name, f"{name} 2 0")
-    job.do("1.fail0")
+        job.wait_for_starts(name, f"{name} 2 0")
+    job.touch("1.fail0")
     for name in "01":
-        job.told(name, f"{name} 2 0", f"{name} 2 1")
-    job.do("0.fail1")
+        job.wait_for_starts(name, f"{name} 2 0", f"{name} 2 1")
+    job.touch("0.fail1")
     errors = [agent.communicate()[1] for agent in agents]
     assert agents[0].returncode == 5
     assert "First observed failure on rank 0" in errors[0]
@@ -100,13 +102,13 @@ def test_a_failure_on_one_node_restarts_the_workers_of_all_nodes(job: Job) -> No
 
 def test_the_job_continues_when_a_node_joins_and_when_it_is_killed(job: Job) -> None:
     first = job.agent("a", "--nnodes=1:2")
-    job.told("a", "0 1 0")
+    job.wait_for_starts("a", "0 1 0")
     second = job.agent("b", "--nnodes=1:2")
-    job.told("a", "0 1 0", "0 2 0")
-    job.told("b", "1 2 0")
+    job.wait_for_starts("a", "0 1 0", "0 2 0")
+    job.wait_for_starts("b", "1 2 0")
     second.kill()
-    job.told("a", "0 1 0", "0 2 0", "0 1 0")
-    job.do("end")
+    job.wait_for_starts("a", "0 1 0", "0 2 0", "0 1 0")
+    job.touch("end")
     _, errors = first.communicate()
     assert first.returncode == 0, errors
     assert errors.count("Restarting all workers (not counted toward --max-restarts)") == 2
@@ -114,41 +116,44 @@ def test_the_job_continues_when_a_node_joins_and_when_it_is_killed(job: Job) -> 
 
 def test_a_node_leaves_on_sigterm_and_the_job_continues(job: Job) -> None:
     first, second = (job.agent(name, "--nnodes=1:2") for name in "ab")
-    until(lambda: job._folder.joinpath("b").exists() and job._folder.joinpath("a").exists(), "both")
+    until(
+        lambda: job._directory.joinpath("b").exists() and job._directory.joinpath("a").exists(),
+        "both nodes start",
+    )
     second.send_signal(signal.SIGTERM)
     second.communicate()
     assert second.returncode == 128 + signal.SIGTERM
-    until(lambda: (job._folder / "a").read_text().endswith("0 1 0\n"), "a round of one")
-    job.do("end")
+    until(lambda: (job._directory / "a").read_text().endswith("0 1 0\n"), "a round with one node")
+    job.touch("end")
     first.communicate()
     assert first.returncode == 0
 
 
 def test_spares_take_the_places_of_nodes_that_are_killed_or_unfit(job: Job) -> None:
     first = job.agent("a", "--nnodes=1")
-    job.told("a", "0 1 0")
+    job.wait_for_starts("a", "0 1 0")
     spares = {name: job.agent(name, "--nnodes=1") for name in "bcde"}
     for spare in spares.values():
-        waiting(spare)
+        wait_until_spare(spare)
     first.kill()
 
     def started() -> set[str]:
-        return {name for name in spares if (job._folder / name).exists()}
+        return {name for name in spares if (job._directory / name).exists()}
 
-    until(lambda: len(started()) == 1, "one of the spares")
+    until(lambda: len(started()) == 1, "a spare starts")
     (unfit,) = started()
-    job.do(f"{unfit}.unfit")
-    until(lambda: len(started()) == 2, "another one")
-    told_to_end = spares.pop((set(spares) - started()).pop())
-    told_to_end.send_signal(signal.SIGTERM)
-    told_to_end.communicate()
-    assert told_to_end.returncode == 128 + signal.SIGTERM, "though it never had a round"
-    job.do("end")
+    job.touch(f"{unfit}.unfit")
+    until(lambda: len(started()) == 2, "a second spare starts")
+    terminated = spares.pop((set(spares) - started()).pop())
+    terminated.send_signal(signal.SIGTERM)
+    terminated.communicate()
+    assert terminated.returncode == 128 + signal.SIGTERM, "a spare also exits on SIGTERM"
+    job.touch("end")
     _, errors = spares.pop(unfit).communicate()
     assert "exit code 94 (cannot run on this node)" in errors
     for spare in spares.values():
         _, errors = spare.communicate()
-        assert (spare.returncode, errors) == (0, ""), "also the one that was never needed"
+        assert (spare.returncode, errors) == (0, ""), "an unused spare also succeeds"
 
 
 def test_a_static_torchrun_command_line_needs_no_external_lighthouse(run: Run, tmp_path: Path) -> None:
@@ -156,8 +161,8 @@ def test_a_static_torchrun_command_line_needs_no_external_lighthouse(run: Run, t
     job = Job(run, tmp_path, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     agents = [job.agent(str(rank), f"--node-rank={rank}") for rank in (1, 0)]
     for name in "01":
-        job.told(name, f"{name} 2 0")
-    job.do("end")
+        job.wait_for_starts(name, f"{name} 2 0")
+    job.touch("end")
     assert [agent.communicate()[1] for agent in agents] == ["", ""]
     assert [agent.returncode for agent in agents] == [0, 0]
 
@@ -167,7 +172,7 @@ def test_losing_node_0_and_its_lighthouse_exits_with_the_retry_code(run: Run, tm
     options = ("--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     job = Job(run, tmp_path, *options, "--rdzv-conf=connect_timeout=5")
     first, second = (job.agent(name, f"--node-rank={name}") for name in "01")
-    job.told("1", "1 2 0")
+    job.wait_for_starts("1", "1 2 0")
     first.send_signal(signal.SIGINT)
     _, errors = second.communicate()
     assert second.returncode == 200
@@ -177,9 +182,9 @@ def test_losing_node_0_and_its_lighthouse_exits_with_the_retry_code(run: Run, tm
 def test_finished_node_fails_if_node_0_is_lost_with_its_lighthouse(run: Run, tmp_path: Path) -> None:
     options = ("--nnodes=2", f"--master-port={master_port()}", "--rdzv-conf=connect_timeout=3")
     job = Job(run, tmp_path, *options)
-    job.do("1.done")
+    job.touch("1.done")
     first, second = (job.agent(name, f"--node-rank={name}") for name in "01")
-    job.told("1", "1 2 0")
+    job.wait_for_starts("1", "1 2 0")
     first.kill()
     second.communicate()
     assert second.returncode == 200
@@ -190,8 +195,8 @@ def test_jobs_on_adjacent_ports_do_not_collide(run: Run, tmp_path: Path) -> None
     places = [(each, rank) for each in (port, port + 1) for rank in (0, 1)]
     agents = [job.agent(f"{p}-{rank}", f"--master-port={p}", f"--node-rank={rank}") for p, rank in places]
     for each, rank in places:
-        job.told(f"{each}-{rank}", f"{rank} 2 0")
-    job.do("end")
+        job.wait_for_starts(f"{each}-{rank}", f"{rank} 2 0")
+    job.touch("end")
     assert [agent.wait(60) for agent in agents] == [0] * 4
 
 

@@ -37,11 +37,11 @@ class FakeGpus(Commands):
 
     def __init__(self, *used: str) -> None:
         super().__init__()
-        self.now, self.left, self.asked = 0.0, list(used), [""]
+        self.now, self.outputs, self.last_command = 0.0, list(used), [""]
 
     def run(self, words: object, timeout_s: float) -> tuple[int, str]:
-        self.asked = list(words)  # type: ignore[call-overload]
-        return 0, self.left.pop(0) if len(self.left) > 1 else self.left[0]
+        self.last_command = list(words)  # type: ignore[call-overload]
+        return 0, self.outputs.pop(0) if len(self.outputs) > 1 else self.outputs[0]
 
     def sleep(self, time_s: float) -> None:
         self.now += time_s
@@ -61,9 +61,9 @@ def test_a_restart_waits_until_the_memory_is_free(environment: dict[str, str]) -
     memory = GpuMemory(environment, gpus, lambda: gpus.now)
     memory.await_free()
     assert gpus.now == 0.0
-    assert gpus.asked[-1] == "--id=0,1"
+    assert gpus.last_command[-1] == "--id=0,1"
     memory.await_free()
-    assert gpus.left == ["0, 11\n1, 7"]
+    assert gpus.outputs == ["0, 11\n1, 7"]
 
 
 def test_memory_that_stays_in_use_is_waited_for_once(
@@ -83,7 +83,7 @@ def test_nvidia_smi_is_run_only_if_it_is_on_the_path(environment: dict[str, str]
     assert memory._before == {"0": 10}
     without = FakeGpus("0, 10")
     GpuMemory({"PATH": ""}, without).await_free()
-    assert without.asked == [""]
+    assert without.last_command == [""]
 
 
 def test_a_node_that_is_not_fit_never_starts_a_worker(run: Run, tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from procguard.client.rendezvous.rounds import Round
 DEADLINE_S = 30.0
 
 
-class CalledOffAtOnce(StandaloneRendezvous):
+class CanceledDuringJoin(StandaloneRendezvous):
     """A node is lost while ``join`` is about to return."""
 
     def __init__(self) -> None:
@@ -36,12 +36,12 @@ class CalledOffAtOnce(StandaloneRendezvous):
 
 
 def test_a_round_canceled_during_join_is_reported_as_joined_and_then_canceled() -> None:
-    told: list[core.Event] = []
+    posted: list[core.Event] = []
     readiness, events = Readiness([], 1.0, {"PATH": ""}), EventLines(None, "null", {})
-    rendezvous = CalledOffAtOnce()
-    calls = RoundCalls(rendezvous, readiness, told.append, events)
+    rendezvous = CanceledDuringJoin()
+    calls = RoundCalls(rendezvous, readiness, posted.append, events)
     calls.join()
     calls._thread.close(DEADLINE_S)
     rendezvous.leave()
-    assert isinstance(told[-2], core.Joined)
-    assert told[-1] == core.CalledOff("node b is gone")
+    assert isinstance(posted[-2], core.Joined)
+    assert posted[-1] == core.RoundCanceled("node b is gone")

@@ -12,7 +12,7 @@ import pytest
 from tests.agent.conftest import Run
 from tests.guard.processes import lives, pids_in, until
 
-TELL = """\
+PRINT_RANKS = """\
 import json, os, sys
 sys.stdout.write(json.dumps([os.environ["RANK"], os.environ["WORLD_SIZE"], sys.argv[1:]]) + "\\n")
 """
@@ -33,7 +33,7 @@ def main():
 
 main()
 """
-STAY = """\
+WAIT_WITH_CHILD = """\
 import os, subprocess, sys, time
 child = subprocess.Popen(["sleep", "1000"], start_new_session=True)
 with open("pids", "a") as file:
@@ -41,18 +41,18 @@ with open("pids", "a") as file:
 while not os.path.exists("go"):
     time.sleep(0.01)
 child.kill()
-print("went on", flush=True)
+print("finished", flush=True)
 """
 
 
 def test_workers_get_their_ranks_and_the_script_arguments(run: Run, tmp_path: Path) -> None:
-    running = run(TELL, "--nproc-per-node", "2", arguments=("--tee", "-h", "$HOME ${local_rank}"))
+    running = run(PRINT_RANKS, "--nproc-per-node", "2", arguments=("--tee", "-h", "$HOME ${local_rank}"))
     output, errors = running.communicate()
     assert sorted(map(json.loads, output.splitlines())) == [
         [str(rank), "2", ["--tee", "-h", f"$HOME {rank}"]] for rank in range(2)
     ]
     assert (running.returncode, errors) == (0, "")
-    assert [path.name for path in tmp_path.iterdir()] == ["train.py"], "nothing is left where all went well"
+    assert [path.name for path in tmp_path.iterdir()] == ["train.py"], "a successful run leaves no files"
 
 
 def test_all_workers_restart_and_the_logs_of_earlier_attempts_are_kept(run: Run, tmp_path: Path) -> None:
@@ -101,9 +101,9 @@ def test_a_slow_shutdown_logs_the_remaining_workers_and_the_time_until_sigkill(
 import os, signal, time
 if os.environ["RANK"] == "0":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    open("deaf", "w").close()
+    open("ignoring", "w").close()
     time.sleep(1000)
-while not os.path.exists("deaf"):
+while not os.path.exists("ignoring"):
     time.sleep(0.01)
 os._exit(3)
 """
@@ -130,7 +130,7 @@ def test_a_worker_exit_status_becomes_the_agent_exit_code(run: Run, program: str
 
 
 def test_sigterm_stops_all_workers_and_their_children_gracefully(run: Run, tmp_path: Path) -> None:
-    running = run(STAY, "--nproc-per-node=2")
+    running = run(WAIT_WITH_CHILD, "--nproc-per-node=2")
     pids = pids_in(tmp_path / "pids", 4)
     running.send_signal(signal.SIGTERM)
     _, errors = running.communicate()
@@ -140,31 +140,31 @@ def test_sigterm_stops_all_workers_and_their_children_gracefully(run: Run, tmp_p
 
 
 def test_nothing_outlives_an_agent_that_is_killed(run: Run, tmp_path: Path) -> None:
-    running = run(STAY, "--nproc-per-node=2")
+    running = run(WAIT_WITH_CHILD, "--nproc-per-node=2")
     pids = pids_in(tmp_path / "pids", 4)
     running.kill()
-    until(lambda: not any(map(lives, pids)), "the end of all workers and their children")
+    until(lambda: not any(map(lives, pids)), "all workers and their children exit")
 
 
 def test_a_new_agent_adopts_the_workers_of_a_killed_agent(run: Run, tmp_path: Path) -> None:
     options = ("--nproc-per-node=2", "--on-agent-death=keep", "--rdzv-id=job", "--log-dir=logs", "--tee=1")
-    first = run(STAY, *options)
+    first = run(WAIT_WITH_CHILD, *options)
     pids = pids_in(tmp_path / "pids", 4)
     first.kill()
     first.wait()
-    second = run(STAY, *options)
+    second = run(WAIT_WITH_CHILD, *options)
     assert second.stderr is not None
     assert "Adopted 2 workers" in second.stderr.readline()
     (tmp_path / "go").touch()
     output, errors = second.communicate()
     assert (second.returncode, errors) == (0, "")
-    assert output.count("went on") == 2
-    assert pids_in(tmp_path / "pids", 4) == pids, "nobody was started twice"
-    assert not list(tmp_path.glob("logs/*/agent*")), "there is nothing more to go on with"
+    assert output.count("finished") == 2
+    assert pids_in(tmp_path / "pids", 4) == pids, "no worker was restarted"
+    assert not list(tmp_path.glob("logs/*/agent*")), "the run record was removed"
 
 
 def test_a_usage_error_is_one_line_and_exit_code_2(run: Run) -> None:
-    running = run(TELL, "--nproc-per-node=none")
+    running = run(PRINT_RANKS, "--nproc-per-node=none")
     _, errors = running.communicate()
     assert running.returncode == 2
     assert errors.startswith("procguard-run: --nproc-per-node: 'none'")
@@ -175,7 +175,7 @@ def test_workers_of_a_killed_agent_are_terminated_if_the_worker_count_changes(
     run: Run, tmp_path: Path
 ) -> None:
     options = ("--on-agent-death=keep", "--rdzv-id=job", "--log-dir=logs")
-    first = run(STAY, "--nproc-per-node=2", *options)
+    first = run(WAIT_WITH_CHILD, "--nproc-per-node=2", *options)
     pids = pids_in(tmp_path / "pids", 4)
     first.kill()
     first.wait()
@@ -189,11 +189,11 @@ def test_workers_of_a_killed_agent_are_terminated_if_the_worker_count_changes(
 def test_a_forwarded_signal_reaches_the_workers_without_stopping_the_run(run: Run, tmp_path: Path) -> None:
     program = """\
 import os, signal, sys, threading
-told = threading.Event()
-signal.signal(signal.SIGUSR1, lambda *_: told.set())
+received = threading.Event()
+signal.signal(signal.SIGUSR1, lambda *_: received.set())
 with open("pids", "a") as file:
     file.write(f"{os.getpid()}\\\\n")
-while not told.wait(0.01):
+while not received.wait(0.01):
     pass
 """
     running = run(program.replace("\\\\n", "\\n"), "--nproc-per-node=2", "--forward-signals=SIGUSR1")
@@ -214,7 +214,7 @@ def test_run_path_reports_an_exception_without_the_record_decorator(run: Run) ->
 
 def test_too_few_devices_are_a_usage_error_and_cause_no_restart(run: Run) -> None:
     options = ("--nproc-per-node=2", "--max-restarts=3", "--virtual-local-rank")
-    running = run(TELL, *options, CUDA_VISIBLE_DEVICES="0")
+    running = run(PRINT_RANKS, *options, CUDA_VISIBLE_DEVICES="0")
     _, errors = running.communicate()
     assert running.returncode == 2
     assert errors.startswith("procguard-run: --virtual-local-rank: no device for local rank 1")

@@ -16,11 +16,11 @@ from tests.compatibility.release import PREVIOUS, unpack
 RANKS = {100: 0, 101: 1}
 
 
-def said(*steps: int, pid: int = 100) -> list[Report]:
+def step_reports(*steps: int, pid: int = 100) -> list[Report]:
     return [Report(pid, step) for step in steps]
 
 
-def rounds(*reports: list[Report | int], has_failed: bool = True) -> list[int]:
+def stalled_counts(*reports: list[Report | int], has_failed: bool = True) -> list[int]:
     """Return the number of consecutive restarts without progress after each round."""
     steps, found = Steps(), []
     for number, one in enumerate(reports):
@@ -31,23 +31,31 @@ def rounds(*reports: list[Report | int], has_failed: bool = True) -> list[int]:
 
 
 def test_a_restart_makes_no_progress_unless_it_passes_the_highest_earlier_step() -> None:
-    assert rounds([*said(1, 2, 3)], [*said(2, 3)], [*said(2)], [], [*said(3, 4)]) == [0, 1, 2, 3, 0]
+    assert stalled_counts(
+        [*step_reports(1, 2, 3)], [*step_reports(2, 3)], [*step_reports(2)], [], [*step_reports(3, 4)]
+    ) == [0, 1, 2, 3, 0]
 
 
 def test_restarts_are_not_counted_as_stalled_without_step_reports() -> None:
-    assert rounds([], [], [], []) == [0, 0, 0, 0]
-    assert rounds([*said(1, pid=999)], [], []) == [0, 0, 0], "whoever spoke is on another node now"
+    assert stalled_counts([], [], [], []) == [0, 0, 0, 0]
+    assert stalled_counts([*step_reports(1, pid=999)], [], []) == [0, 0, 0], (
+        "the rank that reported steps is now on another node"
+    )
 
 
 def test_a_canceled_round_does_not_count_as_a_stalled_restart() -> None:
-    assert rounds([*said(5)], [*said(4)], [*said(4)], has_failed=False) == [0, 0, 0]
+    assert stalled_counts([*step_reports(5)], [*step_reports(4)], [*step_reports(4)], has_failed=False) == [
+        0,
+        0,
+        0,
+    ]
 
 
 def test_setting_a_second_timer_counts_as_progress() -> None:
-    assert rounds([100, 100], [100], [101, 100], [100, 100]) == [0, 1, 2, 0]
+    assert stalled_counts([100, 100], [100], [101, 100], [100, 100]) == [0, 1, 2, 0]
 
 
-class Watched:
+class WatchedWorker:
     """A worker in virtual time."""
 
     def __init__(self, timeout: float | str | None) -> None:
@@ -65,7 +73,7 @@ class Watched:
 
 
 def test_an_early_hang_check_precedes_the_progress_timeout() -> None:
-    worker = Watched(40.0)
+    worker = WatchedWorker(40.0)
     worker.steps(2, 1.0)
     assert worker.watch.look() is None
     assert worker.after(30.0).is_early
@@ -77,18 +85,18 @@ def test_an_early_hang_check_precedes_the_progress_timeout() -> None:
 
 
 def test_a_learned_timeout_restarts_only_after_enough_steps() -> None:
-    for count, is_sure in (50, False), (1000, True):
-        worker = Watched("auto")
+    for count, is_confident in (50, False), (1000, True):
+        worker = WatchedWorker("auto")
         worker.steps(count, 1.0)
         assert worker.after(50.0).is_early
-        assert bool(worker.after(10.0).not_restarting) is not is_sure
+        assert bool(worker.after(10.0).not_restarting) is not is_confident
 
 
 @pytest.mark.parametrize(
     ("timeout", "has_manager", "restarts"), [(60.0, False, True), (None, False, False), (60.0, True, False)]
 )
 def test_collectives_start_the_timer_unless_a_manager_will_report_steps(timeout, has_manager, restarts):
-    worker = Watched(timeout)
+    worker = WatchedWorker(timeout)
     worker.watch.hear(Report(100, collectives=True))
     if has_manager:
         worker.watch.hear(Report(100, is_state=True, manager=0.0))
@@ -100,7 +108,7 @@ def test_collectives_start_the_timer_unless_a_manager_will_report_steps(timeout,
 
 
 def test_collectives_do_not_hide_missing_steps():
-    worker = Watched(10.0)
+    worker = WatchedWorker(10.0)
     worker.steps(1, 1.0)
     assert worker.after(8.0).is_early
     worker.watch.hear(Report(100, collectives=True))
@@ -109,7 +117,7 @@ def test_collectives_do_not_hide_missing_steps():
 
 def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
     report = parse(b'{"version":1,"pid":100,"progress":1,"paused":0}')
-    worker = Watched(10.0)
+    worker = WatchedWorker(10.0)
     worker.watch.hear(report)
     assert worker.after(8.0).is_early
     assert not worker.after(2.0).not_restarting
@@ -117,14 +125,14 @@ def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
 
 
 def test_a_manager_that_hangs_in_its_first_step_causes_a_warning():
-    worker = Watched(None)
+    worker = WatchedWorker(None)
     worker.watch.hear(Report(100, is_state=True, manager=0.0))
     assert worker.after(50.0).is_early
     assert worker.after(10.0).is_expected
 
 
 def test_a_timeout_before_the_first_step_only_warns():
-    worker = Watched(10.0)
+    worker = WatchedWorker(10.0)
     assert worker.after(100.0).is_early
     late = worker.after(1.0)
     assert late.not_restarting
@@ -133,7 +141,7 @@ def test_a_timeout_before_the_first_step_only_warns():
 
 @pytest.mark.parametrize(("next_ranks", "restarts"), [([0], True), ([5], False)])
 def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ranks, restarts):
-    worker = Watched(10.0)
+    worker = WatchedWorker(10.0)
     worker.steps(1, 100.0)
     worker.watch.begin_round(1, RANKS, next_ranks)
     assert worker.after(8.0).is_early
@@ -143,7 +151,7 @@ def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ran
 
 
 def test_a_long_step_is_not_overdue_if_earlier_steps_were_long() -> None:
-    worker = Watched(None)
+    worker = WatchedWorker(None)
     worker.steps(20, 90.0)
     worker.now += 800.0
     assert not worker.watch.overdue_s
@@ -155,7 +163,7 @@ def test_a_long_step_is_not_overdue_if_earlier_steps_were_long() -> None:
 
 
 def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_that_hung():
-    worker = Watched("auto")
+    worker = WatchedWorker("auto")
     worker.steps(1000, 1.0)
     for step, timeout_s in (990, 60.0), (1100, 120.0), (1200, 60.0), (1300, 60.0):
         assert worker.after(timeout_s - 1).is_early
@@ -166,14 +174,14 @@ def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_th
 
 @pytest.mark.parametrize(("letter", "is_hung"), [("S", False), ("T", True), ("X", True)])
 def test_a_pause_ends_when_its_process_is_suspended_or_exits(letter, is_hung):
-    worker = Watched(10.0)
+    worker = WatchedWorker(10.0)
     worker.steps(1, 0.1)
     worker.watch.hear(Report(200, paused=1))
-    lates = []
+    alerts = []
     for _ in range(30):
         worker.watch.poll({100: "S", 200: letter}.get)
-        lates.append(worker.after(0.5))
-    assert any(late and not late.is_early for late in lates) is is_hung
+        alerts.append(worker.after(0.5))
+    assert any(late and not late.is_early for late in alerts) is is_hung
 
 
 @pytest.mark.parametrize(
@@ -188,31 +196,31 @@ def test_a_pause_ends_when_its_process_is_suspended_or_exits(letter, is_hung):
 def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
     timeout, manager, is_left_behind, restarts_after
 ):
-    worker = Watched(timeout)
+    worker = WatchedWorker(timeout)
     worker.watch.hear(Report(100, step=5, manager=manager))
     if is_left_behind:
         worker.watch.hear(Report(7, is_left_behind=True))
         assert "left behind" in worker.after(15.0).why
-    lates = [(worker.after(5.0), worker.now) for _ in range(200)]
-    restarts = [at for late, at in lates if late and not (late.is_early or late.not_restarting)]
+    alerts = [(worker.after(5.0), worker.now) for _ in range(200)]
+    restarts = [at for late, at in alerts if late and not (late.is_early or late.not_restarting)]
     assert restarts == ([restarts_after] if restarts_after else [])
 
 
 @pytest.mark.parametrize("has_returned", [False, True])
 def test_a_replica_that_is_left_behind_while_healing_is_restarted_unless_it_rejoins(has_returned):
-    worker = Watched(None)
+    worker = WatchedWorker(None)
     healing = Report(100, paused=1, is_healing=True, is_state=True, manager=600.0)
     worker.watch.hear(healing)
     worker.watch.hear(Report(7, is_left_behind=True))
     if has_returned:
         worker.watch.hear(Report(100, waiting=1, is_state=True, manager=600.0))
-    lates = [worker.watch.hear(healing) or worker.after(5.0) for _ in range(130)]
-    assert any(late and not (late.is_early or late.not_restarting) for late in lates) is not has_returned
+    alerts = [worker.watch.hear(healing) or worker.after(5.0) for _ in range(130)]
+    assert any(late and not (late.is_early or late.not_restarting) for late in alerts) is not has_returned
 
 
-@pytest.mark.parametrize("wrong", [b"", b"[]", b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
-def test_a_line_that_is_not_a_step_report_is_not_parsed(wrong: bytes) -> None:
-    assert parse(wrong) is None
+@pytest.mark.parametrize("line", [b"", b"[]", b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
+def test_a_line_that_is_not_a_step_report_is_not_parsed(line: bytes) -> None:
+    assert parse(line) is None
 
 
 @pytest.mark.parametrize("is_worker_older", [True, False])
@@ -233,7 +241,7 @@ def test_a_hang_without_a_restart_exits_with_1_rather_than_143(run: Run) -> None
     program = "import time; from procguard.client import report_step; report_step(7); time.sleep(1000)"
     running = run(program, "--progress-timeout=0.5")
     _, errors = running.communicate()
-    assert running.returncode == 1, "and not 143, as when somebody had ended the agent"
+    assert running.returncode == 1, "143 would mean that the agent received SIGTERM"
     assert "reason:     hung: no step for" in errors
     assert "made no progress; it is in <module> (train.py:1)" in errors
 
@@ -297,7 +305,7 @@ def test_a_group_that_rolled_back_makes_progress_by_passing_its_previous_attempt
 
 @pytest.mark.parametrize(("waiting", "is_hung"), [([1, 2], False), ([1], True)])
 def test_a_replica_whose_ranks_all_wait_for_a_peer_is_not_hung(waiting, is_hung):
-    now, lates = 100.0, []
+    now, alerts = 100.0, []
     watch = StepWatch(8.0, 3, lambda: now)
     for pid in (1, 2):
         watch.hear(Report(pid, 15, manager=0.0))
@@ -305,5 +313,5 @@ def test_a_replica_whose_ranks_all_wait_for_a_peer_is_not_hung(waiting, is_hung)
         now += 1.0
         for pid in waiting:
             watch.hear(parse(b'{"pid":%d,"waiting":1}' % pid))
-        lates.append(watch.look())
-    assert any(late and not late.is_early for late in lates) is is_hung
+        alerts.append(watch.look())
+    assert any(late and not late.is_early for late in alerts) is is_hung

@@ -16,7 +16,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, r
 from torch.distributed.launcher.api import LaunchConfig
 
 from procguard import agent
-from procguard.agent.endpoints import Nodes
+from procguard.agent.endpoints import RendezvousOptions
 from procguard.agent.torch_compat import plugins, rendezvous
 from tests.agent.conftest import REPOSITORY
 from tests.lighthouse.running import free_ports
@@ -66,7 +66,9 @@ def test_numa_binding_uses_the_cpus_that_torch_selects(tmp_path, monkeypatch):
 
 
 def handlers(backend):
-    job = Nodes("job", (2, 2), 1, 0, f"127.0.0.1:{free_ports()}", local_addr="127.0.0.1", backend=backend)
+    job = RendezvousOptions(
+        "job", (2, 2), 1, 0, f"127.0.0.1:{free_ports()}", local_addr="127.0.0.1", backend=backend
+    )
     settings = {"timeout": 60, "join_timeout": 60}
     return [plugins.rendezvous_backend(job._replace(conf={"rank": rank, **settings})) for rank in (0, 1)]
 

@@ -55,7 +55,7 @@ def test_only_the_earliest_expired_timer_of_a_process_is_reported() -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "request_line",
     [
         b"",
         b"{",
@@ -66,9 +66,9 @@ def test_only_the_earliest_expired_timer_of_a_process_is_reported() -> None:
         line().replace(b"9", b"null"),
     ],
 )
-def test_a_malformed_timer_is_rejected(wrong: bytes) -> None:
+def test_a_malformed_timer_is_rejected(request_line: bytes) -> None:
     with pytest.raises(ProtocolError):
-        Timers().take(wrong)
+        Timers().take(request_line)
 
 
 def test_timers_are_bounded() -> None:
@@ -82,14 +82,14 @@ def test_timers_are_bounded() -> None:
 
 def test_a_worker_is_stuck_only_after_continuous_uninterruptible_sleep() -> None:
     stuck = StuckWorkers(10.0)
-    assert stuck.look({0: "D", 1: "S"}, 100.0) is None
-    assert stuck.look({0: "S", 1: "D"}, 109.0) is None
-    assert stuck.look({0: "D", 1: "D"}, 118.9) is None
-    assert stuck.look({0: "D", 1: "D"}, 119.0) == 1
-    assert StuckWorkers(0.0).look({0: "D"}, 1e9) is None
+    assert stuck.check({0: "D", 1: "S"}, 100.0) is None
+    assert stuck.check({0: "S", 1: "D"}, 109.0) is None
+    assert stuck.check({0: "D", 1: "D"}, 118.9) is None
+    assert stuck.check({0: "D", 1: "D"}, 119.0) == 1
+    assert StuckWorkers(0.0).check({0: "D"}, 1e9) is None
 
 
-def answer(port: int) -> tuple[int, str]:
+def get_health(port: int) -> tuple[int, str]:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=10) as response:
             return response.status, response.read().decode()
@@ -102,9 +102,9 @@ def test_the_health_port_reports_the_time_without_progress() -> None:
     silent_s = [1.0]
     health = HealthPort(0, lambda: silent_s[0])
     try:
-        assert answer(health.port) == (200, "ok\n")
+        assert get_health(health.port) == (200, "ok\n")
         silent_s[0] = 75.0
-        assert answer(health.port) == (503, "no progress for 75 s\n")
+        assert get_health(health.port) == (503, "no progress for 75 s\n")
         with pytest.raises(UsageError, match=f"TORCHELASTIC_HEALTH_CHECK_PORT = {health.port} is in use"):
             HealthPort(health.port, lambda: 0.0)
     finally:
@@ -115,15 +115,15 @@ def test_an_idle_connection_does_not_block_the_health_port(monkeypatch: pytest.M
     monkeypatch.setattr(health_port, "REQUEST_TIMEOUT_S", 1000.0)
     health = HealthPort(0, lambda: 0.0)
     with socket.create_connection(("127.0.0.1", health.port)):
-        assert answer(health.port) == (200, "ok\n")
+        assert get_health(health.port) == (200, "ok\n")
         health.close()
 
 
 def test_connections_to_the_health_port_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health_port, "CONNECTIONS_COUNT_MAX", 1)
     health = HealthPort(0, lambda: 0.0)
-    place = "127.0.0.1", health.port
-    with socket.create_connection(place), socket.create_connection(place, timeout=10) as one_too_many:
+    address = "127.0.0.1", health.port
+    with socket.create_connection(address), socket.create_connection(address, timeout=10) as one_too_many:
         assert one_too_many.recv(1) == b""
     health.close()
 

@@ -26,15 +26,15 @@ POLL_S = 0.02
 
 
 class Demo:
-    """``procguard demo`` in a subprocess, with its temporary directories in ``folder``."""
+    """``procguard demo`` in a subprocess, with its temporary directories in ``directory``."""
 
-    def __init__(self, folder: Path, *flags: str) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, *flags: str) -> None:
+        self._directory = directory
         self.process = subprocess.Popen(
             [sys.executable, "-m", "procguard.main", "demo", "--replicas=3", "--seed=7", *flags],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env={**os.environ, "TMPDIR": str(folder)},
+            env={**os.environ, "TMPDIR": str(directory)},
             text=True,
         )
 
@@ -46,14 +46,14 @@ class Demo:
                 mark, line = process.environ().get(MARK, ""), " ".join(process.cmdline())
             except psutil.Error:  # the process has exited or belongs to another user
                 continue
-            if mark.startswith(str(self._folder)) and all(word in line for word in words):
+            if mark.startswith(str(self._directory)) and all(word in line for word in words):
                 found.append(process)
         return found
 
     def wait_until(self, holds: Callable[[], object]) -> None:
         deadline = time.monotonic() + DEADLINE_S
         while not holds():
-            assert time.monotonic() < deadline, "it never came so far"
+            assert time.monotonic() < deadline, "timed out waiting for the demo's processes"
             time.sleep(POLL_S)
 
     def end(self) -> tuple[int, str, str]:
@@ -63,14 +63,14 @@ class Demo:
 
 
 @contextmanager
-def running(folder: Path, *flags: str) -> Iterator[Demo]:
-    demo = Demo(folder, *flags)
+def running(directory: Path, *flags: str) -> Iterator[Demo]:
+    demo = Demo(directory, *flags)
     try:
         yield demo
     finally:
         demo.process.kill()
         demo.process.communicate()
-        for run in folder.iterdir():
+        for run in directory.iterdir():
             for process in marked_processes(str(run)):
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
@@ -81,18 +81,18 @@ def test_the_demo_job_survives_a_kill_and_a_suspension_with_identical_weights(tm
         code, output, errors = demo.end()
         assert code == 0, errors
         assert demo.processes() == []
-    facts = json.loads(output)
-    assert [event["kind"] for event in facts["events"]] == ["kill", "stop"]
-    for event in facts["events"]:
+    fields = json.loads(output)
+    assert [event["kind"] for event in fields["events"]] == ["kill", "stop"]
+    for event in fields["events"]:
         assert len(event["told_ms"]) == 2
         assert min(*event["told_ms"], event["next_step_ms"], event["healed_ms"]) > 0
-    assert facts["weights_equal"]
-    assert facts["accuracy"] >= 0.9
-    assert facts["broken_promises"] == [], "among them: lighthouse and survivors have counted the same"
-    incidents = [one for one in reversed(facts["lighthouse"]["incidents"]) if not one["departure"]]
-    assert [one["replica_id"] for one in incidents] == [event["replica_id"] for event in facts["events"]]
-    assert facts["lighthouse"]["cost"]["steps_lost"] == sum(one["steps_lost"] for one in incidents)
-    assert (facts["false_notices"], facts["survivors_restarted"], facts["seed"]) == (0, 0, 7)
+    assert fields["weights_equal"]
+    assert fields["accuracy"] >= 0.9
+    assert fields["broken_promises"] == [], "this includes disagreements with the lighthouse"
+    incidents = [one for one in reversed(fields["lighthouse"]["incidents"]) if not one["departure"]]
+    assert [one["replica_id"] for one in incidents] == [event["replica_id"] for event in fields["events"]]
+    assert fields["lighthouse"]["cost"]["steps_lost"] == sum(one["steps_lost"] for one in incidents)
+    assert (fields["false_notices"], fields["survivors_restarted"], fields["seed"]) == (0, 0, 7)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -104,9 +104,9 @@ def test_a_failed_run_is_reported_and_its_logs_are_kept(tmp_path: Path) -> None:
         code, _, errors = demo.end()
         assert code == 1
         assert "the lighthouse was killed by SIGKILL" in errors
-        (folder,) = tmp_path.iterdir()
-        assert f"Logs and journals are in {folder} (seed 7)" in errors
-        assert (folder / "lighthouse.log").stat().st_size > 0
+        (directory,) = tmp_path.iterdir()
+        assert f"Logs and journals are in {directory} (seed 7)" in errors
+        assert (directory / "lighthouse.log").stat().st_size > 0
         assert demo.processes() == []
 
 
@@ -132,7 +132,7 @@ def test_missing_dependencies_are_reported_with_an_install_hint(monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "message"),
     [
         (["--replicas=1"], "1 is not in the range"),
         (["--kills=-1"], "-1 is not in the range"),
@@ -142,7 +142,7 @@ def test_missing_dependencies_are_reported_with_an_install_hint(monkeypatch: pyt
         (["--lighthouse-outage=36"], "36.0 is not in the range"),
     ],
 )
-def test_invalid_flags_are_rejected(flags: list[str], said: str) -> None:
+def test_invalid_flags_are_rejected(flags: list[str], message: str) -> None:
     answer = CliRunner().invoke(main, ["demo", *flags])
     assert answer.exit_code == 2
-    assert said in answer.output
+    assert message in answer.output

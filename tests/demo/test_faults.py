@@ -35,6 +35,6 @@ def test_kills_alternate_between_a_nonzero_rank_and_rank_0(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(50))
 def test_consecutive_faults_target_different_replicas(seed: int) -> None:
     faults = draw(Random(seed), ["0", "1"], 3)
-    assert all(this.replica_id != after.replica_id for this, after in pairwise(faults))
+    assert all(first.replica_id != second.replica_id for first, second in pairwise(faults))
     low, high = STEPS_BEFORE
     assert all(low <= fault.steps_before <= high and 0 <= fault.moment < 1 for fault in faults)

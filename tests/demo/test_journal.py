@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.demo.journal import Ended, Entry, Stepped, Told, parse
+from procguard.demo.journal import Ended, Entry, Notified, Stepped, parse
 
 
 @pytest.mark.parametrize(
@@ -16,7 +16,7 @@ from procguard.demo.journal import Ended, Entry, Stepped, Told, parse
         ),
         (
             '{"at": 2, "event": "told", "replica_id": "1", "cause": "killed by SIGKILL", "left": false}',
-            Told("0", 2, "1", False),
+            Notified("0", 2, "1", False),
         ),
         (
             '{"at": 9.0, "event": "end", "step": 40, "accuracy": 0.9, "digest": "ab"}',

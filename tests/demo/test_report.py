@@ -8,20 +8,20 @@ from typing import Any
 import pytest
 
 from procguard.demo.faults import Fault, Kind
-from procguard.demo.journal import Ended, Told
+from procguard.demo.journal import Ended, Notified
 from procguard.demo.report import (
     Result,
     as_json,
-    broken_promises,
     closing_sentence,
     comparison,
+    failed_checks,
     headings,
     outcome,
     rows,
     timeline,
 )
-from procguard.demo.story import story
-from procguard.demo.timeline import Chronicle
+from procguard.demo.scenario import scenario
+from procguard.demo.timeline import RunHistory
 from tests.demo.fake_job import FakeJob
 
 FAULTS = (Fault(Kind.KILL, "2", 0, 60, 0.5), Fault(Kind.STOP, "0", 0, 60, 0.5))
@@ -29,37 +29,37 @@ FAULTS = (Fault(Kind.KILL, "2", 0, 60, 0.5), Fault(Kind.STOP, "0", 0, 60, 0.5))
 
 def result(*, proactive: bool = True, **changes: Any) -> Result:
     """Return the result of a successful simulated run, with ``changes`` applied."""
-    chronicle = Chronicle("012", proactive=proactive)
-    job = FakeJob(chronicle, notices=proactive)
-    for act in story(FAULTS, chronicle):
-        job.perform(act)
-    return Result(7, proactive, chronicle, 0, 12.5, "")._replace(**changes)
+    history = RunHistory("012", proactive=proactive)
+    job = FakeJob(history, notices=proactive)
+    for action in scenario(FAULTS, history):
+        job.perform(action)
+    return Result(7, proactive, history, 0, 12.5, "")._replace(**changes)
 
 
 def test_a_successful_run_violates_no_guarantee() -> None:
-    assert broken_promises(result()) == []
-    assert broken_promises(result(proactive=False)) == []
+    assert failed_checks(result()) == []
+    assert failed_checks(result(proactive=False)) == []
 
 
 def test_weights_are_compared_per_rank_across_replicas() -> None:
-    chronicle = Chronicle("012", proactive=True, ranks=2)
-    job = FakeJob(chronicle)
-    for act in story([Fault(Kind.KILL, "2", 1, 60, 0.5)], chronicle):
-        job.perform(act)
-    good = Result(7, True, chronicle, 0, 12.5, "")
-    assert broken_promises(good) == []
+    history = RunHistory("012", proactive=True, ranks=2)
+    job = FakeJob(history)
+    for action in scenario([Fault(Kind.KILL, "2", 1, 60, 0.5)], history):
+        job.perform(action)
+    good = Result(7, True, history, 0, 12.5, "")
+    assert failed_checks(good) == []
     assert good.weights == {"same0 same1"}
     assert rows(good)[0][0] == "2/1"
-    chronicle.ends["1/1"] = chronicle.ends["1/1"]._replace(digest="other")
+    history.ends["1/1"] = history.ends["1/1"]._replace(digest="other")
     assert not good.weights_equal
-    del chronicle.ends["1/1"]
+    del history.ends["1/1"]
     assert not good.weights_equal
 
 
 def test_the_json_report_contains_the_results_and_timings() -> None:
-    facts = json.loads(json.dumps(as_json(result())))
-    kill, stop = facts.pop("events")
-    assert facts == {
+    fields = json.loads(json.dumps(as_json(result())))
+    kill, stop = fields.pop("events")
+    assert fields == {
         "lighthouse_outage": None,
         "weights_equal": True,
         "accuracy": 0.95,
@@ -120,12 +120,12 @@ def test_the_summary_describes_the_outcome_and_the_faults() -> None:
 
 
 def test_a_lighthouse_outage_is_reported_and_checked() -> None:
-    chronicle = Chronicle("012", proactive=True)
-    job = FakeJob(chronicle)
-    for act in story(FAULTS[:1], chronicle, outage_s=10.0):
-        job.perform(act)
-    good = Result(7, True, chronicle, 0, 12.5, "")
-    assert broken_promises(good) == []
+    history = RunHistory("012", proactive=True)
+    job = FakeJob(history)
+    for action in scenario(FAULTS[:1], history, outage_s=10.0):
+        job.perform(action)
+    good = Result(7, True, history, 0, 12.5, "")
+    assert failed_checks(good) == []
     assert as_json(good)["lighthouse_outage"] == {
         "away_s": 10.0,
         "steps": 560,
@@ -136,21 +136,21 @@ def test_a_lighthouse_outage_is_reported_and_checked() -> None:
         " The lighthouse was killed and down for 10.0 s: the replicas took 560 steps, lost none, and the "
         "longest took 20.0 ms."
     )
-    assert [line.partition(" s  ")[2] for line in timeline(chronicle.milestones, 100.0)][-3:-1] == [
+    assert [line.partition(" s  ")[2] for line in timeline(history.milestones, 100.0)][-3:-1] == [
         "the lighthouse: kill -9",
         "the lighthouse is restarted; training continued without it",
     ]
-    assert chronicle.outage is not None
-    chronicle.outage.lost["1"] += 1
-    chronicle.outage.longest_s = 5.0
-    assert broken_promises(good) == [
+    assert history.outage is not None
+    history.outage.lost["1"] += 1
+    history.outage.longest_s = 5.0
+    assert failed_checks(good) == [
         "1 steps were lost while the lighthouse was down",
         "a step waited 5.0 s while the lighthouse was down",
     ]
 
 
 def test_the_timeline_lists_the_milestones_in_order() -> None:
-    lines = timeline(result().chronicle.milestones, 100.0)
+    lines = timeline(result().history.milestones, 100.0)
     assert [line.partition(" s  ")[2] for line in lines] == [
         "all replicas are training",
         "replica 2: kill -9 in step 62",
@@ -169,47 +169,47 @@ def test_the_timeline_lists_the_milestones_in_order() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "broken"),
+    ("changes", "failed"),
     [
-        ({"trouble": "gave up"}, "gave up"),
+        ({"abort_reason": "timed out"}, "timed out"),
         ({"survivors_restarted": 1}, "1 survivors exited early"),
     ],
 )
 def test_an_aborted_run_or_a_restarted_survivor_violates_a_guarantee(
-    changes: dict[str, Any], broken: str
+    changes: dict[str, Any], failed: str
 ) -> None:
-    assert broken_promises(result(**changes)) == [broken]
+    assert failed_checks(result(**changes)) == [failed]
 
 
 def test_differing_final_weights_violate_a_guarantee() -> None:
     bad = result()
-    bad.chronicle.hear(Ended("1", 200.0, 300, 0.95, "other"))
-    assert broken_promises(bad) == ["the final weights differ: other, same"]
+    bad.history.add_entry(Ended("1", 200.0, 300, 0.95, "other"))
+    assert failed_checks(bad) == ["the final weights differ: other, same"]
     assert not bad.weights_equal
 
 
 def test_low_accuracy_violates_a_guarantee() -> None:
     bad = result()
-    bad.chronicle.hear(Ended("1", 200.0, 300, 0.5, "same"))
-    assert broken_promises(bad) == ["the accuracy is 0.500, less than 0.9"]
+    bad.history.add_entry(Ended("1", 200.0, 300, 0.5, "same"))
+    assert failed_checks(bad) == ["the accuracy is 0.500, less than 0.9"]
 
 
 def test_a_false_failure_notification_violates_a_guarantee() -> None:
     bad = result()
-    bad.chronicle.hear(Told("1", 200.0, "2", False))
-    assert broken_promises(bad) == ["1 notifications reported healthy replicas as failed"]
+    bad.history.add_entry(Notified("1", 200.0, "2", False))
+    assert failed_checks(bad) == ["1 notifications reported healthy replicas as failed"]
 
 
 def test_a_stalled_run_reports_its_partial_results() -> None:
-    chronicle = Chronicle("012", proactive=True)
-    job = FakeJob(chronicle)
+    history = RunHistory("012", proactive=True)
+    job = FakeJob(history)
     for _ in range(10):
         job.train()
-    chronicle.strike(FAULTS[0], job.now)
-    chronicle.hear(Told("0", job.now + 0.001, "2", False))
-    halted = Result(7, True, chronicle, 0, 60.0, "gave up")
-    assert broken_promises(halted) == [
-        "gave up",
+    history.inject_fault(FAULTS[0], job.now)
+    history.add_entry(Notified("0", job.now + 0.001, "2", False))
+    halted = Result(7, True, history, 0, 60.0, "timed out")
+    assert failed_checks(halted) == [
+        "timed out",
         "replica 1 was not notified about replica 2",
         "replica 2 did not heal",
     ]

@@ -9,8 +9,8 @@ from rich.console import Console
 
 from procguard.demo import view
 from procguard.demo.faults import Fault, Kind
-from procguard.demo.story import story
-from procguard.demo.timeline import Chronicle
+from procguard.demo.scenario import scenario
+from procguard.demo.timeline import RunHistory
 from procguard.demo.view import LineView, LiveView
 from procguard.wire.messages import Cause, CauseKind, Incarnation, Phase, Process
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, RankView
@@ -21,12 +21,12 @@ FAULTS = (Fault(Kind.KILL, "2", 0, 60, 0.5),)
 
 
 def shown_by(view: LineView) -> None:
-    chronicle = Chronicle("012", proactive=True)
-    job = FakeJob(chronicle)
+    history = RunHistory("012", proactive=True)
+    job = FakeJob(history)
     with view:
-        for act in story(FAULTS, chronicle):
-            job.perform(act)
-            view.show(chronicle, "something happens")
+        for action in scenario(FAULTS, history):
+            job.perform(action)
+            view.show(history, "something happens")
 
 
 def test_each_line_is_printed_once() -> None:
@@ -68,7 +68,7 @@ def test_the_live_view_shows_the_member_columns_that_fit(width: int, last_column
     member = MemberView("2", MemberState.FAILED, 1.0, 62, Incarnation(1, 2), 1, (rank,), False, killed)
     output = io.StringIO()
     console = Console(file=output, width=width, height=40)
-    console.print(LiveView(console)._picture(JobView("demo", 1, 1, (member,), None, None, ()), "now"))
+    console.print(LiveView(console)._render(JobView("demo", 1, 1, (member,), None, None, ()), "now"))
     heading, row = (output.getvalue().splitlines()[line] for line in (1, 3))
     assert heading.strip("┃ ").endswith(last_column)
     assert "failed" in row

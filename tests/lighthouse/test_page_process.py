@@ -17,28 +17,28 @@ from tests.lighthouse.running import Lighthouse, free_ports
 from tests.lighthouse.trainer import Trainer
 
 DEADLINE_S = 60.0
-PATIENT = ("--port=0", "--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")
+LONG_TIMEOUTS = ("--port=0", "--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")
 
 
 @contextmanager
-def page(port: int) -> Iterator[httpx.Client]:
+def dashboard(port: int) -> Iterator[httpx.Client]:
     """Wait until the dashboard responds and yield an HTTP client for it."""
-    until = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + DEADLINE_S
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=DEADLINE_S) as client:
         while True:
             try:
                 client.get("/healthz")
                 break
             except httpx.TransportError:
-                assert time.monotonic() < until
+                assert time.monotonic() < deadline
                 time.sleep(0.05)
         yield client
 
 
 def is_gone(client: httpx.Client) -> bool:
     """Return whether the dashboard stops responding before the deadline."""
-    until = time.monotonic() + DEADLINE_S
-    while time.monotonic() < until:
+    deadline = time.monotonic() + DEADLINE_S
+    while time.monotonic() < deadline:
         try:
             client.get("/healthz")
         except httpx.TransportError:
@@ -49,35 +49,35 @@ def is_gone(client: httpx.Client) -> bool:
 
 def test_the_dashboard_shows_the_lighthouse_state_and_exits_with_the_lighthouse() -> None:
     port = free_ports()
-    with Lighthouse(*PATIENT, f"--http-port={port}") as lighthouse:
+    with Lighthouse(*LONG_TIMEOUTS, f"--http-port={port}") as lighthouse:
         lighthouse.listening()
-        with page(port) as client:
+        with dashboard(port) as client:
             assert client.get("/readyz").status_code == 200
             lighthouse.answer(Trainer("train:a", 1).hello())
-            until = time.monotonic() + DEADLINE_S
+            deadline = time.monotonic() + DEADLINE_S
             while not (answer := client.get("/api/lighthouse").json())["snapshot"]["jobs"]:
-                assert time.monotonic() < until
+                assert time.monotonic() < deadline
             assert answer["snapshot"]["jobs"][0]["members"][0]["replica_id"] == "a"
             assert (
                 'procguard_lighthouse_members{job_id="train",state="alive"} 1.0'
                 in client.get("/metrics").text
             )
-            refused = client.post("/api/lighthouse/kill", json={"replica_id": "a"})
-            assert (refused.status_code, "operator" in refused.text) == (403, True)
+            rejected = client.post("/api/lighthouse/kill", json={"replica_id": "a"})
+            assert (rejected.status_code, "operator" in rejected.text) == (403, True)
             lighthouse.kill(signal.SIGKILL)
             assert is_gone(client)
 
 
 def test_a_killed_dashboard_is_restarted() -> None:
     port = free_ports()
-    with Lighthouse(*PATIENT, f"--http-port={port}") as lighthouse:
+    with Lighthouse(*LONG_TIMEOUTS, f"--http-port={port}") as lighthouse:
         lighthouse.listening()
-        with page(port):
+        with dashboard(port):
             pass
         (child,) = children_of(lighthouse.pid) or ()
         os.kill(child, signal.SIGKILL)
         lighthouse.error_line("was killed by SIGKILL")
-        with page(port) as client:
+        with dashboard(port) as client:
             assert client.get("/readyz").status_code == 200
         assert lighthouse.kill(signal.SIGTERM) == 0
 
@@ -85,20 +85,20 @@ def test_a_killed_dashboard_is_restarted() -> None:
 def test_a_new_lighthouse_can_reuse_the_dashboard_port_of_a_killed_one() -> None:
     port = free_ports()
     for _ in range(2):
-        with Lighthouse(*PATIENT, f"--http-port={port}") as lighthouse:
+        with Lighthouse(*LONG_TIMEOUTS, f"--http-port={port}") as lighthouse:
             lighthouse.listening()
-            with page(port):
+            with dashboard(port):
                 lighthouse.kill(signal.SIGKILL)
 
 
 def test_the_dashboard_can_evict_a_replica_with_an_operator_key(tmp_path: Path) -> None:
     keys, port = Keys(tmp_path / "keys"), free_ports()
-    flags = (*PATIENT, f"--keys={keys.directory}", f"--http-port={port}")
+    flags = (*LONG_TIMEOUTS, f"--keys={keys.directory}", f"--http-port={port}")
     with Lighthouse(*flags, environ={"PROCGUARD_KEYS": str(keys.directory)}) as lighthouse:
         lighthouse.keys = keys.member()
         lighthouse.listening()
         lighthouse.answer(Trainer("train:a", 1).hello())
-        with page(port) as client:
+        with dashboard(port) as client:
             unknown = client.post("/api/lighthouse/kill", json={"replica_id": "b"})
             assert (unknown.status_code, "a (job train)" in unknown.text) == (404, True)
             killed = client.post("/api/lighthouse/kill", json={"replica_id": "a"})
@@ -118,6 +118,6 @@ def test_a_dashboard_port_in_use_is_reported() -> None:
     port = free_ports()
     with Lighthouse("--port=0", f"--http-port={port}") as first:
         first.listening()
-        with page(port), Lighthouse("--port=0", f"--http-port={port}") as second:
+        with dashboard(port), Lighthouse("--port=0", f"--http-port={port}") as second:
             assert f"http_port = {port} is in use on 127.0.0.1;" in second.rest_of_errors()
             assert second.exit_code() == 2

@@ -56,15 +56,15 @@ from procguard.wire.messages import (
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot, SnapshotRequest
 
 DEFAULT_JOB = "default"
-LOOK_INTERVAL_S = 1.0
+POLL_INTERVAL_S = 1.0
 EAGER_INTERVAL_S = 0.05
 """The polling interval while a ``wait_ready`` call is in progress."""
 CLOSE_TIMEOUT_S = 5.0
-RETURN_TIMEOUTS = 2.0
+RECONNECT_TIMEOUTS = 2.0
 """How many heartbeat timeouts after a lighthouse starts its members are still expected to reconnect."""
 
 UNKNOWN = Process("", "", 0, 0)
-SEEN_BY_THE_PARENT = frozenset(
+PROCESS_EXIT_CAUSES = frozenset(
     {CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED, CauseKind.SUPERSEDED}
 )
 """Causes that imply a process exit, which the guard learns of from the kernel."""
@@ -102,8 +102,8 @@ class LighthouseAdapter(CommunicationAdapter):
         self._host, self._port, self._job_id, self._keys = host, port_base, job_id, keys
         self._timeout_s = timeout / 1000
         self._replica_ids = dict(replica_ids or {})
-        self._is_living = is_living or living_here
-        self._connect = connect or self._connected
+        self._is_living = is_living or is_process_alive
+        self._connect = connect or self._open_transport
         self._changed = threading.Condition()
         self._registered: dict[str, set[str]] = {}
         """Worker IDs by replica ID. A replica has several if each of its ranks is a worker."""
@@ -112,15 +112,15 @@ class LighthouseAdapter(CommunicationAdapter):
         self._waiters = 0
         self._joined: dict[str, tuple[Incarnation, QuorumId]] = {}
         """By replica ID, an incarnation and the quorum that it is known to have joined."""
-        self._beat_at: dict[str, float] = {}
+        self._heartbeat_at: dict[str, float] = {}
         self._last_ended: dict[str, Incarnation] = {}
         """By replica ID, the latest incarnation that is known to have ended."""
         self._last_alive: dict[str, tuple[Process, ...]] = {}
         """By replica ID, the processes of the members that were last known to be alive or suspect."""
         self._transport_lost = False
         """The transport has failed permanently."""
-        self._settled = False
-        self._failed: FailureCallback | None = None
+        self._has_first_snapshot = False
+        self._failure_callback: FailureCallback | None = None
         self._closing = False
         self._thread: threading.Thread | None = None
         self._wakeup: Wakeup | None = None
@@ -191,7 +191,7 @@ class LighthouseAdapter(CommunicationAdapter):
         return True
 
     def set_failure_callback(self, callback: FailureCallback | None) -> None:
-        self._failed = callback
+        self._failure_callback = callback
 
     def connected_workers(self) -> list[str]:
         with self._changed:
@@ -254,7 +254,7 @@ class LighthouseAdapter(CommunicationAdapter):
 
     # --- the polling thread -------------------------------------------------------------------------
 
-    def _connected(self) -> MemberTransport:
+    def _open_transport(self) -> MemberTransport:
         try:
             keys = read_member(find_person(Path(self._keys))) if self._keys else None
             return ZmqMemberTransport(self._host, self._port, keys)
@@ -266,7 +266,7 @@ class LighthouseAdapter(CommunicationAdapter):
             self._poll_lighthouse(observer, wakeup)
         except Exception:  # noqa: BLE001 - logged; the guard continues without the transport
             _log.exception("Lighthouse monitoring stopped; missed worker heartbeats will not be detected")
-            self._go_on_without_transport()
+            self._run_without_transport()
         finally:
             with self._changed:
                 self._closing = True
@@ -281,28 +281,28 @@ class LighthouseAdapter(CommunicationAdapter):
         while not self._closing:
             now = time.monotonic()
             if now >= request_at:
-                if now - observer.unanswered_since >= LOOK_INTERVAL_S / 2:
-                    self._report_heartbeats(*self._assumed_beats())
+                if now - observer.unanswered_since >= POLL_INTERVAL_S / 2:
+                    self._report_heartbeats(*self._assumed_healthy())
                 observer.send(SnapshotRequest(self._job_id))
-                request_at = now + (EAGER_INTERVAL_S if self._waiters else LOOK_INTERVAL_S)
+                request_at = now + (EAGER_INTERVAL_S if self._waiters else POLL_INTERVAL_S)
             if transport.wait(max(0.0, request_at - now), (wakeup.fileno(),)):
                 wakeup.clear()
                 request_at = -inf
             for snapshot in observer.receive(self._read_snapshot):
                 self._handle_snapshot(snapshot, time.monotonic())
             for frame in transport.notices(FRAMES_MAX):
-                self._take_notice(frame)
+                self._handle_notification(frame)
 
-    def _go_on_without_transport(self) -> None:
+    def _run_without_transport(self) -> None:
         """Report assumed heartbeats until the adapter is closed."""
         with self._changed:
             self._transport_lost = True
             self._changed.notify_all()
         while True:
             with self._changed:
-                if self._changed.wait_for(lambda: self._closing, LOOK_INTERVAL_S):
+                if self._changed.wait_for(lambda: self._closing, POLL_INTERVAL_S):
                     return
-            self._report_heartbeats(*self._assumed_beats())
+            self._report_heartbeats(*self._assumed_healthy())
 
     def _wake(self) -> None:
         """Wake the polling thread. Requires the lock."""
@@ -323,12 +323,14 @@ class LighthouseAdapter(CommunicationAdapter):
             self._answer_count += 1
             self._note_joined(job)
             self._note_alive(snapshot)
-            beats = self._new_beats(now)
+            heartbeats = self._workers_with_new_heartbeats(now)
             self._changed.notify_all()
-        self._report_heartbeats(*beats, *self._assumed_beats(absent=True))
+        self._report_heartbeats(*heartbeats, *self._assumed_healthy(absent=True))
         notices = [view.notice for view in job.notices] if job else []
-        self._report_failures(notices, tell=self._settled)  # skip failures that predate the first snapshot
-        self._settled = True
+        self._report_failures(
+            notices, notify=self._has_first_snapshot
+        )  # skip failures that predate the first snapshot
+        self._has_first_snapshot = True
 
     def _note_joined(self, job: JobView | None) -> None:
         """Record the quorum members whose current incarnation predates the quorum."""
@@ -341,51 +343,51 @@ class LighthouseAdapter(CommunicationAdapter):
     def _note_alive(self, snapshot: Snapshot) -> None:
         """Record the live members, and keep those that may still reconnect to a restarted lighthouse."""
         members = self._members()
-        waits = snapshot.uptime_s < RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
+        may_reconnect = snapshot.uptime_s < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
         self._last_alive = {
-            name: at for name, at in self._last_alive.items() if waits and name not in members
+            name: at for name, at in self._last_alive.items() if may_reconnect and name not in members
         }
         for name, member in members.items():
             if member.state in (MemberState.ALIVE, MemberState.SUSPECT):
                 self._last_alive[name] = tuple(rank.process for rank in member.ranks)
 
-    def _assumed_beats(self, *, absent: bool = False) -> list[str]:
+    def _assumed_healthy(self, *, absent: bool = False) -> list[str]:
         """Return the workers that were last known to be healthy.
 
         Args:
             absent: return only the workers that are missing from the last snapshot.
         """
         with self._changed:
-            named = self._members() if absent else {}
+            listed = self._members() if absent else {}
             return [
                 worker_id
                 for name, processes in self._last_alive.items()
-                if name not in named and all(self._is_living(process) for process in processes)
+                if name not in listed and all(self._is_living(process) for process in processes)
                 for worker_id in self._workers_of(name)
             ]
 
-    def _new_beats(self, now: float) -> list[str]:
+    def _workers_with_new_heartbeats(self, now: float) -> list[str]:
         """Return the workers whose members have sent a heartbeat since the last poll."""
-        beats = []
+        heartbeats = []
         for replica_id, member in self._members().items():
             worker_ids = self._workers_of(replica_id)
             if not worker_ids or member.state is not MemberState.ALIVE or not member.ranks:
                 continue
             at = now - max(rank.beat_age_s for rank in member.ranks)  # the oldest heartbeat
-            if at > self._beat_at.get(replica_id, -inf) + 1e-3:  # ages are rounded in transit
-                self._beat_at[replica_id] = at
-                beats += worker_ids
-        return beats
+            if at > self._heartbeat_at.get(replica_id, -inf) + 1e-3:  # ages are rounded in transit
+                self._heartbeat_at[replica_id] = at
+                heartbeats += worker_ids
+        return heartbeats
 
-    def _take_notice(self, frame: bytes) -> None:
+    def _handle_notification(self, frame: bytes) -> None:
         try:
             batch = decode(frame[frame.find(b"\0") + 1 :])
         except ProtocolError:
             return  # another version's format; the snapshot reports that
         if isinstance(batch, NoticeBatch):
-            self._report_failures(batch.notices, tell=True)
+            self._report_failures(batch.notices, notify=True)
 
-    def _report_failures(self, notices: Collection[Notice], *, tell: bool) -> None:
+    def _report_failures(self, notices: Collection[Notice], *, notify: bool) -> None:
         """Report each failure once, whether it came from a notification or a snapshot."""
         failures = []
         for notice in notices:
@@ -393,14 +395,14 @@ class LighthouseAdapter(CommunicationAdapter):
             if known is not None and notice.incarnation <= known:
                 continue
             self._last_ended[notice.replica_id] = notice.incarnation
-            if tell and notice.cause.kind not in SEEN_BY_THE_PARENT:
+            if notify and notice.cause.kind not in PROCESS_EXIT_CAUSES:
                 worker_ids = self._workers_of(notice.replica_id)
                 process = self._process_of(notice) if len(worker_ids) == 1 else UNKNOWN
                 failures += [
                     WorkerFailure(worker_id, str(notice.cause), process.pid, process.host)
                     for worker_id in worker_ids
                 ]
-        callback = self._failed
+        callback = self._failure_callback
         if failures and callback is not None:
             try:
                 callback(failures)
@@ -413,20 +415,20 @@ class LighthouseAdapter(CommunicationAdapter):
         if member is None or member.incarnation != notice.incarnation or not member.ranks:
             return UNKNOWN
         process = member.ranks[0].process
-        return process if _counts_pids_as_we_do(process) else process._replace(pid=0)
+        return process if _is_in_this_pid_namespace(process) else process._replace(pid=0)
 
 
-def _counts_pids_as_we_do(process: Process) -> bool:
+def _is_in_this_pid_namespace(process: Process) -> bool:
     """Return whether the process is in this PID namespace. Otherwise, its PID is meaningless here."""
     return process.pid_namespace in (0, proc.pid_namespace())
 
 
-def living_here(process: Process) -> bool:
+def is_process_alive(process: Process) -> bool:
     """Return whether a process is alive. Assume so if it is in another host, boot or PID namespace."""
     boot = proc.boot_id()
     if not boot or not process.start_time or (process.host, process.boot_id) != (socket.gethostname(), boot):
         return True
-    if not _counts_pids_as_we_do(process):
+    if not _is_in_this_pid_namespace(process):
         return True
     try:
         stat = proc.read_stat(process.pid)

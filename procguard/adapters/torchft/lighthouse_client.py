@@ -34,8 +34,8 @@ from procguard.wire.messages import Quorum as FormedQuorum
 from procguard.wire.snapshot_messages import SnapshotRequest
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=5)
-BEATS_PER_LEASE = 4
-_NOBODY = Incarnation(0, 0)
+HEARTBEATS_PER_LEASE = 4
+_NO_INCARNATION = Incarnation(0, 0)
 """A placeholder until the lighthouse assigns an incarnation."""
 
 
@@ -58,8 +58,8 @@ class LighthouseClient:
         with as_torchft_raises():
             self._endpoint = endpoint_of(addr)
             _check_reachable(self._endpoint, seconds("connect_timeout", connect_timeout))
-        self._end = weakref.finalize(self, _close_all, self._members)
-        self._end.atexit = False  # a thread that still waits in ``quorum`` must not block exit
+        self._finalizer = weakref.finalize(self, _close_all, self._members)
+        self._finalizer.atexit = False  # a thread that still waits in ``quorum`` must not block exit
 
     def quorum(
         self,
@@ -93,9 +93,9 @@ class LighthouseClient:
         """
         with as_torchft_raises():
             wait_s = seconds("timeout", timeout)
-            asks = Participant(
+            participant = Participant(
                 replica_id=parse_name(replica_id),
-                incarnation=_NOBODY,
+                incarnation=_NO_INCARNATION,
                 round=0,
                 step=count("step", 0 if step is None else step),
                 committed_in=0,
@@ -106,7 +106,7 @@ class LighthouseClient:
                 data=packed(text("store_address", "" if store_address is None else store_address), data),
                 ranks=(Rank("", ""),),
             )
-            return quorum_of(self._member(replica_id).quorum(asks, wait_s))
+            return quorum_of(self._member(replica_id).quorum(participant, wait_s))
 
     def heartbeat(self, replica_id: str, timeout: timedelta = HEARTBEAT_TIMEOUT) -> None:
         """Send a heartbeat. A replica that was marked as failed rejoins.
@@ -145,29 +145,29 @@ class _Member:
             token=_token(endpoint.job_id, replica_id),
             process=this_process(),
         )
-        self._transport = _BeatingTransport(endpoint)
+        self._transport = _HeartbeatTransport(endpoint)
         self._client = MemberClient(
             self._transport, hello, endpoint.where, on_new_incarnation=lambda welcome: None
         )
         self._token = hello.token
 
-    def quorum(self, asks: Participant, timeout_s: float) -> FormedQuorum:
+    def quorum(self, participant: Participant, timeout_s: float) -> FormedQuorum:
         with self._lock:
-            give_up_at = time.monotonic() + timeout_s
+            deadline = time.monotonic() + timeout_s
             if not self._joined:
                 self._join(timeout_s)
             # Other clients may use this name too, so round numbers come from the clock to avoid reuse.
             self._round = max(self._round + 1, time.time_ns() // 1000)
             welcome = self._client.welcome
-            self._transport.start_beats(
-                welcome.settings.thread_heartbeat_timeout_s / BEATS_PER_LEASE,
-                partial(self._heartbeat, asks.step),
+            self._transport.start_heartbeats(
+                welcome.settings.thread_heartbeat_timeout_s / HEARTBEATS_PER_LEASE,
+                partial(self._heartbeat, participant.step),
             )
             try:
-                asks = asks._replace(round=self._round, incarnation=welcome.incarnation)
-                return self._client.quorum(asks, max(0.0, give_up_at - time.monotonic()))
+                participant = participant._replace(round=self._round, incarnation=welcome.incarnation)
+                return self._client.quorum(participant, max(0.0, deadline - time.monotonic()))
             finally:
-                self._transport.stop_beats()
+                self._transport.stop_heartbeats()
 
     def beat(self, timeout_s: float) -> None:
         """Renew the lease with a ``Hello``, which gets a reply, unlike a heartbeat.
@@ -196,29 +196,29 @@ class _Member:
         return encode(Heartbeat(self._token, incarnation, True, False, Phase.QUORUM, 0, step))
 
 
-class _BeatingTransport(ZmqMemberTransport):
+class _HeartbeatTransport(ZmqMemberTransport):
     """A transport that sends heartbeats while it waits for a reply."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         super().__init__(endpoint.address.host, endpoint.address.port, endpoint.keys)
         self._interval_s = 0.0
-        self._beat: Callable[[], bytes] | None = None
-        self._beat_at = 0.0
+        self._make_heartbeat: Callable[[], bytes] | None = None
+        self._heartbeat_at = 0.0
 
-    def start_beats(self, interval_s: float, beat: Callable[[], bytes]) -> None:
-        self._interval_s, self._beat, self._beat_at = interval_s, beat, 0.0
+    def start_heartbeats(self, interval_s: float, beat: Callable[[], bytes]) -> None:
+        self._interval_s, self._make_heartbeat, self._heartbeat_at = interval_s, beat, 0.0
 
-    def stop_beats(self) -> None:
-        self._beat = None
+    def stop_heartbeats(self) -> None:
+        self._make_heartbeat = None
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
-        if self._beat is None:
+        if self._make_heartbeat is None:
             return super().wait(timeout_s, fds)
         now = time.monotonic()
-        if now >= self._beat_at:
-            self.send(self._beat())
-            self._beat_at = now + self._interval_s
-        return super().wait(min(timeout_s, self._beat_at - now), fds)
+        if now >= self._heartbeat_at:
+            self.send(self._make_heartbeat())
+            self._heartbeat_at = now + self._interval_s
+        return super().wait(min(timeout_s, self._heartbeat_at - now), fds)
 
 
 def _check_reachable(endpoint: Endpoint, timeout_s: float) -> None:

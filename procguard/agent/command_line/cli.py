@@ -12,7 +12,7 @@ from math import inf
 from procguard.agent.command_line import devices, slurm
 from procguard.agent.command_line.options import CommandLine, parse
 from procguard.agent.failures import root_cause, status_of
-from procguard.agent.files.error_files import hand_up
+from procguard.agent.files.error_files import propagate_error
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.launch import LaunchConfig, elastic_launch
 from procguard.agent.torch_compat import plugins
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             with written_log("procguard-run: %(message)s", _log_level(os.environ)):
                 program, words = command(line, os.environ)
                 if line.options["from_slurm"]:
-                    slurm.end_with_step()
+                    slurm.exit_with_step()
                     slurm.watch_first_node(os.environ)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
                 if line.options["replicas"]:
@@ -55,7 +55,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except ChildFailedError as error:
         print(error, file=sys.stderr)
         first = root_cause(list(error.failures.values()))
-        hand_up(first.error_file_data, first.exitcode)
+        propagate_error(first.error_file_data, first.exitcode)
         status = status_of(first)
     except ProcGuardError as error:
         print(f"procguard-run: {error}", file=sys.stderr)

@@ -20,7 +20,7 @@ NVML = "libnvidia-ml.so.1"
 AMD = Path("/sys/class/kfd/kfd/topology/nodes")
 GPUS_MAX = 1024
 TORCH_TIMEOUT_S = 120.0
-_TORCHS_COUNT = "import torch; print({}.device_count() if {}.is_available() else 0)"
+_DEVICE_COUNT_PROGRAM = "import torch; print({}.device_count() if {}.is_available() else 0)"
 
 
 def count(kind: str, environment: Mapping[str, str]) -> int:
@@ -33,7 +33,7 @@ def count(kind: str, environment: Mapping[str, str]) -> int:
         return found
     if kind == "gpu" and (found := len(unverified_gpus(environment))):
         return found
-    if kind == "xpu" and (found := _ask_torch("torch.xpu")):
+    if kind == "xpu" and (found := _torch_device_count("torch.xpu")):
         return found
     if kind in ("cpu", "auto"):
         return len(os.sched_getaffinity(0))
@@ -89,8 +89,8 @@ def _select(installed: int, listed: str | None) -> list[str]:
     return list(takewhile(lambda name: name in ordinals or name.startswith(("GPU-", "MIG-")), names))
 
 
-def _ask_torch(module: str) -> int:
-    program = _TORCHS_COUNT.format(module, module)
+def _torch_device_count(module: str) -> int:
+    program = _DEVICE_COUNT_PROGRAM.format(module, module)
     try:
         answer = subprocess.run(
             [sys.executable, "-c", program],

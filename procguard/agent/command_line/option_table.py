@@ -10,7 +10,7 @@ from procguard.agent.files.logs import Std
 from procguard.agent.warm.packages import package_patterns
 
 WORKERS, SCRIPT, NODES = "workers", "script", "multi-node"
-FAILURES, OUTPUT, UNSHOWN = "restarts and shutdown", "output", ""
+FAILURES, OUTPUT, HIDDEN = "restarts and shutdown", "output", ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ OPTIONS = (
         "Run N fault-tolerant replica groups of --nproc-per-node workers per node, and restart only a group "
         "that fails. Starts a lighthouse on --master-port (29510) unless --rdzv-endpoint or "
         "PROCGUARD_LIGHTHOUSE names one.",
-        values.whole(1),
+        values.integer(1),
         None,
         "N",
     ),
@@ -65,7 +65,7 @@ OPTIONS = (
     Option(
         "virtual-local-rank", WORKERS, "Make only its own GPU visible to each worker, and set LOCAL_RANK=0."
     ),
-    Option("start-method", UNSHOWN, read=values.one_of("spawn", "fork", "forkserver"), default="spawn"),
+    Option("start-method", HIDDEN, read=values.one_of("spawn", "fork", "forkserver"), default="spawn"),
     Option(
         "numa-binding",
         WORKERS,
@@ -79,7 +79,7 @@ OPTIONS = (
     Option("no-python", SCRIPT, "Execute SCRIPT directly, without Python."),
     Option("run-path", SCRIPT, "Run SCRIPT with runpy.run_path and record its exceptions without @record."),
     Option("nnodes", NODES, "Number of nodes, or a range MIN:MAX.  [default: 1]", values.nodes, "1", "N"),
-    Option("node-rank", NODES, "Rank of this node.  [default: 0]", values.whole(0), "0", "R"),
+    Option("node-rank", NODES, "Rank of this node.  [default: 0]", values.integer(0), "0", "R"),
     Option("master-addr", NODES, "Address of node 0.  [default: 127.0.0.1]", values.text, None, "HOST"),
     Option(
         "master-port",
@@ -132,7 +132,7 @@ OPTIONS = (
         FAILURES,
         "Maximum number of restarts after worker failures. With --replicas, it counts per group.  "
         "[default: 0; with --replicas, 3 in a row that commit no step]",
-        values.whole(0),
+        values.integer(0),
         "0",
         "N",
     ),
@@ -141,7 +141,7 @@ OPTIONS = (
         FAILURES,
         "Fail after N consecutive restarts without a new step (0 disables the limit). Workers report "
         "steps through report_step() or a Manager.  [default: 3]",
-        values.whole(0),
+        values.integer(0),
         "3",
         "N",
     ),
@@ -252,7 +252,7 @@ OPTIONS = (
         "120",
         "S",
     ),
-    Option("monitor-interval", UNSHOWN, read=values.seconds, default="0.1"),
+    Option("monitor-interval", HIDDEN, read=values.seconds, default="0.1"),
     Option(
         "log-dir",
         OUTPUT,

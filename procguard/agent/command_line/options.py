@@ -15,8 +15,8 @@ from typing import Any, NoReturn
 
 import procguard
 from procguard.agent.command_line import slurm
-from procguard.agent.command_line.option_table import OPTIONS, UNSHOWN, Option
-from procguard.agent.command_line.values import Written, flag
+from procguard.agent.command_line.option_table import HIDDEN, OPTIONS, Option
+from procguard.agent.command_line.values import RawValue, flag
 from procguard.errors import UsageError
 
 VARIABLE = "PET_{}"
@@ -66,7 +66,7 @@ class CommandLine:
     arguments: tuple[str, ...]
     options: Mapping[str, Any]
     given: frozenset[str]
-    written: Mapping[str, Written] = field(default_factory=dict)
+    written: Mapping[str, RawValue] = field(default_factory=dict)
     """The unparsed value and the source of each given option."""
 
 
@@ -77,8 +77,8 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
         UsageError: the command line is invalid.
     """
     arguments = list(arguments)
-    at = _script_at(arguments)
-    parsed = vars(parser().parse_args([*map(_with_dashes, arguments[:at]), *arguments[at : at + 1]]))
+    at = _script_index(arguments)
+    parsed = vars(parser().parse_args([*map(_normalize_option, arguments[:at]), *arguments[at : at + 1]]))
     if parsed["script"] is None:
         raise UsageError("SCRIPT is required. Add it after the options, for example: procguard-run train.py")
     given = _given(parsed, environment)
@@ -93,21 +93,21 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
     return CommandLine(parsed["script"], tuple(arguments[at + 1 :]), options, frozenset(given), given)
 
 
-def _given(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Written]:
+def _given(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, RawValue]:
     """Return the options that are set on the command line or in the environment, by Python name."""
     given = {}
     for option in OPTIONS:
-        written = Written(f"--{option.name}", parsed[option.dest])
+        written = RawValue(f"--{option.name}", parsed[option.dest])
         if written.value in (None, False):
             name = VARIABLE.format(option.dest.upper())
-            written = Written(name, environment.get(name) or None)
+            written = RawValue(name, environment.get(name) or None)
         if written.value is not None:
             given[option.dest] = written
     return given
 
 
-def _value(option: Option, written: Written | None) -> Any:
-    source, value = written or Written(f"--{option.name}", None)
+def _value(option: Option, written: RawValue | None) -> Any:
+    source, value = written or RawValue(f"--{option.name}", None)
     try:
         if option.read is None:
             return value if isinstance(value, bool) else flag(value or "0")
@@ -119,7 +119,7 @@ def _value(option: Option, written: Written | None) -> Any:
 
 def parser() -> argparse.ArgumentParser:
     """Build the parser for everything before the script's own arguments."""
-    made = _Parser(
+    result = _Parser(
         prog="procguard-run",
         usage="procguard-run [OPTIONS] SCRIPT [SCRIPT_ARGS...]",
         description=DESCRIPTION,
@@ -127,14 +127,14 @@ def parser() -> argparse.ArgumentParser:
         formatter_class=partial(argparse.RawDescriptionHelpFormatter, max_help_position=34, width=110),
         add_help=False,
     )
-    groups: dict[str, Any] = {UNSHOWN: made}
+    groups: dict[str, Any] = {HIDDEN: result}
     for option in OPTIONS:
         if option.group not in groups:
-            groups[option.group] = made.add_argument_group(option.group)
+            groups[option.group] = result.add_argument_group(option.group)
         more = {"action": "store_true"} if option.read is None else {"metavar": option.metavar}
         shown = option.help or argparse.SUPPRESS
         groups[option.group].add_argument(*option.names, dest=option.dest, help=shown, **more)
-    other = made.add_argument_group("other")
+    other = result.add_argument_group("other")
     other.add_argument("-h", "--help", action="help", help="Show this message and exit.")
     other.add_argument(
         "--version",
@@ -142,18 +142,18 @@ def parser() -> argparse.ArgumentParser:
         version=f"procguard-run {procguard.__version__}",
         help="Show the version and exit.",
     )
-    made.add_argument("script", nargs="?", help=argparse.SUPPRESS)
-    return made
+    result.add_argument("script", nargs="?", help=argparse.SUPPRESS)
+    return result
 
 
-def _with_dashes(word: str) -> str:
+def _normalize_option(word: str) -> str:
     """Expand abbreviations, and convert ``--nproc_per_node=4`` to ``--nproc-per-node=4``."""
     name, equals, value = word.partition("=")
     name = ABBREVIATIONS.get(name, name)
     return f"{name.replace('_', '-')}{equals}{value}" if name.startswith("--") else word
 
 
-def _script_at(arguments: Sequence[str]) -> int:
+def _script_index(arguments: Sequence[str]) -> int:
     """Return the index of the script: the first argument that is neither an option nor an option's value.
 
     argparse would also look for its own options after the script.
@@ -161,7 +161,7 @@ def _script_at(arguments: Sequence[str]) -> int:
     takes_value = {name: option.read is not None for option in OPTIONS for name in option.names}
     words: Iterator[tuple[int, str]] = iter(enumerate(arguments))
     for at, written in words:
-        word = _with_dashes(written)
+        word = _normalize_option(written)
         if word == "--":
             return at + 1
         if not word.startswith("-") or word == "-":

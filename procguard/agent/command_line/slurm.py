@@ -18,35 +18,38 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from procguard.agent.command_line.values import Written
+from procguard.agent.command_line.values import RawValue
 from procguard.errors import UsageError
 from procguard.system.kernel_calls import pidfd_open
 
 _log = logging.getLogger(__name__)
 
-Ask = Callable[[Sequence[str]], str]
+RunCommand = Callable[[Sequence[str]], str]
 """Runs a Slurm command and returns its output. Raises ``OSError`` or ``SubprocessError``."""
 
 STOP_AT = "PROCGUARD_STOP_AT"
-NOTICE = "USR1"
+PREEMPTION_SIGNAL = "USR1"
 """The signal of ``#SBATCH --signal=USR1@120``. Every process of the step receives it, including the agent."""
 ASK_TIMEOUT_S = 20.0
-LOOK_INTERVAL_S = 120.0
+POLL_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
-FIRST_PORT, PORTS_A_JOB, JOBS_COUNT = 15_000, 20, 700
+FIRST_PORT, PORTS_PER_JOB, JOBS_COUNT = 15_000, 20, 700
 """Gives each job its own ports, below the ephemeral range, so that jobs can share a machine."""
 _SPAN = re.compile(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)")
 
 
-def ask(command: Sequence[str]) -> str:
+def run_command(command: Sequence[str]) -> str:
     """Run a Slurm command and return its output."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=ASK_TIMEOUT_S, check=True)
     return done.stdout
 
 
 def defaults(
-    options: Mapping[str, Any], given: frozenset[str], environment: Mapping[str, str], ask: Ask = ask
-) -> dict[str, Written]:
+    options: Mapping[str, Any],
+    given: frozenset[str],
+    environment: Mapping[str, str],
+    run_command: RunCommand = run_command,
+) -> dict[str, RawValue]:
     """Return Slurm's values for the options that are not set, by Python name.
 
     Raises:
@@ -60,23 +63,26 @@ def defaults(
     task = _number(environment, "SLURM_PROCID")
     restarts = environment.get("SLURM_RESTART_COUNT") or "0"
     found = {
-        "nnodes": Written("SLURM_STEP_NUM_TASKS", str(tasks)),
-        "rdzv_id": Written(
+        "nnodes": RawValue("SLURM_STEP_NUM_TASKS", str(tasks)),
+        "rdzv_id": RawValue(
             "SLURM_JOB_ID", f"slurm-{job}.{step}" + ("" if restarts == "0" else f"-{restarts}")
         ),
-        "forward_signals": Written("--from-slurm", NOTICE),
+        "forward_signals": RawValue("--from-slurm", PREEMPTION_SIGNAL),
     }
     _, most = options["nnodes"] if "nnodes" in given else (tasks, tasks)
     if most > 1 and not options["standalone"] and not given & {"rdzv_endpoint", "master_addr"}:
-        port = FIRST_PORT + int(job) % JOBS_COUNT * PORTS_A_JOB
-        found["master_addr"] = Written("SLURM_STEP_NODELIST", _first_host(environment, ask))
-        found["master_port"] = Written("SLURM_JOB_ID", str(port))
-        found["node_rank"] = Written("SLURM_PROCID", str(task))
+        port = FIRST_PORT + int(job) % JOBS_COUNT * PORTS_PER_JOB
+        found["master_addr"] = RawValue("SLURM_STEP_NODELIST", _first_host(environment, run_command))
+        found["master_port"] = RawValue("SLURM_JOB_ID", str(port))
+        found["node_rank"] = RawValue("SLURM_PROCID", str(task))
     return {name: written for name, written in found.items() if name not in given}
 
 
 def variables(
-    options: Mapping[str, Any], environment: Mapping[str, str], now: float, ask: Ask = ask
+    options: Mapping[str, Any],
+    environment: Mapping[str, str],
+    now: float,
+    run_command: RunCommand = run_command,
 ) -> dict[str, str]:
     """Return the environment variables for the workers that are not set already.
 
@@ -94,12 +100,12 @@ def variables(
         # Each task is a replica group. Its number is unique only within this job, so set a job ID too.
         found["REPLICA_GROUP_ID"] = environment["SLURM_PROCID"]
         found["PROCGUARD_JOB_ID"] = f"slurm-{environment['SLURM_JOB_ID']}"
-    if options["stop_before_end"] and (end := _end_of_job(environment, now, ask)):
+    if options["stop_before_end"] and (end := _end_of_job(environment, now, run_command)):
         found[STOP_AT] = f"{end - options['stop_before_end']:.0f}"
     return {name: text for name, text in found.items() if not environment.get(name)}
 
 
-def end_with_step() -> None:
+def exit_with_step() -> None:
     """Stop this process when its parent, the node's slurmstepd, exits.
 
     Slurm can neither signal nor terminate a task that has lost its slurmstepd. SIGHUP is used because workers
@@ -115,7 +121,7 @@ def end_with_step() -> None:
         threading.Thread(target=wait, name="procguard-slurmstepd", daemon=True).start()
 
 
-def watch_first_node(environment: Mapping[str, str], ask: Ask = ask) -> None:
+def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = run_command) -> None:
     """Requeue the job if it loses its first node, where its batch script and ``srun`` run.
 
     With ``--no-kill``, Slurm would leave such a job running indefinitely. Only two tasks poll, regardless of
@@ -124,24 +130,24 @@ def watch_first_node(environment: Mapping[str, str], ask: Ask = ask) -> None:
 
     def watch() -> None:
         while True:
-            time.sleep(LOOK_INTERVAL_S)
+            time.sleep(POLL_INTERVAL_S)
             # Slurm may be unreachable, or the job may be ending or not be requeueable.
             with suppress(OSError, subprocess.SubprocessError, ValueError):
-                if has_lost_first_node(environment["SLURM_JOB_ID"], ask):
+                if has_lost_first_node(environment["SLURM_JOB_ID"], run_command):
                     _log.warning("Requeuing the job: the node that ran its batch script was lost")
-                    ask(("scontrol", "requeue", environment["SLURM_JOB_ID"]))
+                    run_command(("scontrol", "requeue", environment["SLURM_JOB_ID"]))
 
     if environment.get("SLURM_NODEID") in ("1", "2") and environment.get("SLURM_LOCALID") == "0":
         threading.Thread(target=watch, name="procguard-first-node", daemon=True).start()
 
 
-def has_lost_first_node(job: str, ask: Ask) -> bool:
+def has_lost_first_node(job: str, run_command: RunCommand) -> bool:
     """Return whether the batch script ran on a node that is no longer part of the job.
 
     Without a batch script, Slurm reports the host on which ``salloc`` or ``srun`` was run.
     """
-    is_batch, batch_host, nodes = ask(("squeue", "-h", "-j", job, "-O", BATCH_COLUMNS)).split()
-    return is_batch != "0" and batch_host not in ask(("scontrol", "show", "hostnames", nodes)).split()
+    is_batch, batch_host, nodes = run_command(("squeue", "-h", "-j", job, "-O", BATCH_COLUMNS)).split()
+    return is_batch != "0" and batch_host not in run_command(("scontrol", "show", "hostnames", nodes)).split()
 
 
 def seconds_left(text: str) -> float | None:
@@ -160,11 +166,11 @@ def _number(environment: Mapping[str, str], name: str) -> int:
     return int(text)
 
 
-def _first_host(environment: Mapping[str, str], ask: Ask) -> str:
+def _first_host(environment: Mapping[str, str], run_command: RunCommand) -> str:
     """Return the first host of this step, which runs task 0."""
     nodes = environment.get("SLURM_STEP_NODELIST") or environment.get("SLURM_JOB_NODELIST", "")
     try:
-        first, *_ = ask(("scontrol", "show", "hostnames", nodes)).split()
+        first, *_ = run_command(("scontrol", "show", "hostnames", nodes)).split()
     except (OSError, subprocess.SubprocessError, ValueError) as error:
         why = getattr(error, "stderr", "") or str(error)
         raise UsageError(
@@ -174,12 +180,12 @@ def _first_host(environment: Mapping[str, str], ask: Ask) -> str:
     return first
 
 
-def _end_of_job(environment: Mapping[str, str], now: float, ask: Ask) -> float | None:
+def _end_of_job(environment: Mapping[str, str], now: float, run_command: RunCommand) -> float | None:
     """Return the job's end in Unix seconds, or None if it is unlimited or unknown."""
     if (end := environment.get("SLURM_JOB_END_TIME", "")).isdecimal():  # missing in Slurm 22.05
         return float(end)
     try:
-        left_s = seconds_left(ask(("squeue", "-h", "-j", environment["SLURM_JOB_ID"], "-o", "%L")))
+        left_s = seconds_left(run_command(("squeue", "-h", "-j", environment["SLURM_JOB_ID"], "-o", "%L")))
     except (OSError, subprocess.SubprocessError) as error:
         _log.warning("Ignoring --stop-before-end because the job's time limit is unknown: %s", error)
         return None

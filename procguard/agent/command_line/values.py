@@ -15,7 +15,7 @@ from procguard.system.signals import signal_number
 Read = Callable[[str], Any]
 
 
-class Written(NamedTuple):
+class RawValue(NamedTuple):
     """An unparsed value, and the option or environment variable that it came from."""
 
     source: str
@@ -39,7 +39,7 @@ def flag(value: str) -> bool:
     return bool(int(value))
 
 
-def whole(least: int) -> Read:
+def integer(least: int) -> Read:
     """Return a parser for integers of at least ``least``."""
 
     def read(value: str) -> int:

@@ -91,18 +91,18 @@ def call_name(call: Call, group: str) -> str:
 
 def _is_absent(state: RankState, group: str, number: int) -> bool:
     if state.groups is None:
-        return _is_elsewhere(state)
+        return _is_not_waiting(state)
     return group not in state.groups or state.groups[group].last < number
 
 
 def _lacks_group(state: RankState, wait: Wait) -> bool:
     if state.groups is None:
-        return _is_elsewhere(state)
+        return _is_not_waiting(state)
     group = state.groups.get(wait.new_group)
     # After a skipped new_group(), the same name refers to different groups on different ranks.
     return group is None or group.members not in ((), wait.members)
 
 
-def _is_elsewhere(state: RankState) -> bool:
+def _is_not_waiting(state: RankState) -> bool:
     """Whether a rank whose collectives are unknown is evidently not waiting for other ranks."""
     return not (state.is_waiting or state.exit) and bool(state.stack or state.condition or state.has_departed)

@@ -108,15 +108,17 @@ class Collector:
         with self._lock:
             self._states, self._is_stopping, self._is_final = states, True, True
 
-    def diagnose(self, *, wait: bool = True, is_over: Callable[[], bool] = lambda: False) -> Diagnosis:
-        """Combine the notes of all nodes, waiting for those that are missing unless ``is_over()``."""
+    def diagnose(
+        self, *, wait: bool = True, should_stop_waiting: Callable[[], bool] = lambda: False
+    ) -> Diagnosis:
+        """Combine the notes of all nodes, and wait for missing ones until ``should_stop_waiting()``."""
         is_final, pause_s = self._is_final, FIRST_PAUSE_S
         deadline = time.monotonic() + (OTHER_NODES_S if wait else 0.0)
         notes: list[NodeNote] = []
         while (latest := self._exchange()) is not None:
             notes = latest
             complete = sum(note.is_final or not is_final for note in notes)
-            if complete >= len(self.round.nodes) or time.monotonic() >= deadline or is_over():
+            if complete >= len(self.round.nodes) or time.monotonic() >= deadline or should_stop_waiting():
                 break
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, LAST_PAUSE_S)

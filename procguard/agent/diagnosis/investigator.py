@@ -11,7 +11,7 @@ from procguard.agent.diagnosis.collector import Collector, Share
 from procguard.agent.diagnosis.wording import grouped_stacks
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.watch.liveness import Hang, stacks_of
-from procguard.agent.watch.step_watch import Lateness, StepWatch
+from procguard.agent.watch.step_watch import ProgressAlert, StepWatch
 from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
 from procguard.system.threads import JobThread
@@ -67,7 +67,7 @@ class Investigator:
         self._has_failed = False
         self._thread.call(self._collector.announce)
 
-    def look(self, pids: Mapping[int, int]) -> None:
+    def check(self, pids: Mapping[int, int]) -> None:
         """Check for a stall. Call it regularly while the round is active."""
         collector = self._collector
         if collector is None or (self._examining and not self._examining.done()):
@@ -103,16 +103,18 @@ class Investigator:
         self._is_closed = True
         self._thread.close(CLOSE_TIMEOUT_S)
 
-    def _examine(self, collector: Collector, late: Lateness, pids: Mapping[int, int]) -> None:
+    def _examine(self, collector: Collector, late: ProgressAlert, pids: Mapping[int, int]) -> None:
         states = collector.capture(pids, may_signal=not (late.is_early or late.not_restarting))
         collector.announce()
         if late.is_early and late.is_expected and self._steps.is_enforced:
             for local_rank, pid in pids.items():
                 stacks = f"{grouped_stacks([states[local_rank]])}\n\n{stacks_of(pid)}".lstrip()
-                self._post(Hang(pid, "", stacks=stacks, is_only_told=True))
+                self._post(Hang(pid, "", stacks=stacks, is_report_only=True))
         if late.is_early or not pids:
             return
-        diagnosis = collector.diagnose(is_over=lambda: self._is_closed or collector is not self._collector)
+        diagnosis = collector.diagnose(
+            should_stop_waiting=lambda: self._is_closed or collector is not self._collector
+        )
         if not late.not_restarting:
             self._post(Stall(collector.round, HUNG + late.why, diagnosis))
             return
@@ -124,7 +126,7 @@ class Investigator:
             self._recorded(diagnosis)
 
     def _log_cause(self, collector: Collector) -> None:
-        diagnosis = collector.diagnose(is_over=lambda: self._is_closed)
+        diagnosis = collector.diagnose(should_stop_waiting=lambda: self._is_closed)
         if diagnosis.summary:
             self._write(diagnosis, collector)
             _log.warning("Cause of the restart: %s", diagnosis.summary)

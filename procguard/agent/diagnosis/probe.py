@@ -24,7 +24,7 @@ from procguard.agent.diagnosis.evidence import (
     printable,
 )
 from procguard.agent.hook import gil
-from procguard.agent.worker_hook import WorkerHook, ask
+from procguard.agent.worker_hook import WorkerHook, query_hook
 from procguard.process.health.process_tree import descendants
 from procguard.process.health.stacks import dump
 from procguard.system import proc, stacks
@@ -142,7 +142,7 @@ def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankSt
         threads = json.loads(path.with_suffix(".threads").read_bytes())
     before = gil.holder(pid, threads.get("gil"))
     try:
-        state = parse(ask(path, "state", ANSWER_TIMEOUT_S), blank)
+        state = parse(query_hook(path, "state", ANSWER_TIMEOUT_S), blank)
     except (TimeoutError, BlockingIOError):
         holder = gil.holder(pid, threads.get("gil"))
         state = replace(blank, condition=_CONDITIONS.get(stat.letter, "is unresponsive"))

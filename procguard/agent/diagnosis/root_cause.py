@@ -27,10 +27,10 @@ from procguard.agent.diagnosis.wording import (
     at,
     describe_ranks,
     grouped_stacks,
-    places,
+    locations,
     raised,
+    ranks_and_host,
     shortened,
-    who,
 )
 from procguard.agent.spec import Diagnosis
 
@@ -89,8 +89,8 @@ def _with_unseen_errors(states: States, world_size: int) -> States:
 
     def has_failed(name: str, call: Call) -> bool:
         """Gloo raises the error before it retires the call, so a failed call may still look pending."""
-        is_over = not call.is_pending or (name, call.number) in abandoned
-        return is_over and call.backend == "gloo" and call.name in NEED_ALL_RANKS
+        has_ended = not call.is_pending or (name, call.number) in abandoned
+        return has_ended and call.backend == "gloo" and call.name in NEED_ALL_RANKS
 
     def was_blocked(state: RankState) -> bool:
         latest = ((name, call) for name, group in (state.groups or {}).items() for call in group.calls[-1:])
@@ -120,7 +120,7 @@ def _failure(failed: Sequence[RankState]) -> Diagnosis:
         stack = first.stack if first.by_watchdog else first.exit_call or first.stack
         what = f"failed{at(stack)}: {first.exit}"
     details = details or "\n".join([*_caught([first]), grouped_stacks([first])]).rstrip()
-    return Diagnosis(f"{who([first])} {what}", (first.rank,), details, is_failure=True)
+    return Diagnosis(f"{ranks_and_host([first])} {what}", (first.rank,), details, is_failure=True)
 
 
 def _credibility(states: States, ranks: Collection[int], call: Call | None) -> tuple[bool, int, bool]:
@@ -157,7 +157,10 @@ def _mismatch(states: States) -> Diagnosis | None:
         }
         *others, usual = sorted(variants, key=weights.__getitem__)
         placed = {t: t + at(by_rank[r[0]].stack or states[r[0]].stack) for t, r in variants.items()}
-        called = {t: f"{who([states[r] for r in ranks])} called {placed[t]}" for t, ranks in variants.items()}
+        called = {
+            t: f"{ranks_and_host([states[r] for r in ranks])} called {placed[t]}"
+            for t, ranks in variants.items()
+        }
         if others and weights[others[-1]] == weights[usual]:
             return Diagnosis(f"mismatched collectives: {shortened(list(placed.values()), ' and ')}")
         if others:
@@ -239,7 +242,7 @@ def _held_exception(states: States) -> Diagnosis | None:
 def _aborted_receivers(aborted: Sequence[RankState]) -> Diagnosis | None:
     if all(any(f.function in UNCHECKED_SIZES for f in library_frames(state.stack)) for state in aborted):
         return Diagnosis(
-            f"a worker was aborted {places(aborted)}, as Gloo does if it receives too large a tensor"
+            f"a worker was aborted {locations(aborted)}, as Gloo does if it receives too large a tensor"
         )
     return None
 
@@ -261,7 +264,7 @@ def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None
     if entered < skipped:
         verb = "is" if len(others) == 1 else "are"
         return _blame_callers(
-            states, blockage, f"{describe_ranks(blockage.absent)} {verb} waiting {places(others)}"
+            states, blockage, f"{describe_ranks(blockage.absent)} {verb} waiting {locations(others)}"
         )
     if entered == skipped and not blockage.new_group:  # every rank must call new_group()
         return None
@@ -277,13 +280,13 @@ def _only_waiting(states: States, blockages: Sequence[Blockage], is_stalled: boo
     if not is_stalled:
         return Diagnosis("the failed ranks only lost their connection to a peer")
     what = "each other" if blockages and len(waiting) == len(states) else "a peer or the network"
-    return Diagnosis(f"the workers waited for {what} {places(waiting)}".rstrip()) if waiting else None
+    return Diagnosis(f"the workers waited for {what} {locations(waiting)}".rstrip()) if waiting else None
 
 
 def _blame_callers(states: States, blockage: Blockage, others: str) -> Diagnosis:
     callers = [states[rank] for rank in sorted(blockage.present)]
     where = at((blockage.call and blockage.call.stack) or callers[0].stack)
-    summary = f"{who(callers)} called {blockage.name}{where}, but {others}"
+    summary = f"{ranks_and_host(callers)} called {blockage.name}{where}, but {others}"
     return _explained(states, blockage.present) or Diagnosis(summary, tuple(sorted(blockage.present)))
 
 
@@ -316,7 +319,10 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
         findings.setdefault((fault, activity(states[rank])), []).append(states[rank])
     texts = [
         "; ".join(
-            filter(None, [f"{who(group)} {fault}", now if len(group) == 1 else activity(group[0], "each")])
+            filter(
+                None,
+                [f"{ranks_and_host(group)} {fault}", now if len(group) == 1 else activity(group[0], "each")],
+            )
         )
         for (fault, now), group in findings.items()
     ]

@@ -21,7 +21,7 @@ def describe_ranks(ranks: Iterable[int]) -> str:
     return f"rank{'s' if len(ordered) > 1 else ''} {', '.join(parts)}"
 
 
-def who(states: Sequence[RankState]) -> str:
+def ranks_and_host(states: Sequence[RankState]) -> str:
     """Return text such as "rank 2 on node-b"."""
     hosts = {state.host for state in states}
     return describe_ranks(state.rank for state in states) + (f" on {hosts.pop()}" if len(hosts) == 1 else "")
@@ -59,7 +59,7 @@ def activity(state: RankState, subject: str = "it") -> str:
     return f"{subject} {' and '.join(part for part in parts if part)}" if any(parts) else ""
 
 
-def places(states: Iterable[RankState]) -> str:
+def locations(states: Iterable[RankState]) -> str:
     """List the lines that the ranks are in, most common first, without naming the ranks."""
     stacks = (state.blocker.stack if state.blocker else state.stack for state in states)
     counts = Counter(at(stack).lstrip() for stack in stacks if stack)
@@ -68,7 +68,7 @@ def places(states: Iterable[RankState]) -> str:
 
 def describe_stall(states: Sequence[RankState]) -> str:
     """Summarize a stall in which no rank waits for another."""
-    where = places(states)
+    where = locations(states)
     return (
         f"no rank is known to wait for another; they are {where}"
         if where

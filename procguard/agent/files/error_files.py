@@ -92,7 +92,7 @@ def read_error(path: Path) -> WorkerError | None:
         )
 
 
-def hand_up(content: dict[str, Any], exit_code: int) -> None:
+def propagate_error(content: dict[str, Any], exit_code: int) -> None:
     """Pass a worker's error on to the agent's own parent, through the agent's error file."""
     path = os.environ.get(ERROR_FILE)
     if not path or not content:

@@ -29,15 +29,15 @@ class EventLines:
         handler: ``console`` or ``null``.
     """
 
-    def __init__(self, folder: Path | None, handler: str, common: Mapping[str, Any]) -> None:
+    def __init__(self, directory: Path | None, handler: str, common: Mapping[str, Any]) -> None:
         self._common = {**common, "hostname": socket.gethostname()}
         self._began_at = time.monotonic()
         self._fds = [STDERR_FD] if handler == "console" else []
         self._own_fd: int | None = None
-        if folder is not None:
+        if directory is not None:
             with suppress(OSError):
                 flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-                self._own_fd = os.open(folder / NAME, flags, 0o644)
+                self._own_fd = os.open(directory / NAME, flags, 0o644)
                 self._fds.append(self._own_fd)
 
     def begin_round(self, **fields: Any) -> None:
@@ -47,8 +47,8 @@ class EventLines:
     def status(self, state: str, worker: Worker | None = None, **fields: Any) -> None:
         """Record a state change of one worker or of the whole group."""
         if worker is not None:
-            places = {"global_rank": worker.global_rank, "local_rank": worker.local_rank}
-            fields = {**places, "worker_id": worker.id, **fields}
+            ranks = {"global_rank": worker.global_rank, "local_rank": worker.local_rank}
+            fields = {**ranks, "worker_id": worker.id, **fields}
         self.write(STATUS + state, "AGENT" if worker is None else "WORKER", state=state, **fields)
 
     @contextmanager

@@ -21,7 +21,7 @@ from procguard.errors import NodeUnfit, UsageError
 STDOUT, STDERR, ERROR_FILE = "stdout.log", "stderr.log", "error.json"
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.-]+")
 _NAME_CHARS_MAX = 100
-_NO_ROOM = {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
+_NODE_ERRNOS = {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
 """Errors that are specific to this node. An exceeded quota would affect all nodes."""
 
 
@@ -79,12 +79,12 @@ class WorkerFiles:
     """Overrides where filtered lines are copied, by descriptor."""
 
 
-def folder_name(run_id: str) -> str:
+def directory_prefix(run_id: str) -> str:
     """Return the name prefix of a run's directories."""
     return _NOT_IN_A_NAME.sub("_", run_id)[:_NAME_CHARS_MAX]
 
 
-def run_folder(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
+def create_run_directory(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
     """Create the run directory. Return None if log files are disabled.
 
     Raises:
@@ -93,7 +93,7 @@ def run_folder(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
     """
     if specs.log_dir == os.devnull:
         return None
-    name = folder_name(run_id)
+    name = directory_prefix(run_id)
     try:
         if specs.log_dir is None:
             return Path(tempfile.mkdtemp(prefix=f"procguard_{name}_"))
@@ -102,7 +102,7 @@ def run_folder(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
         return Path(tempfile.mkdtemp(prefix=f"{name}_", dir=base))
     except OSError as error:
         # On a full disk, Python finds no usable temporary directory.
-        if specs.log_dir is None or error.errno in _NO_ROOM:
+        if specs.log_dir is None or error.errno in _NODE_ERRNOS:
             raise NodeUnfit(
                 f"--log-dir: {specs.log_dir or 'the temporary directory'} cannot be used on this node "
                 f"({error.strerror}). Free up space or choose another directory."
@@ -113,16 +113,18 @@ def run_folder(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
         ) from None
 
 
-def worker_files(specs: DefaultLogsSpecs, folder: Path | None, attempt: int, local_rank: int) -> WorkerFiles:
+def worker_files(
+    specs: DefaultLogsSpecs, directory: Path | None, attempt: int, local_rank: int
+) -> WorkerFiles:
     """Return the paths to which a worker writes in this round, without creating them."""
     filtered = specs.local_ranks_filter
     is_shown = not filtered or local_rank in filtered
-    if folder is None:
+    if directory is None:
         nowhere = None if is_shown else Path(os.devnull)
         return WorkerFiles(nowhere, nowhere, None, {})
-    own = folder / f"attempt_{attempt}" / str(local_rank)
-    teed = _of_rank(specs.tee, local_rank)
-    redirected = _of_rank(specs.redirects, local_rank) | teed
+    own = directory / f"attempt_{attempt}" / str(local_rank)
+    teed = _streams_of_rank(specs.tee, local_rank)
+    redirected = _streams_of_rank(specs.redirects, local_rank) | teed
     files = {Std.OUT: own / STDOUT, Std.ERR: own / STDERR}
     written = {stream: path if redirected & stream else None for stream, path in files.items()}
     if not is_shown:
@@ -148,5 +150,5 @@ def reified_files(destinations: Any, local_rank: int) -> WorkerFiles:
     )
 
 
-def _of_rank(streams: Std | Mapping[int, Std], local_rank: int) -> Std:
+def _streams_of_rank(streams: Std | Mapping[int, Std], local_rank: int) -> Std:
     return Std(int(streams if isinstance(streams, int) else streams.get(local_rank, 0)))

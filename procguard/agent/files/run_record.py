@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from procguard.agent.files.logs import DefaultLogsSpecs, folder_name, run_folder
+from procguard.agent.files.logs import DefaultLogsSpecs, create_run_directory, directory_prefix
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.process.records import FOLDER
 from procguard.system import proc
@@ -37,7 +37,7 @@ class RunRecord:
     finished: frozenset[int] = frozenset()
 
 
-class RunFolder:
+class RunDirectory:
     """A run directory, locked by one agent."""
 
     def __init__(self, path: Path, lock: int) -> None:
@@ -45,7 +45,7 @@ class RunFolder:
         self._lock = lock
 
     @classmethod
-    def hold(cls, path: Path) -> RunFolder:
+    def acquire(cls, path: Path) -> RunDirectory:
         """Lock the directory.
 
         Raises ``Locked`` if another agent holds it, or ``OSError`` on other failures.
@@ -76,9 +76,9 @@ class RunFolder:
                 (self.path / name).unlink()
         with contextlib.suppress(OSError):
             (self.path / FOLDER).rmdir()
-        self.let_go()
+        self.release()
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Release the lock and keep the record for the next agent, as a crash would."""
         os.close(self._lock)
 
@@ -86,50 +86,50 @@ class RunFolder:
 @contextlib.contextmanager
 def open_run_directory(
     specs: DefaultLogsSpecs, run_id: str, has_failed: Callable[[], bool]
-) -> Iterator[tuple[RunFolder | None, RunRecord | None]]:
+) -> Iterator[tuple[RunDirectory | None, RunRecord | None]]:
     """Lock and yield the directory and record of a crashed agent, or else a new directory and None.
 
     The directory is None if log files are disabled. A temporary one is deleted afterward, unless the user may
     need it.
     """
-    folder, record = next(left_runs(specs, run_id), (None, None))
-    if folder is None and (path := run_folder(specs, run_id)):
-        folder = RunFolder.hold(path)
+    directory, record = next(abandoned_runs(specs, run_id), (None, None))
+    if directory is None and (path := create_run_directory(specs, run_id)):
+        directory = RunDirectory.acquire(path)
     try:
-        yield folder, record
+        yield directory, record
     finally:
-        if folder:
-            folder.close()
-        if folder and specs.log_dir is None:
+        if directory:
+            directory.close()
+        if directory and specs.log_dir is None:
             if specs.redirects:
-                _log.warning("Worker output was written to %s", folder.path)
+                _log.warning("Worker output was written to %s", directory.path)
             path_was_logged = _log.isEnabledFor(logging.INFO) or specs.redirects
-            if not (any(folder.path.glob("attempt_*/*/*")) or path_was_logged or has_failed()):
-                shutil.rmtree(folder.path, ignore_errors=True)
+            if not (any(directory.path.glob("attempt_*/*/*")) or path_was_logged or has_failed()):
+                shutil.rmtree(directory.path, ignore_errors=True)
 
 
-def left_runs(specs: DefaultLogsSpecs, run_id: str) -> Iterator[tuple[RunFolder, RunRecord]]:
+def abandoned_runs(specs: DefaultLogsSpecs, run_id: str) -> Iterator[tuple[RunDirectory, RunRecord]]:
     """Lock and yield this run's directories that no live agent holds, newest first."""
     if specs.log_dir in (None, os.devnull):
         return
     # Another run's directory may have the same prefix, so check the run ID in the record.
-    found = Path(str(specs.log_dir)).absolute().glob(f"{folder_name(run_id)}_*/{NAME}")
+    found = Path(str(specs.log_dir)).absolute().glob(f"{directory_prefix(run_id)}_*/{NAME}")
     for path in sorted(found, key=_changed_at, reverse=True):
-        if not _is_ours(path.parent) or _read(path, run_id) is None:
+        if not _is_private(path.parent) or _read(path, run_id) is None:
             continue
         with contextlib.suppress(Locked, OSError):
-            folder = RunFolder.hold(path.parent)
+            directory = RunDirectory.acquire(path.parent)
             if record := _read(path, run_id):  # unless the run has ended in the meantime
-                yield folder, record
+                yield directory, record
 
 
-def _is_ours(folder: Path) -> bool:
+def _is_private(directory: Path) -> bool:
     """Return whether only this user can write to a directory.
 
     Write access to it controls which processes the agent kills and which files it opens.
     """
     with contextlib.suppress(OSError):
-        found = folder.lstat()
+        found = directory.lstat()
         is_private = stat.S_ISDIR(found.st_mode) and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
         return is_private and found.st_uid == os.geteuid()
     return False

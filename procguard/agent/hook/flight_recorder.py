@@ -54,7 +54,7 @@ class FlightRecorder:
             statuses = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps("_json")]
             return [str(group) for status in statuses for group in status.values()]
         except Exception as error:  # noqa: BLE001 - private API can change in any way
-            self._give_up(error)
+            self._disable(error)
             return []
 
     def is_initialized(self) -> bool:
@@ -80,7 +80,7 @@ class FlightRecorder:
                 for key, group in status.items()
             }
         except Exception as error:  # noqa: BLE001 - private API can change in any way
-            self._give_up(error)
+            self._disable(error)
             return None
 
     def groups(self, *, with_stacks: bool = True) -> dict[str, Any] | None:
@@ -106,7 +106,7 @@ class FlightRecorder:
                 if name in self._members or name.isdigit()  # a Manager's groups span jobs, and have no name
             } or None
         except Exception as error:  # noqa: BLE001 - private API can change in any way
-            self._give_up(error)
+            self._disable(error)
             return None
 
     def _find_groups(self) -> None:
@@ -127,7 +127,7 @@ class FlightRecorder:
         native = sys.modules["torch._C._distributed_c10d"]
         return [getattr(native, name + suffix) for name in RECORDERS if hasattr(native, name + suffix)]
 
-    def _give_up(self, error: Exception) -> None:
+    def _disable(self, error: Exception) -> None:
         self._has_failed = True
         if os.environ.get("LOCAL_RANK", "0") == "0":
             print(

@@ -35,7 +35,7 @@ class ImportLog:
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
-        if self._notice_seed() or self._raw_environment() != self._seen or sys.path != self._path:
+        if self._detect_seed() or self._raw_environment() != self._seen or sys.path != self._path:
             self._seen, self._path = self._raw_environment().copy(), sys.path[:]
             current = {os.fsdecode(key): os.fsdecode(value) for key, value in self._seen.items()}
             path = "\0".join(each for each in self._path if isinstance(each, str))
@@ -62,7 +62,7 @@ class ImportLog:
         command = getattr(sys, "orig_argv", [])
         return {"modules": modules, "changes": self._changes[:], "own": sorted(own), "command": command}
 
-    def _notice_seed(self) -> bool:
+    def _detect_seed(self) -> bool:
         """Return True the first time ``random``'s state changes, except by a package's draw at import."""
         if self._is_seeded or (state := self._random.getstate()) == self._random_state:
             return False

@@ -137,12 +137,12 @@ class Supervision:
         self._status: LaunchStatus | None = None
         self._known: LaunchStatus | None = None
         """The last answer that had a record."""
-        self._heard_at = now
+        self._received_at = now
         self._suspensions = Suspensions(now)
         self._is_unsupported = False
         self._signal: int | None = None
         self._lost_before = self._lost_shown = 0
-        self._name_late_at: float | None = None
+        self._log_late_at: float | None = None
         self.forbids_restarts = False
         """Whether agents must not restart failed workers, because the job has ended."""
 
@@ -170,7 +170,7 @@ class Supervision:
 
     def receive(self, status: LaunchStatus, now: float) -> None:
         """Record the lighthouse's answer."""
-        self._heard_at, self._is_unsupported = now, False
+        self._received_at, self._is_unsupported = now, False
         if self._status is not None and (status.epoch, status.serial) < self._status[:2]:
             return
         self._status = status
@@ -206,7 +206,7 @@ class Supervision:
 
     def step(self, now: float) -> list[Effect]:
         """Return what to do now. Call it several times per second."""
-        self._heard_at += self._suspensions.since_last(now)
+        self._received_at += self._suspensions.since_last(now)
         return list(self._step(now))
 
     def _step(self, now: float) -> Iterator[Effect]:
@@ -218,7 +218,7 @@ class Supervision:
             if view.lost_steps > self._lost_shown:
                 yield Say(f"The job lost {view.lost_steps - self._lost_shown} steps: it {view.last_loss}")
                 self._lost_shown = view.lost_steps
-            yield from self._name_late_groups(view, now)
+            yield from self._log_late_groups(view, now)
         serial = self._serial
         for name, group in self._groups.items():
             yield from self._maintain(name, group, status, now)
@@ -229,13 +229,13 @@ class Supervision:
             elif (code := self._exit_code(status)) is not None and not self._must_deliver(view, now):
                 yield from self._exit(code, view)
 
-    def _name_late_groups(self, view: OutcomeView, now: float) -> Iterator[Effect]:
+    def _log_late_groups(self, view: OutcomeView, now: float) -> Iterator[Effect]:
         if view.outcome is not JobOutcome.FINISHED:
-            self._name_late_at = None
-        elif self._name_late_at is None:
-            self._name_late_at = now + LATE_EXIT_S
-        elif now >= self._name_late_at:
-            self._name_late_at = inf
+            self._log_late_at = None
+        elif self._log_late_at is None:
+            self._log_late_at = now + LATE_EXIT_S
+        elif now >= self._log_late_at:
+            self._log_late_at = inf
             if names := [name for name, group in self._groups.items() if group.state is _State.RUNNING]:
                 yield Say(
                     f"The job finished at step {view.step}. Waiting for replicas to exit: {', '.join(names)}"
@@ -244,7 +244,7 @@ class Supervision:
     def _current_status(self, now: float) -> LaunchStatus | None:
         """Return the answer to the current report, or a local one if none will come. Otherwise None."""
         limit_s = SILENCE_S if self._settings.nodes == 1 else SILENCE_OF_NODES_S
-        if not self._is_unsupported and now - self._heard_at < limit_s:
+        if not self._is_unsupported and now - self._received_at < limit_s:
             return self._status if self._status and self._status.serial == self._serial else None
         record, groups = JobRecord(), self.report().groups
         record.replicas = self._settings.replicas
@@ -326,7 +326,7 @@ class Supervision:
         if self._settings.nodes == 1 or self._is_unsupported or view is None or not view.is_final:
             return False
         is_delivered = self._status is not None and self._status.serial == self._serial
-        return not is_delivered and now - self._heard_at < self._settings.quorum_timeout_s
+        return not is_delivered and now - self._received_at < self._settings.quorum_timeout_s
 
     def _exit_code(self, status: LaunchStatus | None) -> int | None:
         """Return this node's exit code, or None while it depends on other nodes or they need this one."""

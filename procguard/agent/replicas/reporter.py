@@ -25,7 +25,7 @@ class Reporter:
 
     def __init__(self, transport: MemberTransport) -> None:
         self._transport = transport
-        self._heard_at = time.monotonic()
+        self._received_at = time.monotonic()
         self._has_record = False
         self._probes_answered = 0
 
@@ -39,15 +39,15 @@ class Reporter:
         if self._probes_answered >= PROBES_UNTIL_OLDER:
             supervision.lighthouse_is_older()
             return
-        if time.monotonic() - self._heard_at > RECONNECT_S:
-            self._heard_at = time.monotonic()
+        if time.monotonic() - self._received_at > RECONNECT_S:
+            self._received_at = time.monotonic()
             self._transport.reconnect()
         self._transport.send(encode(supervision.report()))
         if not self._has_record:
             self._transport.send(LIGHTHOUSE_PROBE)
         self._transport.wait(ANSWER_WAIT_S)
         for frame in self._transport.receive(RECEIVE_MAX):
-            now = self._heard_at = time.monotonic()
+            now = self._received_at = time.monotonic()
             with suppress(ProtocolError):
                 if isinstance(message := decode(frame), LaunchStatus):
                     self._has_record = True
@@ -56,6 +56,6 @@ class Reporter:
                     self._probes_answered += 1
 
     def close(self) -> None:
-        if time.monotonic() - self._heard_at > 10 * ANSWER_WAIT_S or not self._has_record:
+        if time.monotonic() - self._received_at > 10 * ANSWER_WAIT_S or not self._has_record:
             self._transport.reconnect()  # drops undelivered reports, for which close() would wait
         self._transport.close()

@@ -27,7 +27,7 @@ from procguard.agent.replicas.job import Job, describe_job, group_command, group
 from procguard.agent.replicas.layout import Share
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.replicas.reporter import Reporter
-from procguard.agent.watch.health_port import well_meanwhile
+from procguard.agent.watch.health_port import report_healthy
 from procguard.client.departure import read_departure
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings
@@ -45,7 +45,7 @@ from procguard.transport.zmq.keys import MemberKeys
 
 _log = logging.getLogger(__name__)
 
-LOOK_INTERVAL_S = 0.2
+POLL_INTERVAL_S = 0.2
 PORT_ATTEMPTS_MAX = 100
 JOIN_TIMEOUT_S = 600.0
 """How long a node waits for the lighthouse, which node 0 may not have started yet."""
@@ -60,7 +60,7 @@ def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
     """Run this node's groups until all have exited, and return the exit code. Raises ``ProcGuardError``."""
     job = describe_job(line, environment)
     with ExitStack() as stack:
-        stack.enter_context(well_meanwhile(environment))
+        stack.enter_context(report_healthy(environment))
         address = job.external
         if address is None:  # a lighthouse started here has no keys
             environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
@@ -154,7 +154,7 @@ class Supervisor:
                 self._publish()
                 self._check_start(reporter)
                 with suppress(Empty):
-                    self._take(self._inbox.get(timeout=LOOK_INTERVAL_S))
+                    self._take(self._inbox.get(timeout=POLL_INTERVAL_S))
 
     def _prefixed(self, share: Share, fd: int, stack: ExitStack) -> int:
         reader, writer = os.pipe()

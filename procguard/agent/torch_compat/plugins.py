@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
-from procguard.agent.endpoints import NO_ID, Nodes
+from procguard.agent.endpoints import NO_ID, RendezvousOptions
 from procguard.agent.files.logs import DefaultLogsSpecs, Std
 from procguard.errors import UsageError
 
@@ -50,7 +50,7 @@ def bind_numa(command: Sequence[str], local_rank: int, options: Any) -> list[str
         ) from error
 
 
-def rendezvous_backend(job: Nodes) -> Any:
+def rendezvous_backend(job: RendezvousOptions) -> Any:
     """Create a handler from torch's registry."""
     option = f"--rdzv-backend {job.backend}"
     parameters = _load(option, "distributed.elastic.rendezvous", "RendezvousParameters")

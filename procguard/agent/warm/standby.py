@@ -19,7 +19,7 @@ import psutil
 from procguard.agent import hook
 from procguard.agent.hook import channel
 from procguard.agent.warm.plan import Plan
-from procguard.agent.worker_hook import WorkerHook, ask
+from procguard.agent.worker_hook import WorkerHook, query_hook
 from procguard.agent.workers import WorkerStart
 from procguard.process.records import KEY_LENGTH
 from procguard.process.spawn import Forker, MainProcess, environment_of
@@ -187,7 +187,7 @@ class Standby:
         polls = 0
         while not self._closed.wait(POLL_S):
             starts = self._starts
-            counts = self._ask_all(starts, "import count")
+            counts = self._query_all(starts, "import count")
             polls = polls + 1 if counts and counts != learned else 0
             if polls and (counts == previous or polls >= POLLS_MAX):  # the imports have paused
                 learned, polls = counts, 0
@@ -202,19 +202,19 @@ class Standby:
                     self._is_stale = False
                     self._preload(self._plan, starts[0])
 
-    def _ask_all(self, starts: Sequence[WorkerStart], request: str) -> dict[int, Any]:
+    def _query_all(self, starts: Sequence[WorkerStart], request: str) -> dict[int, Any]:
         """Return the answers by PID. A worker that is busy or has exited is skipped."""
         answers = {}
         for start in starts:
             for pid, path in self._hook.processes(start.local_rank).items():
                 with suppress(OSError):
-                    answers[pid] = ask(path, request, ANSWER_TIMEOUT_S)
+                    answers[pid] = query_hook(path, request, ANSWER_TIMEOUT_S)
         if starts and not (answers or self._plan):
             self._problem = "the workers did not report their imports, which requires a Python script"
         return answers
 
     def _learn(self, starts: Sequence[WorkerStart]) -> None:
-        reports = list(self._ask_all(starts, "imports").values())
+        reports = list(self._query_all(starts, "imports").values())
         if not reports:
             return
         # The standby runs the same command, which is safe only if that command loads the hook first.

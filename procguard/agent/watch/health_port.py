@@ -37,7 +37,7 @@ class HealthPort:
         if not str(port).isdecimal():
             raise UsageError(f"{VARIABLE}: {port!r} is not a valid port. Use a number, such as 8080")
         listener = listening_socket(HOST, int(port), BACKLOG, host_key="the address", port_key=VARIABLE)
-        self._server = _Server((HOST, 0), _answerer(silent_s), bind_and_activate=False)
+        self._server = _Server((HOST, 0), _handler_class(silent_s), bind_and_activate=False)
         self._server.socket.close()
         self._server.socket = listener
         self.port: int = listener.getsockname()[1]
@@ -53,7 +53,7 @@ class HealthPort:
         self._thread.join()
 
 
-def well_meanwhile(environment: Mapping[str, str]) -> AbstractContextManager[object]:
+def report_healthy(environment: Mapping[str, str]) -> AbstractContextManager[object]:
     """Report healthy on the port, if set, so that no scheduler kills a node that waits for the others."""
     return closing(HealthPort(port, lambda: 0.0)) if (port := environment.get(VARIABLE)) else nullcontext()
 
@@ -76,16 +76,16 @@ class _Server(ThreadingHTTPServer):
         super().shutdown_request(request)
 
 
-def _answerer(silent_s: Callable[[], float]) -> type[PromptRequests]:
-    class Answerer(PromptRequests):
+def _handler_class(silent_s: Callable[[], float]) -> type[PromptRequests]:
+    class Handler(PromptRequests):
         timeout = REQUEST_TIMEOUT_S
 
         def do_GET(self) -> None:
             seconds = silent_s()
-            is_well = seconds <= SILENCE_S_MAX
-            text = "ok" if is_well else f"no progress for {seconds:.0f} s"
+            is_healthy = seconds <= SILENCE_S_MAX
+            text = "ok" if is_healthy else f"no progress for {seconds:.0f} s"
             body = f"{text}\n".encode()
-            self.send_response(200 if is_well else 503)
+            self.send_response(200 if is_healthy else 503)
             self.send_header("Content-Type", "text/plain; charset=utf-8")
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
@@ -94,4 +94,4 @@ def _answerer(silent_s: Callable[[], float]) -> type[PromptRequests]:
         def log_message(self, format: str, *args: object) -> None:
             """Do not log requests."""
 
-    return Answerer
+    return Handler

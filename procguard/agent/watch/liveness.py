@@ -47,7 +47,7 @@ class Hang(NamedTuple):
     timer: Timer | None = None
     stacks: str = ""
     """Its stack dump, if available."""
-    is_only_told: bool = False
+    is_report_only: bool = False
     """Whether to only report it, without terminating any worker."""
     is_stuck: bool = False
     """Whether it is in uninterruptible sleep (state D)."""
@@ -58,10 +58,10 @@ class Liveness:
 
     Args:
         environment: the agent's environment, whose variables enable the individual checks.
-        folder: the run directory, where workers that outlive this agent reach the next one. May be None.
+        directory: the run directory, where workers that outlive this agent reach the next one. May be None.
         stuck_timeout_s: the limit for uninterruptible sleep. None uses the environment's value, if any.
         steps: receives the workers' progress reports.
-        hangs: called for each hung worker, from any thread.
+        on_hang: called for each hung worker, from any thread.
 
     Raises:
         UsageError: an environment variable is invalid, or a port is in use.
@@ -70,21 +70,21 @@ class Liveness:
     def __init__(
         self,
         environment: Mapping[str, str],
-        folder: Path | None,
+        directory: Path | None,
         stuck_timeout_s: float | None,
         steps: StepWatch,
-        hangs: Callable[[Hang], None],
+        on_hang: Callable[[Hang], None],
         stack: ExitStack,
     ) -> None:
-        self._steps, self._hangs = steps, hangs
+        self._steps, self._on_hang = steps, on_hang
         self._stuck = StuckWorkers.of(environment, stuck_timeout_s)
         self._timers, self._timer_s, self._unread = Timers(), inf, b""
-        self._beat_at = self._poll_at = time.monotonic()
-        self._suspensions = Suspensions(self._beat_at, 2.0)
+        self._responsive_at = self._poll_at = time.monotonic()
+        self._suspensions = Suspensions(self._responsive_at, 2.0)
         self._loop: EventLoop | None = None
         self.worker_environment: dict[str, str] = {}
         try:
-            self._open(folder, environment, stack)
+            self._open(directory, environment, stack)
         except (OSError, UsageError, StateError):  # not every file system has pipes and sockets
             try:
                 temporary = TemporaryDirectory(prefix="procguard_progress_", ignore_cleanup_errors=True)
@@ -101,29 +101,31 @@ class Liveness:
         if self._loop:
             self._loop.call_soon(self._timers.clear)
 
-    def look(self, pids: Mapping[int, int]) -> None:
+    def check(self, pids: Mapping[int, int]) -> None:
         """Record that the agent is responsive, and check its running workers for uninterruptible sleep."""
-        self._beat_at = time.monotonic()
-        letters = {rank: proc.state_of(pid) for rank, pid in pids.items() if self._stuck.timeout_s}
-        if (rank := self._stuck.look(letters, self._beat_at)) is not None:
+        self._responsive_at = time.monotonic()
+        states = {rank: proc.state_of(pid) for rank, pid in pids.items() if self._stuck.timeout_s}
+        if (rank := self._stuck.check(states, self._responsive_at)) is not None:
             why = f"blocked in a system call for {self._stuck.timeout_s:g} s (state D)"
-            self._hangs(Hang(pids[rank], why, is_stuck=True))
+            self._on_hang(Hang(pids[rank], why, is_stuck=True))
 
     def silent_s(self) -> float:
         """Return the workers' time without progress if overdue, or else the agent's own idle time."""
-        return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._beat_at
+        return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._responsive_at
 
-    def _open(self, folder: Path | None, environment: Mapping[str, str], stack: ExitStack) -> None:
-        if folder is None:
+    def _open(self, directory: Path | None, environment: Mapping[str, str], stack: ExitStack) -> None:
+        if directory is None:
             raise FileNotFoundError
         has_timers = environment.get(ENABLED_VARIABLE) == "1"
-        self._socket = stack.enter_context(closing(NotifySocket(socket_path(folder))))
+        self._socket = stack.enter_context(closing(NotifySocket(socket_path(directory))))
         self._pipe, fd = _make_pipe(
-            Path((has_timers and environment.get(FILE_VARIABLE)) or folder / "timers")
+            Path((has_timers and environment.get(FILE_VARIABLE)) or directory / "timers")
         )
         stack.callback(self._pipe.unlink, missing_ok=True)
         stack.callback(os.close, fd)
-        loop = self._loop = stack.enter_context(closing(EventLoop("procguard-progress", self._end_of_turn)))
+        loop = self._loop = stack.enter_context(
+            closing(EventLoop("procguard-progress", self._after_iteration))
+        )
         loop.add_reader(fd, lambda: self._read_pipe(fd))
         loop.add_reader(self._socket.fileno(), self._read_socket)
         self.worker_environment = {VARIABLE: str(self._socket.path), PIPE_VARIABLE: str(self._pipe)}
@@ -131,16 +133,16 @@ class Liveness:
 
     # --- on the loop's thread ---
 
-    def _end_of_turn(self) -> None:
+    def _after_iteration(self) -> None:
         assert self._loop is not None
         now = time.monotonic()
         self._timers.postpone(self._suspensions.since_last(now))
         if now >= self._poll_at:
             self._poll_at = now + self._steps.interval_s
-            self._steps.poll(proc.state_of, is_deaf=self._socket.repair(self._loop, self._read_socket))
+            self._steps.poll(proc.state_of, reports_lost=self._socket.repair(self._loop, self._read_socket))
         for timer in self._timers.take_expired(time.time()):
             why = f"hung: its timer {timer.scope!r} expired {time.time() - timer.expires_at:.1f} s ago"
-            self._hangs(Hang(timer.pid, why, timer, stacks_of(timer.pid), is_only_told=timer.signal <= 0))
+            self._on_hang(Hang(timer.pid, why, timer, stacks_of(timer.pid), is_report_only=timer.signal <= 0))
         self._timer_s = self._timers.next_deadline() - time.time()
         self._loop.call_at("poll", min(self._poll_at, now + self._timer_s), lambda: None)
 

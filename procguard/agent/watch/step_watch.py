@@ -17,13 +17,13 @@ from procguard.system.progress import FIRST_STEPS, GAP_TIMES, Pace, Signal, Watc
 from procguard.wire.progress_messages import Report
 
 FLOOR_S = 60.0
-SURE_STEPS, SURE_TIMEOUTS = 100, 10.0
+CONFIDENT_STEPS, CONFIDENT_TIMEOUTS = 100, 10.0
 """A learned timeout restarts workers only after this many steps that span this many timeouts."""
-EARLY = 0.75
+EARLY_FRACTION = 0.75
 """Every node's agent captures stacks at this fraction of the timeout, before any stops its workers."""
 
 
-class Lateness(NamedTuple):
+class ProgressAlert(NamedTuple):
     """No worker has made progress for a long time."""
 
     why: str
@@ -65,7 +65,7 @@ class StepWatch:
         self._suspensions = Suspensions(clock(), inf)
         self._steps, self._pace = Steps(follows_rollbacks=follows_rollbacks), Pace()
         self._reporting_ranks: set[int] = set()
-        self._was_timed = False
+        self._was_timed_by_collectives = False
         """An earlier round was timed by its collectives."""
         self._startup_s = 0.0
         """The longest time from the start of a round to its first progress."""
@@ -80,15 +80,15 @@ class StepWatch:
         self._reporters: set[int] = set()
         self._in_groups: set[int] = set()
         self._restart_after_s, self._is_left_behind, self._has_warned = 0.0, False, False
-        self._told: Lateness | None = None
-        self._unarmed = "the timeout starts at the first step or collective"
-        if expects_reports or self._was_timed:
+        self._alert: ProgressAlert | None = None
+        self._unarmed_reason = "the timeout starts at the first step or collective"
+        if expects_reports or self._was_timed_by_collectives:
             self._watchdog.step(Signal.ARM, now)
 
     @property
     def is_late(self) -> bool:
         """Whether ``look`` has reported a stall that has not ended."""
-        return self._told is not None
+        return self._alert is not None
 
     @property
     def last_step(self) -> int | None:
@@ -116,16 +116,16 @@ class StepWatch:
             elif report.state is None:
                 self._in_groups.add(pid)
                 if not self._reporters:
-                    self._was_timed = not self._expects_reports
-                    self._progress(now, is_step=True, arms=self._was_timed)
+                    self._was_timed_by_collectives = not self._expects_reports
+                    self._progress(now, is_step=True, arms=self._was_timed_by_collectives)
             else:
-                self._hear_trainer(report, report.state, now)
+                self._on_trainer_report(report, report.state, now)
 
-    def _hear_trainer(self, report: Report, state: Signal, now: float) -> None:
+    def _on_trainer_report(self, report: Report, state: Signal, now: float) -> None:
         if report.manager is not None:
             self._restart_after_s = report.manager
             if not self._expects_reports:  # the collectives so far belonged to the startup
-                self._expects_reports, self._is_starting, self._was_timed = True, True, False
+                self._expects_reports, self._is_starting, self._was_timed_by_collectives = True, True, False
                 self._disarm("the timeout starts at the first step")
         if report.step is not None or report.progress:
             self._reporters.add(report.pid)
@@ -147,17 +147,17 @@ class StepWatch:
         with self._lock:
             self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
 
-    def poll(self, letter_of: Callable[[int], str], *, is_deaf: bool = False) -> None:
+    def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
         """End the pauses and waits of stopped (T) or exited (X) processes.
 
-        ``is_deaf`` means that reports may have been lost, which resets the timer.
+        ``reports_lost`` means that reports may have been lost, which resets the timer.
         """
         with self._lock:
             now = self._now()
-            self._watchdog.skip(inf if is_deaf else 0.0, now)
+            self._watchdog.skip(inf if reports_lost else 0.0, now)
             self._suspensions.turn_s_max = max(0.25, 4 * self.interval_s)  # polling has begun
             for pid in {*self._latest, *self._in_groups}:
-                if (letter := letter_of(pid)) == "X":
+                if (letter := state_of(pid)) == "X":
                     self._latest.pop(pid, None)
                     self._watchdog.step(Signal.LEAVE, now, pid)
                     self._leave_groups(pid, "the processes that ran collectives have exited")
@@ -170,33 +170,33 @@ class StepWatch:
             idle_s = self._watchdog.idle_s(self._now())
             return inf if self._watchdog.is_waiting else idle_s, idle_s > self._timeout_s() / 4
 
-    def hear_other_nodes(self, idle_s: float) -> None:
+    def on_other_nodes(self, idle_s: float) -> None:
         """Record the other nodes' idle time. Progress or a pause on any node counts for all of them."""
         with self._lock:
             self._other_nodes.step(Signal.PROGRESS, self._now() - idle_s)
 
-    def look(self) -> Lateness | None:
+    def look(self) -> ProgressAlert | None:
         """Report each stall twice: shortly before the timeout, and when it expires."""
         with self._lock:
-            now, told = self._now(), self._told
+            now, alert = self._now(), self._alert
             idle_s, timeout_s, not_restarting = self._idle_s(now), self._timeout_s(), self._not_restarting()
             if self._is_left_behind and not_restarting and self._restart_after_s:
                 timeout_s, not_restarting = self._restart_after_s, ""
             is_expected = self._watchdog.is_armed or self._expects_reports or self._count > 0
             if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
-                self._has_warned, self._told = True, None
+                self._has_warned, self._alert = True, None
                 because = not_restarting or f"it has {timeout_s - idle_s:.0f} s left to return"
-                return Lateness(self._described(idle_s), False, because)
-            if idle_s < EARLY * timeout_s:
-                self._told = None
+                return ProgressAlert(self._describe(idle_s), False, because)
+            if idle_s < EARLY_FRACTION * timeout_s:
+                self._alert = None
                 return None
-            if told is None:
-                self._told = Lateness("", is_early=True, is_expected=is_expected)
-                return self._told
+            if alert is None:
+                self._alert = ProgressAlert("", is_early=True, is_expected=is_expected)
+                return self._alert
             is_restarting = self._is_starting and self._watchdog.is_armed
-            if not told.is_early or idle_s < timeout_s + is_restarting * GAP_TIMES * self._startup_s:
+            if not alert.is_early or idle_s < timeout_s + is_restarting * GAP_TIMES * self._startup_s:
                 return None
-            why = self._described(idle_s)
+            why = self._describe(idle_s)
             for pid in [pid for pid in self._in_groups if not self.is_hooked(pid)]:
                 self._leave_groups(pid, "the workers no longer run the hook that reports their collectives")
                 not_restarting = not_restarting if self._expects_reports else self._not_restarting()
@@ -204,8 +204,8 @@ class StepWatch:
                 self._startup_s = max(self._startup_s, now - self._began_at)
             elif not not_restarting:
                 self._hung_at, self._retry_s = self._position(), GAP_TIMES * idle_s
-            self._told = Lateness(why, False, not_restarting, is_expected)
-            return self._told
+            self._alert = ProgressAlert(why, False, not_restarting, is_expected)
+            return self._alert
 
     def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
         """Prepare for new workers. Return why they should not be started, or an empty string.
@@ -239,7 +239,7 @@ class StepWatch:
         if arms and self._is_starting:
             self._is_starting, self._startup_s = False, max(self._startup_s, now - self._began_at)
         self._watchdog.step(Signal.ARM if arms else Signal.PROGRESS, now)
-        self._count, self._told = self._count + is_step, None
+        self._count, self._alert = self._count + is_step, None
         if arms and self._position() > self._hung_at:
             self._retry_s = 0.0
 
@@ -249,7 +249,7 @@ class StepWatch:
         self._in_groups.discard(pid)
 
     def _disarm(self, why: str) -> None:
-        self._unarmed = why
+        self._unarmed_reason = why
         self._watchdog.step(Signal.DISARM, 0.0)
 
     def _position(self) -> int:
@@ -266,12 +266,14 @@ class StepWatch:
         if not self.is_enforced:
             return "--progress-timeout is not set"
         if not self._watchdog.is_armed:
-            return self._unarmed
+            return self._unarmed_reason
         pace = self._pace
-        is_sure = pace.steps >= SURE_STEPS and pace.observed_s >= SURE_TIMEOUTS * pace.limit_s(FLOOR_S)
-        return "" if self._fixed_s or is_sure else "too few steps have been observed"
+        is_confident = pace.steps >= CONFIDENT_STEPS and pace.observed_s >= CONFIDENT_TIMEOUTS * pace.limit_s(
+            FLOOR_S
+        )
+        return "" if self._fixed_s or is_confident else "too few steps have been observed"
 
-    def _described(self, idle_s: float) -> str:
+    def _describe(self, idle_s: float) -> str:
         if self._steps.last:
             usual = "" if self._pace.step_s is None else f" (typical step time: {self._pace.step_s:.2f} s)"
             text = f"no step for {idle_s:.0f} s after step {max(self._steps.last.values())}{usual}"

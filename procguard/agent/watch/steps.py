@@ -20,9 +20,9 @@ class Steps:
         self.last: dict[int, int] = {}
         """The last step of each PID in this round."""
         self.best = -1
-        self._is_further = False
+        self._has_advanced = False
         self._timed: set[int] = set()
-        self._speakers: set[int] = set()
+        self._reporting_ranks: set[int] = set()
         self._stalled_count = self._restart_count = 0
 
     def report(self, pid: int, step: int) -> bool:
@@ -30,25 +30,25 @@ class Steps:
         is_new = step > max(self.last.values(), default=-1)
         self.last[pid] = step
         if step > self.best:
-            self.best, self._is_further = step, True
+            self.best, self._has_advanced = step, True
         return is_new
 
     def timer_set(self, pid: int) -> bool:
         """Record a timer. Return True if it implies a step, as all but a worker's first do."""
         is_second = pid in self._timed
         self._timed.add(pid)
-        self._is_further = self._is_further or is_second
+        self._has_advanced = self._has_advanced or is_second
         return is_second
 
     def end_round(self, restart_count: int, ranks: Mapping[int, int]) -> int:
         """Return how many consecutive restarts brought no new step. ``ranks``: global ranks by PID."""
         has_failed_again, self._restart_count = restart_count > self._restart_count > 0, restart_count
-        self._speakers |= {ranks[pid] for pid in {*self.last, *self._timed} if pid in ranks}
-        if self._is_further:
+        self._reporting_ranks |= {ranks[pid] for pid in {*self.last, *self._timed} if pid in ranks}
+        if self._has_advanced:
             self._stalled_count = 0
-        elif has_failed_again and not self._speakers.isdisjoint(ranks.values()):
+        elif has_failed_again and not self._reporting_ranks.isdisjoint(ranks.values()):
             self._stalled_count += 1
         if self._follows_rollbacks:
             self.best = max(self.last.values(), default=self.best)
-        self.last, self._timed, self._is_further = {}, set(), False
+        self.last, self._timed, self._has_advanced = {}, set(), False
         return self._stalled_count

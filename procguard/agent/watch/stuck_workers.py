@@ -31,14 +31,14 @@ class StuckWorkers:
                 f"{VARIABLE}: {text!r} is not a valid duration. Use seconds, or 0 to disable."
             ) from None
 
-    def look(self, letters: Mapping[int, str], now: float) -> int | None:
+    def check(self, states: Mapping[int, str], now: float) -> int | None:
         """Return a stuck local rank, if any.
 
-        ``letters`` holds each local rank's process state from ``/proc``.
+        ``states`` holds each local rank's process state from ``/proc``.
         """
         self._since = {
             rank: self._since.get(rank, now)
-            for rank, letter in letters.items()
+            for rank, letter in states.items()
             if letter == STATE and self.timeout_s
         }
         return next((rank for rank, since in self._since.items() if now - since >= self.timeout_s), None)

@@ -44,7 +44,7 @@ def test_an_environment_variable_supplies_a_missing_option() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (["--nnodes", "4:1"], "--nnodes: '4:1'"),
         (["--nnodes", "two"], "--nnodes: 'two'"),
@@ -60,10 +60,10 @@ def test_an_environment_variable_supplies_a_missing_option() -> None:
         (["--bogus"], "--bogus"),
     ],
 )
-def test_a_usage_error_names_the_option_and_the_value(words: list[str], said: str) -> None:
+def test_a_usage_error_names_the_option_and_the_value(words: list[str], message: str) -> None:
     with pytest.raises(UsageError) as raised:
         options(*words)
-    assert said in str(raised.value)
+    assert message in str(raised.value)
 
 
 def test_an_invalid_environment_variable_is_named_in_the_error() -> None:

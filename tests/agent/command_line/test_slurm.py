@@ -23,11 +23,11 @@ NOW = 1_800_000_000.0
 
 
 def options(monkeypatch: pytest.MonkeyPatch, *words: str, **variables: str) -> dict[str, Any]:
-    def ask(command: Sequence[str]) -> str:
+    def run_command(command: Sequence[str]) -> str:
         assert command == ("scontrol", "show", "hostnames", "node-[7-9]")
         return "node-7\nnode-8\nnode-9\n"
 
-    monkeypatch.setattr(slurm.defaults, "__defaults__", (ask,))
+    monkeypatch.setattr(slurm.defaults, "__defaults__", (run_command,))
     return dict(parse(["--from-slurm", *words, "train.py"], {**STEP, **variables}).options)
 
 
@@ -76,11 +76,11 @@ def test_from_slurm_outside_srun_gives_an_error_with_a_hint() -> None:
     ],
 )
 def test_without_scontrol_nothing_is_guessed(error: Exception) -> None:
-    def ask(command: Sequence[str]) -> str:
+    def run_command(command: Sequence[str]) -> str:
         raise error
 
     with pytest.raises(UsageError, match=r"scontrol .*'node-\[7-9\]'.*--master-addr"):
-        slurm.defaults({"standalone": False}, frozenset(), STEP, ask)
+        slurm.defaults({"standalone": False}, frozenset(), STEP, run_command)
 
 
 def variables(left: str, *, stop_before_end: float = 120.0, most: int = 3, **known: str) -> dict[str, str]:
@@ -100,15 +100,17 @@ def test_single_node_tasks_get_a_replica_group_id_and_a_job_id() -> None:
     named = {"REPLICA_GROUP_ID": "2", "PROCGUARD_JOB_ID": "slurm-1234"}
     assert variables("UNLIMITED", most=1) == named
     assert variables("UNLIMITED", most=1, PROCGUARD_JOB_ID="mine") == {"REPLICA_GROUP_ID": "2"}
-    assert variables("UNLIMITED", most=1, REPLICA_GROUP_ID="7") == {}, "it may meet those of other jobs"
+    assert variables("UNLIMITED", most=1, REPLICA_GROUP_ID="7") == {}, (
+        "an explicit ID may be meant to span Slurm jobs"
+    )
 
 
 def test_an_unknown_end_time_only_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    def ask(command: Sequence[str]) -> str:
+    def run_command(command: Sequence[str]) -> str:
         raise FileNotFoundError("squeue")
 
     found = {"nnodes": (3, 3), "standalone": False, "stop_before_end": 120.0}
-    assert slurm.variables(found, STEP, NOW, ask) == {}
+    assert slurm.variables(found, STEP, NOW, run_command) == {}
     assert "--stop-before-end" in caplog.text
 
 

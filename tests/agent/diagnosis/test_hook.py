@@ -44,7 +44,9 @@ def test_traceback_is_reported_without_the_record_decorator(run, setup):
 
 
 def test_suspended_worker_is_reported(run):
-    program = "import os, procguard.client as c; c.report_step(1); os.kill(os.getpid(), 19)"
+    program = (
+        "import os, signal, procguard.client as c; c.report_step(1); os.kill(os.getpid(), signal.SIGSTOP)"
+    )
     _, errors = run(program, "--progress-timeout=0.5").communicate()
     assert "it is suspended" in errors.partition("FAILED")[2]
 

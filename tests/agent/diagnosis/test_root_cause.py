@@ -186,7 +186,9 @@ def test_rank_that_exits_after_a_failed_collective_is_not_blamed():
     ).culprits == (1,)
     assert failed(victim, replace(loading(1), has_left=True), loading(2)).culprits == (1,)
     assert failed(victim, loading(1)).culprits == (1,), "only a timeout can explain the failure"
-    assert diagnose([victim, loading(1)], 4, is_stalled=False).culprits == (), "or the loss of another node"
+    assert diagnose([victim, loading(1)], 4, is_stalled=False).culprits == (), (
+        "a lost node could also explain it"
+    )
     replaced = replace(victim, is_exiting=False, error="ValueError: the step failed")
     assert failed(replaced, replace(loading(1), has_succeeded=True), loading(2)).culprits == (1,)
 

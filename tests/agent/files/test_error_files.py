@@ -26,7 +26,7 @@ def test_an_error_file_written_by_record_is_read_back(
     assert error is not None
     assert error.message == "ValueError: too hot"
     assert 'raise ValueError("too hot")' in error.traceback
-    assert "return function(" not in error.traceback, "our own frame says nothing"
+    assert "return function(" not in error.traceback, "the decorator's frame is omitted"
     assert error.written_at == path.stat().st_mtime
 
 

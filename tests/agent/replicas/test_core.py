@@ -17,7 +17,7 @@ class Launcher:
         self.job, self.effects, self.exit_code, self.is_connected = job, [], None, True
         self.core = Supervision(Settings(JOB, launch, 2, groups, **settings), job.now)
 
-    def turn(self):
+    def step(self):
         if self.exit_code is not None:
             return
         for effect in self.job.send(b"launcher", self.core.report()) if self.is_connected else ():
@@ -44,11 +44,11 @@ class Launcher:
 def run(*launchers, seconds=1.0):
     for _ in range(int(seconds * 4)):
         for launcher in launchers:
-            launcher.turn()
+            launcher.step()
         launchers[0].job.advance(0.25)
 
 
-def training(*launchers, launch_ids=("first", "first")):
+def start_training(*launchers, launch_ids=("first", "first")):
     job = launchers[0].job
     run(*launchers)
     for name, launch in zip("ab", launch_ids, strict=True):
@@ -65,7 +65,7 @@ def job():
 @pytest.fixture
 def launcher(job):
     launcher = Launcher(job)
-    training(launcher)
+    start_training(launcher)
     return launcher
 
 
@@ -76,7 +76,7 @@ def two_nodes(job, ids=("first", "other")):
     ]
 
 
-def leaves(launcher, group, reason=LeaveReason.FINISHED, code=0):
+def leave_and_exit(launcher, group, reason=LeaveReason.FINISHED, code=0):
     if launcher.is_connected:
         launcher.job.finish(group, reason)
     launcher.agent_exits(group, code, reason=reason, step=launcher.job.trainer(group).step)
@@ -99,7 +99,7 @@ def test_the_launcher_exit_code_depends_on_why_the_replicas_left(
 ):
     launcher.is_connected = is_connected
     for group in "ab":
-        leaves(launcher, group, reason, worker_code)
+        leave_and_exit(launcher, group, reason, worker_code)
     run(launcher, seconds=10)
     assert launcher.exit_code == expected
 
@@ -107,7 +107,7 @@ def test_the_launcher_exit_code_depends_on_why_the_replicas_left(
 def test_a_drain_does_not_end_the_job_while_the_other_replica_restarts(job, launcher):
     job.kill("b")
     launcher.core.observe("b", AgentStatus(attempt=2))
-    leaves(launcher, "a", LeaveReason.STOPPED)
+    leave_and_exit(launcher, "a", LeaveReason.STOPPED)
     run(launcher, seconds=100)
     assert (launcher.exit_code, launcher.count(StopAgent("b")), launcher.core.forbids_restarts) == (
         None,
@@ -116,13 +116,13 @@ def test_a_drain_does_not_end_the_job_while_the_other_replica_restarts(job, laun
     )
     job.start("b", attempt=1)
     job.train("b", start=40, until=100)
-    leaves(launcher, "b")
+    leave_and_exit(launcher, "b")
     run(launcher)
     assert launcher.exit_code == 0
 
 
 def test_an_early_success_does_not_hide_a_later_failure(job, launcher):
-    leaves(launcher, "a")
+    leave_and_exit(launcher, "a")
     job.train("b", start=40, until=50)
     job.kill("b")
     launcher.agent_exits("b", 7)
@@ -134,7 +134,7 @@ def test_a_stuck_replica_is_stopped_and_then_killed_after_the_job_finishes(job, 
     job.silence("b")
     run(launcher, seconds=2)
     job.train("a", start=40, until=100)
-    leaves(launcher, "a")
+    leave_and_exit(launcher, "a")
     run(launcher, seconds=40)
     assert [launcher.count(StopAgent("b", force)) for force in (False, True)] == [1, 1]
     launcher.agent_exits("b", -9, has_result=False)
@@ -146,7 +146,7 @@ def test_a_stuck_replica_is_stopped_and_then_killed_after_the_job_finishes(job, 
 def test_a_replica_at_the_last_step_may_save_for_as_long_as_it_needs(job, launcher, is_evicted):
     if is_evicted:
         job.silence("b")
-    leaves(launcher, "a")
+    leave_and_exit(launcher, "a")
     run(launcher, seconds=200)
     assert (launcher.exit_code, launcher.count(StopAgent("b"))) == (None, 0)
 
@@ -182,7 +182,7 @@ def test_lost_steps_are_shown_immediately_and_at_the_end(job, launcher):
     run(launcher)
     assert launcher.console.count("lost 30 steps") == 1
     for group in "ab":
-        leaves(launcher, group)
+        leave_and_exit(launcher, group)
     run(launcher)
     assert (launcher.exit_code, launcher.console.count("lost 30 steps")) == (0, 2)
 
@@ -190,9 +190,9 @@ def test_lost_steps_are_shown_immediately_and_at_the_end(job, launcher):
 def test_a_restarted_lighthouse_learns_from_the_launcher_that_the_job_has_finished(job, launcher):
     job.kill("b")
     job.finish("a")
-    launcher.turn()
+    launcher.step()
     job.restart()
-    launcher.turn()
+    launcher.step()
     job.start("b", attempt=1)
     job.ask("b")
     job.advance(3.0)
@@ -204,7 +204,7 @@ def test_a_node_whose_replica_restarted_after_training_finished_waits_for_the_ot
     job, finisher_code, expected
 ):
     nodes = two_nodes(job)
-    training(*nodes, launch_ids=("first", "other"))
+    start_training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
     job.finish("a")
     nodes[1].agent_exits("b", 93)
@@ -218,10 +218,10 @@ def test_a_node_whose_replica_restarted_after_training_finished_waits_for_the_ot
 @pytest.mark.parametrize("second_run", [True, False])
 def test_a_node_that_starts_after_the_job_finished_trains_only_if_all_nodes_are_relaunched(job, second_run):
     nodes = two_nodes(job)
-    training(*nodes, launch_ids=("first", "other"))
+    start_training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
     run(nodes[0], seconds=20)
-    leaves(nodes[0], "a")
+    leave_and_exit(nodes[0], "a")
     run(nodes[0])
     assert nodes[0].exit_code == 0
     first, late = two_nodes(job, ("second", "late"))
@@ -234,7 +234,7 @@ def test_a_node_that_starts_after_the_job_finished_trains_only_if_all_nodes_are_
 
 def test_replacing_one_node_after_the_job_finished_does_not_rerun_the_job(job):
     nodes = two_nodes(job)
-    training(*nodes, launch_ids=("first", "other"))
+    start_training(*nodes, launch_ids=("first", "other"))
     job.finish("a")
     job.finish("b")
     run(*nodes)
@@ -246,9 +246,9 @@ def test_replacing_one_node_after_the_job_finished_does_not_rerun_the_job(job):
 
 def test_a_finished_node_waits_out_an_outage_to_notify_the_other_nodes(job):
     nodes = two_nodes(job)
-    training(*nodes, launch_ids=("first", "other"))
+    start_training(*nodes, launch_ids=("first", "other"))
     nodes[0].is_connected = False
-    leaves(nodes[0], "a")
+    leave_and_exit(nodes[0], "a")
     run(nodes[0], seconds=100)
     assert nodes[0].exit_code is None
     nodes[0].is_connected = True
@@ -258,7 +258,7 @@ def test_a_finished_node_waits_out_an_outage_to_notify_the_other_nodes(job):
 
 def test_a_node_waits_for_the_exit_code_of_a_finished_replica_whose_launcher_is_silent(job):
     nodes = two_nodes(job)
-    training(*nodes, launch_ids=("first", "other"))
+    start_training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
     job.finish("a")
     nodes[1].agent_exits("b", 93)
@@ -282,9 +282,9 @@ def test_a_replica_that_rolled_back_is_stopped_if_an_evicted_one_finishes(job, l
 
 def test_relaunching_a_node_that_finished_stops_its_replica_and_exits_with_0(job):
     nodes = two_nodes(job)
-    training(*nodes, launch_ids=("first", "other"))
+    start_training(*nodes, launch_ids=("first", "other"))
     job.kill("a")
-    leaves(nodes[1], "b")
+    leave_and_exit(nodes[1], "b")
     run(*nodes)
     _, replacement = two_nodes(job, ("first", "other"))
     run(replacement)
@@ -296,7 +296,7 @@ def test_relaunching_a_node_that_finished_stops_its_replica_and_exits_with_0(job
 
 def test_a_replica_that_stays_evicted_at_the_last_step_is_logged_and_eventually_stopped(job, launcher):
     job.silence("b")
-    leaves(launcher, "a")
+    leave_and_exit(launcher, "a")
     run(launcher, seconds=620)
     assert launcher.console.count("Waiting for replicas to exit: b") == 1
     assert launcher.count(StopAgent("b")) == 1
@@ -304,7 +304,7 @@ def test_a_replica_that_stays_evicted_at_the_last_step_is_logged_and_eventually_
 
 def test_a_requeued_job_resumes_training_with_the_launch_id_of_the_stopped_job(job, launcher):
     for group in "ab":
-        leaves(launcher, group, LeaveReason.JOB_STOPPED)
+        leave_and_exit(launcher, group, LeaveReason.JOB_STOPPED)
     run(launcher)
     assert launcher.exit_code == 143
     run(Launcher(job))
@@ -324,8 +324,8 @@ def test_a_signal_handler_that_exits_with_0_does_not_finish_the_job(job, launche
 
 def test_a_signaled_node_does_not_claim_that_the_job_stopped(job):
     nodes = two_nodes(job)
-    training(*nodes, launch_ids=("first", "other"))
+    start_training(*nodes, launch_ids=("first", "other"))
     nodes[1].core.signaled(15)
-    leaves(nodes[1], "b", LeaveReason.STOPPED, code=143)
+    leave_and_exit(nodes[1], "b", LeaveReason.STOPPED, code=143)
     run(*nodes)
     assert "This node was stopped on request" in nodes[1].console

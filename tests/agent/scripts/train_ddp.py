@@ -33,7 +33,7 @@ def main() -> None:
     dist.barrier()  # Otherwise a failure could stop the other ranks before they print their result.
     dist.destroy_process_group()
     if os.environ["RANK"] in sys.argv[1:]:
-        raise ValueError(f"rank {rank} was told to fail")
+        raise ValueError(f"rank {rank} failed on request")
 
 
 if __name__ == "__main__":

@@ -68,14 +68,14 @@ def states(tmp_path, attempt):
 
 
 def standby(tmp_path, other_than=None):
-    def look():
+    def latest_pid():
         lines = [
             line for path in tmp_path.glob("logs/*/events.jsonl") for line in path.read_text().splitlines()
         ]
         pids = [json.loads(line)["metadata"]["pid"] for line in lines if "standby ready" in line]
         return pids[-1] if pids and pids[-1] != other_than else None
 
-    return until(look, "a standby")
+    return until(latest_pid, "a standby")
 
 
 def is_gone(pid):

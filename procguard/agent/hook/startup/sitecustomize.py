@@ -12,7 +12,7 @@ PACKAGE = "_procguard_hook"
 def _load() -> None:
     here = os.path.dirname(os.path.abspath(__file__))
     sys.path[:] = [path for path in sys.path if path != here]
-    this = sys.modules.pop(__name__)
+    module = sys.modules.pop(__name__)
     try:
         spec = importlib.util.spec_from_file_location(PACKAGE, f"{os.path.dirname(here)}/__init__.py")
         assert spec is not None and spec.loader is not None
@@ -22,7 +22,7 @@ def _load() -> None:
         if importlib.util.find_spec(__name__):
             importlib.import_module(__name__)
     finally:
-        sys.modules.setdefault(__name__, this)
+        sys.modules.setdefault(__name__, module)
 
 
 if __name__ == "sitecustomize":

@@ -1,6 +1,6 @@
 """The demo scenario: the sequence of faults, and the conditions to wait for between them.
 
-``story`` is a generator of actions that performs no I/O. The runner performs each action, and waits at each
+``scenario`` yields actions and performs no I/O. The runner performs each action, and waits at each
 ``Until``. Conditions depend only on the replicas' journals, so a slow machine changes the duration but not
 the sequence.
 """
@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from procguard.demo.faults import Fault, Kind
-from procguard.demo.timeline import Chronicle, Incident
+from procguard.demo.timeline import Incident, RunHistory
 
-ALONE_STEPS = {Kind.KILL: 3, Kind.STOP: 40}
+STEPS_WITHOUT_VICTIM = {Kind.KILL: 3, Kind.STOP: 40}
 """How many steps the survivors train before the failed replica returns."""
 STEPS_BEFORE_OUTAGE = 20
 """Leaves time for the extra quorum request in the step after a heal."""
@@ -32,13 +32,13 @@ class Until(NamedTuple):
     holds: Callable[[], bool]
 
 
-class Strike(NamedTuple):
+class InjectFault(NamedTuple):
     """Inject the fault at its scheduled moment within a step."""
 
     fault: Fault
 
 
-class BringBack(NamedTuple):
+class RestoreReplica(NamedTuple):
     """Restart the killed replica, or resume the suspended one."""
 
     fault: Fault
@@ -54,47 +54,49 @@ class Finish(NamedTuple):
     """Ask one replica to finish, which stops all of them."""
 
 
-Act = Until | Strike | BringBack | LighthouseOutage | Finish
+Action = Until | InjectFault | RestoreReplica | LighthouseOutage | Finish
 
 
-def story(faults: Sequence[Fault], chronicle: Chronicle, outage_s: float = 0.0) -> Iterator[Act]:
+def scenario(faults: Sequence[Fault], history: RunHistory, outage_s: float = 0.0) -> Iterator[Action]:
     """Yield the actions of a whole run."""
-    yield Until("all replicas train together", lambda: chronicle.training)
+    yield Until("all replicas train together", lambda: history.training)
     for fault in faults:
-        yield _steps(chronicle, fault.steps_before)
-        yield Strike(fault)
-        yield _survival(fault, chronicle.incidents[-1])
-        yield BringBack(fault)
-        yield _healing(fault, chronicle.incidents[-1])
+        yield _steps(history, fault.steps_before)
+        yield InjectFault(fault)
+        yield _survival(fault, history.incidents[-1])
+        yield RestoreReplica(fault)
+        yield _healing(fault, history.incidents[-1])
     if outage_s:
-        yield _steps(chronicle, STEPS_BEFORE_OUTAGE)
+        yield _steps(history, STEPS_BEFORE_OUTAGE)
         yield LighthouseOutage(outage_s)
-    yield _steps(chronicle, max(LAST_STEPS, STEPS_MIN - chronicle.step))
-    yield Until("the last steps begin", lambda: _safe_to_ask(chronicle))
+    yield _steps(history, max(LAST_STEPS, STEPS_MIN - history.step))
+    yield Until("the last steps begin", lambda: _can_request_finish(history))
     yield Finish()
-    everybody = set(chronicle.names)
-    yield Until("all replicas have finished", lambda: set(chronicle.ends) == everybody)
+    all_names = set(history.names)
+    yield Until("all replicas have finished", lambda: set(history.ends) == all_names)
 
 
-def _safe_to_ask(chronicle: Chronicle) -> bool:
+def _can_request_finish(history: RunHistory) -> bool:
     """Whether all ranks will receive a finish request before the same stopping point.
 
     Ranks receive it at different times, and each stops at the next multiple of ``END_EVERY_STEPS``.
     """
-    return chronicle.ranks == 1 or chronicle.step % END_EVERY_STEPS < END_EVERY_STEPS // 4
+    return history.ranks == 1 or history.step % END_EVERY_STEPS < END_EVERY_STEPS // 4
 
 
-def _steps(chronicle: Chronicle, count: int) -> Until:
-    target = chronicle.step + count
-    return Until(f"all replicas reach step {target}", lambda: chronicle.step >= target)
+def _steps(history: RunHistory, count: int) -> Until:
+    target = history.step + count
+    return Until(f"all replicas reach step {target}", lambda: history.step >= target)
 
 
 def _survival(fault: Fault, incident: Incident) -> Until:
-    alone = ALONE_STEPS[fault.kind]
+    alone = STEPS_WITHOUT_VICTIM[fault.kind]
 
     def holds() -> bool:
-        gone_on = all(incident.gone_on[survivor] >= alone for survivor in incident.survivors)
-        return gone_on and len(incident.told) == len(incident.survivors)
+        steps_without_victim = all(
+            incident.steps_without_victim[survivor] >= alone for survivor in incident.survivors
+        )
+        return steps_without_victim and len(incident.notified) == len(incident.survivors)
 
     return Until(f"the survivors detect the failure of {fault.replica_id} and continue", holds)
 

@@ -1,0 +1,90 @@
+"""The demo's sequence of faults and waits, run against simulated replicas."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from procguard.demo.faults import Fault, Kind, draw
+from procguard.demo.scenario import END_EVERY_STEPS, STEPS_MIN, STEPS_WITHOUT_VICTIM, Until, scenario
+from procguard.demo.timeline import RunHistory
+from tests.demo.fake_job import FakeJob
+
+REPLICAS = ["0", "1", "2", "3"]
+
+
+def simulated_run(*faults: Fault, proactive: bool = True) -> FakeJob:
+    job = FakeJob(RunHistory(REPLICAS, proactive=proactive), notices=proactive)
+    for action in scenario(faults, job.history):
+        job.perform(action)
+    return job
+
+
+@pytest.mark.parametrize("kills", [0, 1, 3])
+@pytest.mark.parametrize("proactive", [True, False])
+def test_every_scenario_finishes_with_all_replicas_healed(kills: int, proactive: bool) -> None:
+    job = simulated_run(*draw(Random(kills), REPLICAS, kills), proactive=proactive)
+    assert job.actions == ["InjectFault", "RestoreReplica"] * (kills + 1) + ["Finish"]
+    assert set(job.history.ends) == set(REPLICAS)
+    assert job.history.step >= STEPS_MIN
+    assert job.history.false_notices == 0
+    for incident in job.history.incidents:
+        assert incident.healed_at is not None
+        assert len(incident.notified) == 3
+
+
+@pytest.mark.parametrize("kills", [1, 2, 3])
+def test_a_fault_affects_all_ranks_of_its_replica(kills: int) -> None:
+    history = RunHistory(REPLICAS, proactive=True, ranks=2)
+    job = FakeJob(history)
+    faults = draw(Random(kills), REPLICAS, kills, ranks=2)
+    for action in scenario(faults, history):
+        job.perform(action)
+    assert job.actions == ["InjectFault", "RestoreReplica"] * kills + ["Finish"]
+    assert set(history.ends) == {f"{replica_id}/{rank}" for replica_id in REPLICAS for rank in (0, 1)}
+    for fault, incident in zip(faults, history.incidents, strict=True):
+        assert set(incident.victims) == {f"{fault.replica_id}/0", f"{fault.replica_id}/1"} == incident.healed
+        assert set(incident.notified) == set(history.names) - set(incident.victims)
+    assert job.step % END_EVERY_STEPS < END_EVERY_STEPS // 4, "all ranks get the request in time"
+
+
+def test_a_fault_comes_after_its_undisturbed_steps() -> None:
+    job = simulated_run(Fault(Kind.KILL, "1", 0, 80, 0.0), Fault(Kind.STOP, "2", 0, 100, 0.0))
+    first, second = job.history.incidents
+    assert first.step == 1 + 80 + 1
+    assert second.step > first.step + 100
+
+
+def test_the_victim_returns_after_the_survivors_have_continued() -> None:
+    job = simulated_run(Fault(Kind.STOP, "0", 0, 60, 0.0))
+    (incident,) = job.history.incidents
+    assert set(incident.steps_without_victim) == {"1", "2", "3"}
+    assert incident.return_step - incident.step + 1 == STEPS_WITHOUT_VICTIM[Kind.STOP]
+
+
+def test_the_scenario_waits_until_all_survivors_are_notified() -> None:
+    history = RunHistory(REPLICAS, proactive=True)
+    job = FakeJob(history, notices=False)
+    with pytest.raises(AssertionError, match="the survivors detect the failure of 3"):
+        for action in scenario([Fault(Kind.KILL, "3", 0, 60, 0.0)], history):
+            job.perform(action)
+    assert job.actions == ["InjectFault"]
+
+
+def test_each_wait_describes_its_condition() -> None:
+    history = RunHistory(REPLICAS, proactive=True)
+    job = FakeJob(history)
+    conditions = []
+    for action in scenario([Fault(Kind.KILL, "3", 0, 60, 0.0)], history):
+        conditions += [action.what] if isinstance(action, Until) else []
+        job.perform(action)
+    assert conditions == [
+        "all replicas train together",
+        "all replicas reach step 61",
+        "the survivors detect the failure of 3 and continue",
+        "the new replica 3 has healed",
+        f"all replicas reach step {STEPS_MIN}",
+        "the last steps begin",
+        "all replicas have finished",
+    ]
