@@ -192,12 +192,12 @@ class StartWorkers:
 class StopWorkers:
     """Terminate the remaining workers, and respond with ``WorkersStopped``.
 
-    ``signal`` is sent instead of SIGTERM. ``for_good`` means that no restart follows.
+    ``signal`` is sent instead of SIGTERM. ``is_final`` means that no restart follows.
     """
 
     because: str
     signal: int | None = None
-    for_good: bool = False
+    is_final: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,7 +317,7 @@ class AgentCore:
             self._outcome = Outcome(Ending.UNFIT, text)
             yield Say(f"This node is leaving the job: {text}")
             yield Leave()
-            yield StopWorkers(text, for_good=True)
+            yield StopWorkers(text, is_final=True)
             return
         if event.exit.kind is not ExitKind.CLEAN:
             may_restart = event.exit.code not in (USAGE, DO_NOT_RETRY)
@@ -348,12 +348,12 @@ class AgentCore:
             yield CountFailure(text)  # first, because other nodes are blocked in a collective
         else:
             self._outcome = Outcome(Ending.FAILED, text)
-        yield StopWorkers(text, for_good=not may_restart)
+        yield StopWorkers(text, is_final=not may_restart)
 
     def _not_started(self, event: NotStarted) -> Iterator[Effect]:
         if self.phase is Phase.RUNNING:
             self.phase, self._outcome = Phase.STOPPING, Outcome(event.ending, event.why)
-            yield StopWorkers(event.why, for_good=True)
+            yield StopWorkers(event.why, is_final=True)
 
     def _workers_stopped(self, event: WorkersStopped) -> Iterator[Effect]:
         self._is_stopped = True
@@ -389,7 +389,7 @@ class AgentCore:
         else:
             self.phase = Phase.STOPPING
             yield Leave()
-            yield StopWorkers("the agent received a stop signal", signal=number, for_good=True)
+            yield StopWorkers("the agent received a stop signal", signal=number, is_final=True)
 
     def _end(self, outcome: Outcome) -> Effect:
         self.phase = Phase.ENDED

@@ -116,12 +116,12 @@ class WorkerRunner:
             self._events.status("STOPPED", duration_ms=duration_ms, because=stop.because)
             self._post(core.WorkersStopped(tuple(unkillable)))
 
-        reason = StopReason.SHUTDOWN if stop.for_good else StopReason.RECOVERY
-        timeout_s = self._options.shutdown_timeout_s if stop.for_good else self._options.restart_timeout_s
+        reason = StopReason.SHUTDOWN if stop.is_final else StopReason.RECOVERY
+        timeout_s = self._options.shutdown_timeout_s if stop.is_final else self._options.restart_timeout_s
         self._stop, now = stop, time.monotonic()
         if now >= self._kill_at:  # a second stop does not extend the deadline
             self._kill_at = now + timeout_s
-        self.snapshots.workers_stop(for_good=stop.for_good)
+        self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.because), timeout_s, on_stopped, signal=stop.signal)
 
     def waits_for(self) -> str:

@@ -88,9 +88,9 @@ class SnapshotKeeper:
         self._path = path
         threading.Thread(target=self._accept, args=(server,), name="procguard-snapshots", daemon=True).start()
 
-    def workers_stop(self, *, for_good: bool) -> None:
+    def before_workers_stop(self, *, is_final: bool) -> None:
         """Call before signaling the workers. If they will not restart, begin to write the newest snapshot."""
-        if for_good:
+        if is_final:
             self._begin_writing()
             return
         for connection in tuple(self._connections):

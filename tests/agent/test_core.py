@@ -78,7 +78,7 @@ def test_a_failure_is_reported_before_all_workers_are_stopped_and_restarted() ->
     count, stop = effects_of(core, WorkerExited(1, ERROR_EXIT))
     assert isinstance(count, CountFailure)
     assert isinstance(stop, StopWorkers)
-    assert not stop.for_good
+    assert not stop.is_final
     assert effects_of(core, WorkerExited(0, ERROR_EXIT)) == [], "a second failure in the round is not counted"
     assert effects_of(core, FailureCounted(True)) == [], "the workers have not exited yet"
     assert effects_of(core, WorkersStopped()) == [Join()]
@@ -107,7 +107,7 @@ def test_the_unfit_node_exit_code_makes_the_node_leave() -> None:
     leave, stop = effects_of(core, WorkerExited(0, Exit(ExitKind.ERROR, UNFIT_NODE)))
     assert leave == Leave()
     assert isinstance(stop, StopWorkers)
-    assert stop.for_good
+    assert stop.is_final
     assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.UNFIT
 
 
@@ -155,7 +155,7 @@ def test_a_signal_stops_the_workers_and_a_second_signal_kills_them() -> None:
     leave, stop = effects_of(core, Signalled(signal.SIGINT))
     assert leave == Leave(), "the other nodes are notified first"
     assert isinstance(stop, StopWorkers)
-    assert (stop.signal, stop.for_good) == (signal.SIGINT, True)
+    assert (stop.signal, stop.is_final) == (signal.SIGINT, True)
     assert effects_of(core, Signalled(signal.SIGINT)) == [KillWorkers()]
     assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(Ending.SIGNALLED, signal=signal.SIGINT)
 
