@@ -25,7 +25,7 @@ import click
 import psutil
 
 from benchmarks.fleet import lighthouse
-from benchmarks.loops.descendants import ended_at_last
+from benchmarks.loops.descendants import kill_descendants_on_exit
 from benchmarks.loops.journal import Event, Reader
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
 from benchmarks.timeouts import COLLECTIVE_TIMEOUT, DEFAULT, SETTINGS, TUNED
@@ -234,7 +234,7 @@ def main(
     }
     quick = [(one, seed) for seed in range(trials) for one in results if not one.waits_long]
     slow = [(one, seed) for one in results if one.waits_long for seed in range(trials)]
-    with ended_at_last():
+    with kill_descendants_on_exit():
         for plan, overlap in ((quick, False), (slow, True)):
             run_trials(
                 (trial(one, nodes, seed, limit_s, results[one]) for one, seed in plan), overlap=overlap

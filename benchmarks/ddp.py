@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 
-from benchmarks.fleet import Hand, Hands, lighthouse
+from benchmarks.fleet import HelperProcess, HelperProcesses, lighthouse
 from benchmarks.report import Case, Report, Target, median, new_report
 from benchmarks.torchft_coordination import torchft_lighthouse
 
@@ -28,17 +28,17 @@ EXTRA_GRADIENT_COPIES = 1.1
 class Pair:
     """The two rank processes of one library, each started as ``python -m module arguments RANK``."""
 
-    def __init__(self, helpers: Hands, kind: str, module: str, *arguments: str) -> None:
+    def __init__(self, helpers: HelperProcesses, kind: str, module: str, *arguments: str) -> None:
         self.kind = kind
-        self._ranks: list[Hand] = [helpers.hire(module, *arguments, str(rank)) for rank in (0, 1)]
+        self._ranks: list[HelperProcess] = [helpers.start(module, *arguments, str(rank)) for rank in (0, 1)]
         self.times_ms: list[float] = []
         self.rss_mib: list[float] = []
 
     def train(self, steps: int) -> dict[str, Any]:
         """Train on both ranks, and return rank 0's measurements."""
         for rank in self._ranks:
-            rank.say(f'{{"steps": {steps}}}')
-        measured, _ = [rank.hear() for rank in self._ranks]
+            rank.send(f'{{"steps": {steps}}}')
+        measured, _ = [rank.receive() for rank in self._ranks]
         self.times_ms += measured["times_ms"]
         self.rss_mib.append(measured["rss_mib"])
         return measured
@@ -46,7 +46,7 @@ class Pair:
 
 def start_libraries(stack: ExitStack, kinds: Sequence[str], mib: int) -> list[Pair]:
     """Start two ranks for each library."""
-    helpers = stack.enter_context(Hands())
+    helpers = stack.enter_context(HelperProcesses())
     addresses = {"torch": f"{stack.enter_context(tempfile.TemporaryDirectory())}/store"}
     if "torchft" in kinds:
         addresses["torchft"] = stack.enter_context(torchft_lighthouse()).address

@@ -63,7 +63,7 @@ def freeze_host(fleet: Fleet, victim: str) -> float:
 
 def leave(fleet: Fleet, victim: str) -> float:
     """Make the victim call ``shutdown``. Returns 0, because the victim reports the time of that call."""
-    fleet.trainers[victim].say("leave")
+    fleet.trainers[victim].send("leave")
     return 0.0
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import click
 
 from benchmarks.loops.analysis import differing_steps
-from benchmarks.loops.descendants import ended_at_last
+from benchmarks.loops.descendants import kill_descendants_on_exit
 from benchmarks.loops.failures import (
     KILL,
     KINDS,
@@ -49,7 +49,7 @@ def measure(
     step_time_s: float,
 ) -> None:
     """Run one job through the fault schedule."""
-    with tempfile.TemporaryDirectory() as directory, ended_at_last():
+    with tempfile.TemporaryDirectory() as directory, kill_descendants_on_exit():
         job = RestartingJob(library, settings, Path(directory), GROUPS, step_time_s)
         job.await_training()
         ready = time.monotonic()

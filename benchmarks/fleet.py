@@ -49,7 +49,7 @@ class Trainer:
     def pid(self) -> int:
         return self._process.pid
 
-    def say(self, word: str) -> None:
+    def send(self, word: str) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(word + "\n")
         self._process.stdin.flush()
@@ -146,7 +146,7 @@ class Fleet:
         """Complete every member's collective, and wait for the next full quorum."""
         self._sizes.clear()
         for trainer in self.trainers.values():
-            trainer.say("regroup")
+            trainer.send("regroup")
         self._regroup()
 
     def _regroup(self) -> None:
@@ -160,7 +160,7 @@ class Fleet:
                 quiet_s *= 2  # a loaded machine needs longer to form a quorum
                 self._sizes.clear()
                 for trainer in self.trainers.values():
-                    trainer.say("regroup")
+                    trainer.send("regroup")
 
     def _await(self, kind: str, count: int) -> None:
         while count:
@@ -237,7 +237,7 @@ def lighthouse_process(*flags: str) -> Iterator[Lighthouse]:
             process.stdout.close()
 
 
-class Hand:
+class HelperProcess:
     """A subprocess that reads command lines on stdin and prints one JSON object per line."""
 
     def __init__(self, module: str, *arguments: str) -> None:
@@ -252,12 +252,12 @@ class Hand:
     def pid(self) -> int:
         return self._process.pid
 
-    def say(self, line: str) -> None:
+    def send(self, line: str) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(line + "\n")
         self._process.stdin.flush()
 
-    def hear(self) -> dict[str, Any]:
+    def receive(self) -> dict[str, Any]:
         """Return the next JSON object that the process prints.
 
         Raises:
@@ -270,16 +270,16 @@ class Hand:
         reply: dict[str, Any] = json.loads(line)
         return reply
 
-    def order(self, **order: Any) -> dict[str, Any]:
+    def request(self, **request: Any) -> dict[str, Any]:
         """Send the arguments as a JSON object, and return the reply."""
-        self.say(json.dumps(order))
-        return self.hear()
+        self.send(json.dumps(request))
+        return self.receive()
 
-    def over(self) -> dict[str, Any]:
+    def finish(self) -> dict[str, Any]:
         """Close the process's stdin, and return its final reply."""
         assert self._process.stdin is not None
         self._process.stdin.close()
-        return self.hear()
+        return self.receive()
 
     def kill(self) -> None:
         self._process.kill()
@@ -290,19 +290,19 @@ class Hand:
                 stream.close()
 
 
-class Hands:
+class HelperProcesses:
     """A context manager that starts helper processes and kills them on exit."""
 
     def __init__(self) -> None:
-        self._started: list[Hand] = []
+        self._started: list[HelperProcess] = []
 
-    def hire(self, module: str, *arguments: str) -> Hand:
+    def start(self, module: str, *arguments: str) -> HelperProcess:
         """Start ``python -m module arguments``."""
-        helper = Hand(module, *arguments)
+        helper = HelperProcess(module, *arguments)
         self._started.append(helper)
         return helper
 
-    def __enter__(self) -> Hands:
+    def __enter__(self) -> HelperProcesses:
         return self
 
     def __exit__(self, *exception: object) -> None:

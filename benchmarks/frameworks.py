@@ -19,7 +19,7 @@ from statistics import fmean
 import click
 
 from benchmarks.ddp import Pair
-from benchmarks.fleet import Hands, lighthouse
+from benchmarks.fleet import HelperProcesses, lighthouse
 from benchmarks.report import Case, Report, Target, median, new_report
 
 FRAMEWORKS = ("lightning", "transformers")
@@ -42,7 +42,7 @@ def measure(report: Report, framework: str, mib: float, turns: int) -> None:
     """Measure both jobs with one gradient size."""
     with ExitStack() as stack:
         addresses = {"ddp": free_address(), "procguard": stack.enter_context(lighthouse("--min-replicas=2"))}
-        helpers = stack.enter_context(Hands())
+        helpers = stack.enter_context(HelperProcesses())
         pairs = [
             Pair(helpers, kind, "benchmarks.framework_rank", framework, kind, address, str(mib))
             for kind, address in addresses.items()

@@ -15,7 +15,7 @@ from typing import Any
 import click
 import psutil
 
-from benchmarks.loops.descendants import ended_at_last
+from benchmarks.loops.descendants import kill_descendants_on_exit
 from benchmarks.readme_job import REPLICAS, Job, running
 from benchmarks.report import Case, Target, new_report
 from benchmarks.soak import busy_processes
@@ -122,7 +122,7 @@ def disturb(job: Job, who: str, seconds: float) -> None:
 def main(*, as_json: bool, seconds: float, ranks: int, per_core: int) -> None:
     """Check that hang detection kills nothing in a healthy job. Exits with 1 if a target is missed."""
     report, processes = new_report("hang_soak"), REPLICAS * ranks
-    with ended_at_last(), running(SETUP + LOOP, ranks) as job:
+    with kill_descendants_on_exit(), running(SETUP + LOOP, ranks) as job:
         await_steps_together(job, processes)
         with busy_processes(per_core) as busy:
             end = time.monotonic() + seconds

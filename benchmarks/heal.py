@@ -23,7 +23,7 @@ import numpy as np
 
 from benchmarks import floors
 from benchmarks.crowd import emit
-from benchmarks.fleet import Hands
+from benchmarks.fleet import HelperProcesses
 from benchmarks.report import Case, Report, Target, median, new_report
 from procguard.client.checkpoint.transport import HTTPTransport
 
@@ -122,22 +122,22 @@ def checksum(state: dict[str, Any]) -> float:
 class Pair:
     """A source and its receivers, for one kind of state and transport."""
 
-    def __init__(self, helpers: Hands, kind: str, size_bytes: int) -> None:
+    def __init__(self, helpers: HelperProcesses, kind: str, size_bytes: int) -> None:
         self.kind = kind
-        self._source = helpers.hire("benchmarks.heal", "--serve", str(size_bytes), "--kind", kind)
-        self._served = self._source.hear()
+        self._source = helpers.start("benchmarks.heal", "--serve", str(size_bytes), "--kind", kind)
+        self._served = self._source.receive()
         self._helpers = helpers
         self._times: list[float] = []
         self._fetchers_peak_bytes = 0
 
     def heal(self) -> None:
         """Time one transfer. The receiver is a new process with untouched memory, as after a restart."""
-        fetcher = self._helpers.hire("benchmarks.heal", "--fetch", "--kind", self.kind)
-        healed = fetcher.order(metadata=self._source.order()["metadata"])
+        fetcher = self._helpers.start("benchmarks.heal", "--fetch", "--kind", self.kind)
+        healed = fetcher.request(metadata=self._source.request()["metadata"])
         if healed["sum"] != self._served["sum"]:
             raise RuntimeError("the fetched state differs from the served state")
         self._times.append(healed["took_s"])
-        self._fetchers_peak_bytes = max(self._fetchers_peak_bytes, fetcher.over()["peak_bytes"])
+        self._fetchers_peak_bytes = max(self._fetchers_peak_bytes, fetcher.finish()["peak_bytes"])
 
     def report(self, report: Report) -> float:
         """Add the cases to the report, and return the median rate in GB/s."""
@@ -145,7 +145,7 @@ class Pair:
         rates = rates_gb_per_s(state_bytes, self._times)
         note = f"{state_bytes / MEBIBYTE:.0f} MiB"
         report.cases.append(Case.of(f"heal{suffix}", MEMBERS, rates, note, "GB/s"))
-        peaks = {"source": self._source.over()["peak_bytes"], "fetcher": self._fetchers_peak_bytes}
+        peaks = {"source": self._source.finish()["peak_bytes"], "fetcher": self._fetchers_peak_bytes}
         for name, peak in peaks.items():
             memory = f"most memory, {name}{suffix}"
             report.cases.append(Case.of(memory, MEMBERS, [peak / MEBIBYTE], unit="MiB RSS"))
@@ -158,7 +158,7 @@ class Pair:
 def heal(report: Report, size_bytes: int, rounds: int, kinds: Sequence[str]) -> None:
     """Time ``rounds`` transfers of each kind, alternating with the baseline, and report them."""
     floor_s = []
-    with Hands() as helpers:
+    with HelperProcesses() as helpers:
         pairs = [Pair(helpers, kind, size_bytes) for kind in kinds]
         for _ in range(rounds):
             floor_s += floors.tcp_transfers_s(size_bytes, 1)

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from benchmarks.fleet import Hand, Hands, lighthouse
+from benchmarks.fleet import HelperProcess, HelperProcesses, lighthouse
 from benchmarks.hsdp_rank import RANKS, REPLICAS
 from benchmarks.report import Case, Target, median, new_report
 
@@ -21,11 +21,11 @@ STEPS_PER_TURN = 5
 TIME_RATIO, MEMORY_RATIO, GROWTH_RATIO, LOSS_DIFFERENCE = 1.05, 1.1, 1.02, 10.0
 
 
-def turn(ranks: list[Hand]) -> dict[str, Any]:
+def turn(ranks: list[HelperProcess]) -> dict[str, Any]:
     """Train one turn. Return rank 0's times and loss, and the highest memory use of any rank."""
     for rank in ranks:
-        rank.say(json.dumps({"steps": STEPS_PER_TURN}))
-    results = [rank.hear() for rank in ranks]
+        rank.send(json.dumps({"steps": STEPS_PER_TURN}))
+    results = [rank.receive() for rank in ranks]
     return results[0] | {key: max(each[key] for each in results) for key in ("rss_mib", "peak_mib")}
 
 
@@ -38,10 +38,10 @@ def main(*, as_json: bool, width: int, turns: int, steps: int) -> None:
     """Compare prepare() over FSDP2 with torch's own HSDP."""
     report = new_report("hsdp")
     results: dict[str, list[dict[str, Any]]] = {kind: [] for kind in KINDS}
-    with tempfile.TemporaryDirectory() as directory, lighthouse() as address, Hands() as helpers:
+    with tempfile.TemporaryDirectory() as directory, lighthouse() as address, HelperProcesses() as helpers:
         shared = directory, address, str(width)
         jobs = {
-            kind: [helpers.hire("benchmarks.hsdp_rank", kind, *shared, str(i)) for i in range(PROCESSES)]
+            kind: [helpers.start("benchmarks.hsdp_rank", kind, *shared, str(i)) for i in range(PROCESSES)]
             for kind in KINDS
         }
         for _ in range(1 + turns):  # the first turn is a warmup

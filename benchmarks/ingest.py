@@ -24,7 +24,7 @@ import psutil
 
 from benchmarks import floors
 from benchmarks.crowd import INTERVAL_S
-from benchmarks.fleet import Hands, lighthouse_process
+from benchmarks.fleet import HelperProcesses, lighthouse_process
 from benchmarks.report import Case, Report, Target, median, new_report
 from benchmarks.torchft_coordination import IS_INSTALLED, heartbeat_stats, torchft_lighthouse
 from procguard.transport.zmq.key_files import make_directory
@@ -63,14 +63,14 @@ def saturate(
 ) -> None:
     """Saturate the server at ``address`` with heartbeats ``rounds`` times, and append to ``result``."""
     each = max(1, beats // FLOOD_MEMBERS)
-    with Hands() as helpers:
-        crowd = helpers.hire(
+    with HelperProcesses() as helpers:
+        crowd = helpers.start(
             "benchmarks.crowd", address, "f", str(FLOOD_MEMBERS), "--flood", str(each), *keys
         )
-        crowd.hear()
+        crowd.receive()
         for _ in range(rounds):
             before = cpu_s(process)
-            reply = crowd.order()
+            reply = crowd.request()
             used = max(cpu_s(process) - before, CPU_TICK_S)
             count = each * FLOOD_MEMBERS
             result.per_s.append(count / (reply["ended_at"] - reply["started_at"]))
@@ -90,12 +90,12 @@ def open_connections(
 ) -> ConnectionResult:
     """Open ``count`` concurrent connections to ``address`` in each round, and wait for a reply on each."""
     result = ConnectionResult([], [])
-    with Hands() as helpers:
-        crowd = helpers.hire("benchmarks.crowd", address, "k", str(count), "--knocking", *keys)
-        crowd.hear()
+    with HelperProcesses() as helpers:
+        crowd = helpers.start("benchmarks.crowd", address, "k", str(count), "--knocking", *keys)
+        crowd.receive()
         for _ in range(rounds):
             before = cpu_s(process)
-            reply = crowd.order()
+            reply = crowd.request()
             result.per_s.append(count / (reply["ended_at"] - reply["started_at"]))
             result.cpu_ms.append(max(cpu_s(process) - before, CPU_TICK_S) * 1000 / count)
     return result
@@ -134,14 +134,14 @@ def measure_load(
 ) -> Load:
     """Measure ``process`` under normal load. ``check`` raises an error if the server lost a member."""
     warm_up_flags = ["--seasoned"] if windows.seasoned else []
-    with Hands() as helpers:
-        crowd = helpers.hire("benchmarks.crowd", address, "m", str(members), *warm_up_flags)
-        crowd.hear()
+    with HelperProcesses() as helpers:
+        crowd = helpers.start("benchmarks.crowd", address, "m", str(members), *warm_up_flags)
+        crowd.receive()
         time.sleep(WARM_UP_S)
         percent = list(cpu_percent(process, windows.samples, windows.length_s))
         rss = process.memory_info().rss / MEBIBYTE
         check(members)
-        note = f"heartbeats sent up to {crowd.over()['max_delay_ms']:.0f} ms late"
+        note = f"heartbeats sent up to {crowd.finish()['max_delay_ms']:.0f} ms late"
         return Load(percent, [members / INTERVAL_S] * len(percent), rss, note)
 
 
@@ -161,9 +161,9 @@ def measure_torchft_load(members: int, windows: Windows) -> Load:
     torchft's members wait for each reply, so they send fewer heartbeats on a busy machine. The actual rate is
     read from its status page between samples.
     """
-    with torchft_lighthouse() as running, Hands() as helpers:
-        crowd = helpers.hire("benchmarks.torchft_coordination", "beat", running.address, str(members))
-        crowd.hear()
+    with torchft_lighthouse() as running, HelperProcesses() as helpers:
+        crowd = helpers.start("benchmarks.torchft_coordination", "beat", running.address, str(members))
+        crowd.receive()
         time.sleep(WARM_UP_S)
         percent, per_s = [], []
         for sample in cpu_percent(running.process, windows.samples, windows.length_s):

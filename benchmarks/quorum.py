@@ -27,7 +27,7 @@ import click
 import zmq
 
 from benchmarks import floors, torchft_coordination
-from benchmarks.fleet import Hands, lighthouse
+from benchmarks.fleet import HelperProcesses, lighthouse
 from benchmarks.report import Case, Target, median, new_report
 from benchmarks.torchft_coordination import torchft_lighthouse
 from benchmarks.torchft_server import compiled_part, stderr_silenced
@@ -187,15 +187,15 @@ def measure_once(size: int, count: int) -> dict[str, list[float]]:
             addresses[TORCHFT] = stack.enter_context(theirs).address
         bare = floors.bare_rounds(size, size * BYTES_PER_MEMBER)
         addresses[BARE] = stack.enter_context(bare)
-        helpers = stack.enter_context(Hands())
+        helpers = stack.enter_context(HelperProcesses())
         names = [f"m{n:03d}" for n in range(size)]
-        members = [helpers.hire("benchmarks.quorum", "--one", name, json.dumps(addresses)) for name in names]
+        members = [helpers.start("benchmarks.quorum", "--one", name, json.dumps(addresses)) for name in names]
         for member in members:
-            member.hear()
+            member.receive()
         schedule = {"start": time.monotonic() + START_S, "round_s": round_s, "rounds": WARM_UP + count}
         for member in members:
-            member.say(json.dumps(schedule))
-        results = [member.hear()["times"] for member in members]
+            member.send(json.dumps(schedule))
+        results = [member.receive()["times"] for member in members]
     return {
         kind: [
             latency_ms([Times(*each[kind][n]) for each in results]) for n in range(WARM_UP, WARM_UP + count)

@@ -22,7 +22,7 @@ import click
 import zmq
 
 from benchmarks.crowd import CrowdMember, HeartbeatSender, crowd_context, emit, join
-from benchmarks.fleet import Hands, lighthouse_process
+from benchmarks.fleet import HelperProcesses, lighthouse_process
 from benchmarks.ingest import MEBIBYTE, WARM_UP_S, WINDOW_S, cpu_percent
 from benchmarks.report import Case, Report, Target, median, new_report
 from procguard.wire.codec import decode
@@ -134,12 +134,12 @@ def sample(address: str) -> None:
     sampled = SampledMembers(address)
     while True:
         sampled.run_until(until=lambda: not lines.empty())
-        order = json.loads(lines.get())
-        if "grow" in order:
-            sampled.grow(order["grow"])
-            emit(grown=order["grow"])
+        request = json.loads(lines.get())
+        if "grow" in request:
+            sampled.grow(request["grow"])
+            emit(grown=request["grow"])
         else:
-            emit(times=sampled.latencies_ms(order["way"], order["count"]))
+            emit(times=sampled.latencies_ms(request["way"], request["count"]))
 
 
 def read_into(lines: SimpleQueue[str]) -> None:
@@ -155,18 +155,18 @@ def measure(report: Report, size: int, windows: tuple[int, float], deaths: int) 
     """
     sampled = min(SAMPLED, size)
     latency_ms = {}
-    with lighthouse_process() as lighthouse, Hands() as helpers:
-        sample = helpers.hire("benchmarks.scale", "--sample", lighthouse.address)
-        sample.order(grow=sampled // 2)
+    with lighthouse_process() as lighthouse, HelperProcesses() as helpers:
+        sample = helpers.start("benchmarks.scale", "--sample", lighthouse.address)
+        sample.request(grow=sampled // 2)
         if size > sampled:
             others = str(size - sampled)
-            helpers.hire("benchmarks.crowd", lighthouse.address, "m", others, "--listening").hear()
-        sample.order(grow=sampled - sampled // 2)
+            helpers.start("benchmarks.crowd", lighthouse.address, "m", others, "--listening").receive()
+        sample.request(grow=sampled - sampled // 2)
         time.sleep(WARM_UP_S)
         percent = list(cpu_percent(lighthouse.process, *windows))
         report.cases.append(Case.of("10 Hz", size, percent, unit="% of a core"))
         for way, share in FAILURE_KINDS.items():
-            times = sample.order(way=way, count=max(1, deaths // share))["times"]
+            times = sample.request(way=way, count=max(1, deaths // share))["times"]
             each = [ms for latencies in times for ms in latencies]
             latency_ms[way] = median(each)
             note = f"slowest of {sampled - 1} receivers: median {median([*map(max, times)]):.3g}"

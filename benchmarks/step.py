@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from benchmarks.fleet import Hands
+from benchmarks.fleet import HelperProcesses
 from benchmarks.managers import KINDS, PROCGUARD, TORCHFT, lighthouse_for, new_manager
 from benchmarks.member import BlockingGroup
 from benchmarks.report import Case, Report, Target, median, new_report
@@ -50,9 +50,9 @@ class Job:
     def __init__(self, stack: ExitStack, kind: str, replicas: int) -> None:
         manager = PROCGUARD if kind == NO_COLLECTIVE else kind
         address = stack.enter_context(lighthouse_for(manager, replicas))
-        helpers = stack.enter_context(Hands())
+        helpers = stack.enter_context(HelperProcesses())
         self._replicas = [
-            helpers.hire("benchmarks.step", "--one", kind, f"r{n}", address, str(replicas))
+            helpers.start("benchmarks.step", "--one", kind, f"r{n}", address, str(replicas))
             for n in range(replicas)
         ]
         self.times_ms: list[float] = []
@@ -61,10 +61,10 @@ class Job:
     def take_steps(self, count: int) -> None:
         """Time ``count`` steps. Replicas keep stepping until all are done, so that none waits alone."""
         for replica in self._replicas:
-            replica.say(str(count))
-        measured, *_ = [replica.hear() for replica in self._replicas]
+            replica.send(str(count))
+        measured, *_ = [replica.receive() for replica in self._replicas]
         for replica in self._replicas:
-            replica.say(PAUSE)
+            replica.send(PAUSE)
         self.times_ms += measured["times_ms"]
         self.cpu_ms.append(measured["cpu_ms"])
 

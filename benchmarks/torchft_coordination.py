@@ -21,7 +21,7 @@ from urllib.request import urlopen
 import click
 import psutil
 
-from benchmarks.fleet import Hands, Lighthouse
+from benchmarks.fleet import HelperProcesses, Lighthouse
 from benchmarks.torchft_server import compiled_part, stderr_silenced
 from procguard.system.open_files import raise_limit
 from procguard.transport.zmq.endpoints import OPEN_FILES_MAX
@@ -52,11 +52,11 @@ def torchft_lighthouse(
     settings = [
         str(setting) for setting in (min_replicas, join_timeout_ms, QUORUM_TICK_MS, heartbeat_timeout_ms)
     ]
-    with Hands() as helpers:
-        served = helpers.hire(
+    with HelperProcesses() as helpers:
+        served = helpers.start(
             "benchmarks.torchft_server", *settings, *(["--as-shipped"] if as_shipped else [])
         )
-        yield Lighthouse(served.hear()["address"], psutil.Process(served.pid))
+        yield Lighthouse(served.receive()["address"], psutil.Process(served.pid))
 
 
 class HeartbeatStats(NamedTuple):

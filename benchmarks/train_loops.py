@@ -27,7 +27,7 @@ from benchmarks.loops.analysis import (
     false_notices,
     notices_of,
 )
-from benchmarks.loops.descendants import ended_at_last
+from benchmarks.loops.descendants import kill_descendants_on_exit
 from benchmarks.loops.job import Job, TrainingStopped
 from benchmarks.loops.variants import VARIANTS, Variant
 from benchmarks.report import Case, Report, Target, new_report
@@ -59,7 +59,7 @@ def run(variant: Variant, kills: int, findings: Findings) -> None:
     done: list[Kill] = []
     with (
         tempfile.TemporaryDirectory() as directory,
-        ended_at_last(),
+        kill_descendants_on_exit(),
         lighthouse("--min-replicas=2") as address,
     ):
         job = Job(variant, Path(directory), address)

@@ -24,7 +24,7 @@ from random import Random
 import click
 import psutil
 
-from benchmarks.loops.descendants import ended_at_last
+from benchmarks.loops.descendants import kill_descendants_on_exit
 from benchmarks.report import Case, Report, Target, new_report
 from benchmarks.supervisors import KINDS, Kind, Programs, Supervisor, kinds
 
@@ -119,7 +119,7 @@ class SupervisedWorker:
 @contextmanager
 def supervised_workers(chosen: Sequence[Kind], *, neighbor: bool = False) -> Iterator[list[SupervisedWorker]]:
     """Run each supervisor with the worker ``w0``, and optionally a second worker that prints."""
-    with tempfile.TemporaryDirectory() as name, ended_at_last():
+    with tempfile.TemporaryDirectory() as name, kill_descendants_on_exit():
         program = Path(name, "neighbour.py")
         program.write_text(NEIGHBOR)
         others = {"neighbour": [sys.executable, "-I", "-S", str(program)]} if neighbor else {}
@@ -170,7 +170,7 @@ def copies(report: Report, chosen: Sequence[Kind], settle_s: float) -> None:
 def idle(report: Report, chosen: Sequence[Kind], count: int, settle_s: float, window_s: float) -> None:
     """Measure each supervisor's CPU and memory use with ``count`` idle workers."""
     programs = {f"w{number}": ["sleep", "100000"] for number in range(count)}
-    with tempfile.TemporaryDirectory() as name, ended_at_last():
+    with tempfile.TemporaryDirectory() as name, kill_descendants_on_exit():
         running = [Supervisor(kind, Path(name, kind.name), programs) for kind in chosen]
         time.sleep(2 * settle_s)
         before = [one.load() for one in running]

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 import click
 
 from benchmarks import readme_job
-from benchmarks.loops.descendants import ended_at_last
+from benchmarks.loops.descendants import kill_descendants_on_exit
 from benchmarks.loops.journal import Event, Reader, path_of
 from benchmarks.managers import PROCGUARD, TORCHFT, TORCHFT_ON_PROCGUARD, lighthouse_for
 from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
@@ -226,7 +226,7 @@ def main(
     results: dict[Scenario, list[Outcome]] = {scenario: [] for scenario in scenarios}
     quick = [(one, seed) for seed in range(trials) for one in results if not one.waits_long]
     slow = [(one, seed) for one in results if one.waits_long for seed in range(trials)]
-    with ended_at_last():
+    with kill_descendants_on_exit():
         for plan, overlap in ((quick, False), (slow, True)):
             run_trials((trial(one, seed, limit_s, results[one]) for one, seed in plan), overlap=overlap)
         if README in settings and "hang" in faults:

@@ -42,7 +42,7 @@ from procguard.client.checkpoint import stream as state_stream
 from procguard.client.membership.link import LENGTH, Link, link_pair
 from procguard.errors import CheckpointError, ProtocolError
 from procguard.wire.codec import WIRE, Codec
-from procguard.wire.divergence import MARK, StateSum, parted, with_sum
+from procguard.wire.divergence import MARK, StateSum, split_checksum, with_sum
 from procguard.wire.group_messages import GROUP, FromRank, FromServer
 from procguard.wire.guard_messages import GUARD, FromGuard, FromWorker
 from procguard.wire.listener_messages import LINK, FromListener, FromTrainer
@@ -208,7 +208,7 @@ def hostile_sum(rng: Random) -> bytes:
 
 
 def judge_sum(payload: bytes) -> bool:
-    text, reported = parted(payload)
+    text, reported = split_checksum(payload)
     if with_sum(text, reported) != payload:
         raise ContractViolation(f"{text!r} and {reported} do not reproduce the input")
     return reported is not None

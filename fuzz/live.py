@@ -25,7 +25,7 @@ import click
 import psutil
 
 from benchmarks.detection import crash, measure
-from benchmarks.fleet import DEADLINE_S, Fleet, Hand, Hands, Lighthouse, lighthouse_process
+from benchmarks.fleet import DEADLINE_S, Fleet, HelperProcess, HelperProcesses, Lighthouse, lighthouse_process
 from benchmarks.report import Case, Report, Target, new_report
 from procguard.cli import lighthouse_status as status
 from procguard.env import parse_address
@@ -161,34 +161,36 @@ class RssSampler:
 class Attack:
     """The lighthouse, the bystander job and the attacker processes."""
 
-    def __init__(self, lighthouse: Lighthouse, hired: Hands, job: BystanderJob, seed: int) -> None:
+    def __init__(
+        self, lighthouse: Lighthouse, helpers: HelperProcesses, job: BystanderJob, seed: int
+    ) -> None:
         self.lighthouse = lighthouse
         self.job = job
         self.sent = 0
         self.done: Counter[str] = Counter()
         flags = (lighthouse.address, str(notice_port(lighthouse)), f"--seed={seed}")
-        self._frames = hired.hire("fuzz.attacker", *flags)
-        port = hired.hire("fuzz.sink").hear()["port"]
-        self._elsewhere = hired.hire("fuzz.attacker", f"127.0.0.1:{port}", str(port), f"--seed={seed}")
-        self._noise = hired.hire("fuzz.attacker", *flags)
+        self._frames = helpers.start("fuzz.attacker", *flags)
+        port = helpers.start("fuzz.sink").receive()["port"]
+        self._elsewhere = helpers.start("fuzz.attacker", f"127.0.0.1:{port}", str(port), f"--seed={seed}")
+        self._noise = helpers.start("fuzz.attacker", *flags)
 
     def everything(self, frames: int, strangers: int, storm: int, subscribers: int) -> None:
         """Run all kinds of attack concurrently, and wait until they finish."""
         self.done["subscribers that never read"] = subscribers
-        self._noise.order(do="subscribers", count=subscribers, job_id=JOB_ID)
-        order(self._frames, do="frames", count=frames)
+        self._noise.request(do="subscribers", count=subscribers, job_id=JOB_ID)
+        request(self._frames, do="frames", count=frames)
         for _ in range(ROUNDS):
-            self._noise.order(do="strangers", count=strangers // ROUNDS)
-            self._noise.order(do="storm", count=storm // ROUNDS)
+            self._noise.request(do="strangers", count=strangers // ROUNDS)
+            self._noise.request(do="storm", count=storm // ROUNDS)
         self.done["strangers"] += strangers
         self.done["connections closed immediately"] += storm
-        self.sent += self._frames.hear()["sent"]
+        self.sent += self._frames.receive()["sent"]
         self.job.await_progress()
-        self._noise.order(do="leave")
+        self._noise.request(do="leave")
 
     def prepare(self) -> None:
-        for hand in (self._frames, self._elsewhere):
-            hand.order(do="prepare")
+        for helper in (self._frames, self._elsewhere):
+            helper.request(do="prepare")
 
     @contextmanager
     def flood(self, rate: int, *, elsewhere: bool = False) -> Iterator[list[dict[str, Any]]]:
@@ -197,13 +199,13 @@ class Attack:
         On exit, the yielded list holds the sender's statistics.
         """
         notified: list[dict[str, Any]] = []
-        hand = self._elsewhere if elsewhere else self._frames
-        order(hand, do="flood", rate=rate, seconds=FLOOD_S_MAX)
+        helper = self._elsewhere if elsewhere else self._frames
+        request(helper, do="flood", rate=rate, seconds=FLOOD_S_MAX)
         try:
             yield notified
         finally:
-            hand.say("{}")  # any line stops the flood
-            notified.append(hand.hear())
+            helper.send("{}")  # any line stops the flood
+            notified.append(helper.receive())
             if not elsewhere:
                 self.sent += notified[0]["sent"]
 
@@ -212,9 +214,9 @@ class Attack:
         return status.ask(target, JOB_ID, DEADLINE_S)
 
 
-def order(hand: Hand, **what: Any) -> None:
+def request(helper: HelperProcess, **what: Any) -> None:
     """Send a command without waiting for its reply."""
-    hand.say(json.dumps(what))
+    helper.send(json.dumps(what))
 
 
 def notice_port(lighthouse: Lighthouse) -> int:
@@ -229,10 +231,10 @@ def attack_on_a_job(seed: int) -> Iterator[Attack]:
     os.environ["PROCGUARD_JOB_ID"] = DETECTION_JOB_ID
     with (
         lighthouse_process() as lighthouse,
-        Hands() as hired,
+        HelperProcesses() as helpers,
         closing(BystanderJob(lighthouse.address)) as job,
     ):
-        yield Attack(lighthouse, hired, job, seed)
+        yield Attack(lighthouse, helpers, job, seed)
 
 
 def report_kills(report: Report, attack: Attack, kills: int, members: int, rate: int) -> None:

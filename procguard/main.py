@@ -1,7 +1,7 @@
 """The ``procguard`` command, which imports each subcommand only when it is used.
 
-``procguard status`` and ``--help`` must start quickly and work without NumPy, so ``DOORS`` also holds each
-subcommand's help summary.
+``procguard status`` and ``--help`` must start quickly and work without NumPy, so ``SUBCOMMANDS`` also holds
+each subcommand's help summary.
 
 A ``ProcGuardError`` is printed as one message on stderr, with exit code 2 for a usage error and 1 otherwise.
 """
@@ -34,7 +34,7 @@ class Subcommand(NamedTuple):
 _GUARD = "procguard.cli.guard_verbs"
 _FAILURES = "procguard.cli.failures"
 _STATUS_AND_KILL = "procguard.cli.status_and_kill"
-DOORS = {
+SUBCOMMANDS = {
     "check-config": Subcommand(
         "procguard.cli.check_config",
         "check_config",
@@ -76,10 +76,10 @@ class _LazyGroup(click.Group):
     """A group that imports its subcommands lazily."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(DOORS)
+        return list(SUBCOMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        subcommand = DOORS.get(cmd_name)
+        subcommand = SUBCOMMANDS.get(cmd_name)
         if subcommand is None:
             return None
         command = getattr(import_module(subcommand.module), subcommand.command)
@@ -88,7 +88,7 @@ class _LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, subcommand.summary) for name, subcommand in DOORS.items()])
+            formatter.write_dl([(name, subcommand.summary) for name, subcommand in SUBCOMMANDS.items()])
 
     def invoke(self, ctx: click.Context) -> Any:
         try:

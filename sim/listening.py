@@ -16,13 +16,13 @@ from random import Random
 from typing import Any, Protocol
 
 from procguard.client.group.service import GroupService
-from procguard.client.membership.listener import PARTING_PAUSE_S
+from procguard.client.membership.listener import EXIT_DELAY_S
 from procguard.client.membership.listener_hosts import Listener
 from procguard.client.membership.listener_loop import ListenerLoop, TrainerWatch
-from procguard.client.membership.listener_supervisor import FailureObserver, ListenerKeeper
+from procguard.client.membership.listener_supervisor import FailureObserver, ListenerSupervisor
 from procguard.client.membership.session import Session, TrainerStatus
 from procguard.transport.base import RankServer
-from procguard.wire.listener_messages import LinkMessage, Stop
+from procguard.wire.listener_messages import LinkMessage, StopListener
 from procguard.wire.messages import Cause, Phase, StopScope, listener_topic
 from sim.clock import Alarm, VirtualClock
 from sim.network import MemberEnd, Network, Path
@@ -198,10 +198,10 @@ class SimListener:
 
     def close(self) -> None:
         """Stop the listener from the trainer's side."""
-        self.link.send(Stop())
+        self.link.send(StopListener())
         self.link.close()
 
-    def ended_with(self) -> str:
+    def describe_exit(self) -> str:
         return "its simulated end"
 
     def kill(self) -> None:
@@ -251,7 +251,7 @@ class SimListener:
         loop.run_once()
         if loop.is_over():
             self._end()
-            self._clock.after(PARTING_PAUSE_S, self._group_service.close)
+            self._clock.after(EXIT_DELAY_S, self._group_service.close)
             return
         if self._theirs.readable:
             self.wake()
@@ -306,7 +306,7 @@ class InlineExecutor:
         """Do nothing, because no job is ever pending."""
 
 
-class SimListenerKeeper(ListenerKeeper):
+class SimListenerSupervisor(ListenerSupervisor):
     """The real keeper, whose failure thread is run by the clock."""
 
     def __init__(

@@ -1,6 +1,6 @@
 """One rank of a replica: its machine and the trainer processes that run on it in succession.
 
-A trainer is the real ``Replica``, with its formation, fence, requests and keeper. The model is one number,
+A trainer is the real ``Replica``, with its formation, fence, requests and supervisor. The model is one number,
 into which each committed step mixes the reduced gradient. Two replicas hold the same state if and only if
 their numbers are equal.
 """
@@ -18,7 +18,7 @@ from procguard.client.group.client import VoteWait
 from procguard.client.membership.diagnosis import ATTEMPT_INTERVAL_S, ATTEMPTS, Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_supervisor import FailureObserver
-from procguard.client.membership.membership import LEAVE_TIMEOUT_S, LISTENER_PATIENCE_S, Membership
+from procguard.client.membership.membership import LEAVE_TIMEOUT_S, LISTENER_TIMEOUT_S, Membership
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck
 from procguard.errors import ReplicaGroupLost
@@ -46,7 +46,7 @@ from sim.clock import VirtualClock
 from sim.collective import Fabric, Gradient, SimCheckpoints, SimGroup
 from sim.gray import GrayKind
 from sim.groups import HOST, GroupEnd, GroupNetworks
-from sim.listening import BOOT_LAST_S, SimListener, SimListenerKeeper, Status
+from sim.listening import BOOT_LAST_S, SimListener, SimListenerSupervisor, Status
 from sim.network import MemberEnd, Network, Path
 from sim.tasks import OsProcess, Task, TaskWorker
 
@@ -216,7 +216,7 @@ class Machine:
 
 
 class SimMembership:
-    """``client.membership`` on simulated parts, with the real client and keeper."""
+    """``client.membership`` on simulated parts, with the real client and supervisor."""
 
     def __init__(self, process: TrainerProcess, observer: FailureObserver) -> None:
         self.replica_id = process.name
@@ -227,58 +227,62 @@ class SimMembership:
         self._group_loss: ReplicaGroupLost | None = None
         self._process = process
         self._observer = observer
-        self._keeper = SimListenerKeeper(process.os_process, self._start_thread, self._start_process, self)
+        self._supervisor = SimListenerSupervisor(
+            process.os_process, self._start_thread, self._start_process, self
+        )
         self._client = process.client
         process.membership = self
-        self._keeper.start_listeners(Joining(process.hello))
+        self._supervisor.start_listeners(Joining(process.hello))
         self._client.join(CONNECT_TIMEOUT_S)
         if self.group_world_size > 1:
             self._group = GroupEnd(
                 self.replica_id, self.group_rank, process.world.group_networks, self._find_group, self._client
             )
         self._probed: tuple[str, ...] = ()
-        self._diagnostics = Diagnostics(process.hello.token, self._keeper.send, self._probe, self._run_probe)
-        self._keeper.diagnose, self._keeper.abort = self._diagnose, self._abort
-        self._keeper.start()
+        self._diagnostics = Diagnostics(
+            process.hello.token, self._supervisor.send, self._probe, self._run_probe
+        )
+        self._supervisor.diagnose, self._supervisor.abort = self._diagnose, self._abort
+        self._supervisor.start()
 
     @property
     def incarnation(self) -> Incarnation:
         return self._client.welcome.incarnation
 
     @property
-    def keeper(self) -> SimListenerKeeper:
-        return self._keeper
+    def supervisor(self) -> SimListenerSupervisor:
+        return self._supervisor
 
     @property
     def listening_pids(self) -> list[int]:
-        return self._keeper.listening_pids
+        return self._supervisor.listening_pids
 
-    def quorum(self, asks: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
-        keeper = self._keeper
+    def quorum(self, asks: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
+        supervisor = self._supervisor
         asked_at = self._process.world.clock.now
-        keeper.await_settled(asked_at + LISTENER_PATIENCE_S)
+        supervisor.await_settled(asked_at + LISTENER_TIMEOUT_S)
         epoch = self._client.epoch
         if self._group is not None:
-            formed = self._group.client.quorum(asks, epoch, timeout_s, goes_on=goes_on)
+            formed = self._group.client.quorum(asks, epoch, timeout_s, can_reuse=can_reuse)
             quorum, epoch = formed.quorum, formed.epoch
         else:
             quorum = self._client.quorum(
                 asks,
                 timeout_s,
-                lambda: keeper.incarnation_over,
+                lambda: supervisor.incarnation_end,
                 stops=lambda: self._process.status.stops,
             )
             epoch = self._client.epoch
         if not quorum.is_trial:
-            keeper.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
+            supervisor.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
         return quorum
 
-    def may_go_on(self) -> bool:
-        return self._keeper.may_go_on()
+    def is_lease_valid(self) -> bool:
+        return self._supervisor.is_lease_valid()
 
     @property
-    def lighthouse_is_away(self) -> bool:
-        return self._keeper.lighthouse_is_away
+    def is_lighthouse_unreachable(self) -> bool:
+        return self._supervisor.is_lighthouse_unreachable
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
         if self._group is None:
@@ -290,7 +294,7 @@ class SimMembership:
             raise self._group_loss
 
     def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
-        self._keeper.call_later(delay_s, call)
+        self._supervisor.call_later(delay_s, call)
 
     def update_status(
         self,
@@ -325,7 +329,7 @@ class SimMembership:
         cast("Any", self._observer).aborted(abort)
 
     def report_uncaught(self, error: BaseException) -> None:
-        self._keeper.send(UncaughtError(type(error).__name__))
+        self._supervisor.send(UncaughtError(type(error).__name__))
 
     def announce(self, reason: LeaveReason, step: int) -> None:
         self._process.departure.state(reason, step)
@@ -335,20 +339,20 @@ class SimMembership:
         if self._group is not None:
             self._group.close()
         self._client.leave(step, LEAVE_TIMEOUT_S, reason)
-        self._keeper.close()
+        self._supervisor.close()
         self._client.close()
 
     def detach(self) -> None:
         """Do nothing, because simulated processes do not fork."""
 
-    def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
-        self._observer.peers_over(epoch, notices)
+    def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
+        self._observer.on_peers_failed(epoch, notices)
         self._process.checker.received(self._process, epoch, notices)
 
-    def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
+    def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         self._process.checker.line(f"{self._process.label}: notified that {incarnation} has ended: {cause}")
         self._process.is_evicted_or_aborted = True
-        Membership.incarnation_over(cast("Membership", self), epoch, incarnation, cause)
+        Membership.on_evicted(cast("Membership", self), epoch, incarnation, cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
         self._process.checker.line(f"{self._process.label}: excluded by {quorum_id}")
@@ -363,7 +367,7 @@ class SimMembership:
 
     def on_new_incarnation(self, welcome: Welcome) -> None:
         self._process.checker.joined(self._process, welcome.incarnation)
-        self._keeper.joined(self._joined_as(welcome))
+        self._supervisor.joined(self._joined_as(welcome))
 
     def _joined_as(self, welcome: Welcome) -> Joined:
         hello = self._process.hello._replace(claim=Claim(welcome.incarnation, None), epoch=welcome.epoch)
@@ -371,7 +375,9 @@ class SimMembership:
         return Joined(hello, welcome.notice_port, welcome.seq, welcome.settings, HOST if serves else "")
 
     def _find_group(self, timeout_s: float) -> tuple[str, int] | None:
-        host, _, port = self._client.lookup(timeout_s, lambda: self._keeper.incarnation_over).rpartition(":")
+        host, _, port = self._client.lookup(timeout_s, lambda: self._supervisor.incarnation_end).rpartition(
+            ":"
+        )
         return (host, int(port)) if host else None
 
     def hang_up(self) -> None:
@@ -386,7 +392,7 @@ class SimMembership:
         return self._start(threaded=False)
 
     def _start(self, *, threaded: bool) -> SimListener:
-        process, keeper = self._process, self._keeper
+        process, supervisor = self._process, self._supervisor
         listener = SimListener(
             process,
             process.world.network,
@@ -394,7 +400,7 @@ class SimMembership:
             process.random,
             process.world.numbers,
             threaded=threaded,
-            on_readable=keeper._wake,
+            on_readable=supervisor._wake,
             open_server=process.world.group_networks.open,
         )
         process.listeners.append(listener)
@@ -506,10 +512,10 @@ class TrainerProcess:
             return
         self._is_gone = True
         self.os_process.die()
-        keeper = self.membership.keeper if self.membership else None
-        listeners = keeper.listeners() if keeper else []
-        if keeper:
-            keeper.drop()
+        supervisor = self.membership.supervisor if self.membership else None
+        listeners = supervisor.listeners() if supervisor else []
+        if supervisor:
+            supervisor.drop()
         for listener in self.listeners:
             if listener.pid is None or vanished:
                 listener.kill() if listener.pid else listener.hang_up()
@@ -671,9 +677,9 @@ class TrainerProcess:
         self.membership.on_new_incarnation(welcome)
 
     def _heartbeats_lost(self) -> None:
-        keeper = self.membership.keeper if self.membership else None
-        if keeper:
-            keeper.replace_listener()
+        supervisor = self.membership.supervisor if self.membership else None
+        if supervisor:
+            supervisor.replace_listener()
 
     def _load(self, weights: int) -> None:
         self.weights = weights

@@ -493,7 +493,7 @@ MUTANTS = (
     ),
     Mutant(
         "a listener that exited is not replaced",
-        "client.membership.listener_supervisor:ListenerKeeper._fill_slots",
+        "client.membership.listener_supervisor:ListenerSupervisor._fill_slots",
         "elif slot.listener is None and not slot.is_starting and slot.due_at <= now:",
         "elif False:",
     ),
@@ -513,7 +513,7 @@ MUTANTS = (
     ),
     Mutant(
         "the listener is not informed of a new incarnation",
-        "client.membership.listener_supervisor:ListenerKeeper.joined",
+        "client.membership.listener_supervisor:ListenerSupervisor.joined",
         "    self.send(joined)\n",
         "    pass\n",
     ),
@@ -552,7 +552,7 @@ MUTANTS = (
     ),
     Mutant(
         "a member's standing lease never expires",
-        "client.membership.listener_supervisor:ListenerKeeper.may_go_on",
+        "client.membership.listener_supervisor:ListenerSupervisor.is_lease_valid",
         "self._clock() < self._heard_at + last.quorum.lease_s",
         "True",
         _partitioned,
@@ -655,7 +655,7 @@ MUTANTS = (
     ),
     Mutant(
         "a step is not restarted after a peer has left",
-        "client.step.abort:FencedAbort.peers_over",
+        "client.step.abort:FencedAbort.on_peers_failed",
         "outcome.abort is not None and self._asks_instead_of(outcome.abort)",
         "False",
         _gentle,

@@ -16,9 +16,9 @@ from procguard.client.membership.requests import NewIncarnation, Requests
 from procguard.client.membership.session import Reconnect, ToLighthouse
 from procguard.client.rendezvous.session import NodeSession
 from procguard.wire import codec
-from procguard.wire.listener_messages import IncarnationOver, Joined, Joining
+from procguard.wire.listener_messages import IncarnationEnded, Joined, Joining
 from procguard.wire.messages import Cause, CauseKind, Claim, Hello, Process, Welcome
-from procguard.wire.rendezvous_messages import Finish, NodeOffer, Round, RoundId, RunEnd
+from procguard.wire.rendezvous_messages import Finish, NodeOffer, RoundAssignment, RoundId, RunEnd
 from sim.clock import Alarm, VirtualClock
 from sim.listening import SimListener, Status
 from sim.network import MemberEnd, Network, Path
@@ -45,7 +45,7 @@ class Checker(Protocol):
 
     def line(self, text: str) -> None: ...
 
-    def works(self, node: SimNode, place: Round) -> None: ...
+    def works(self, node: SimNode, place: RoundAssignment) -> None: ...
 
     def stops(self, node: SimNode, why: str) -> None: ...
 
@@ -68,9 +68,9 @@ class SimNode:
         self.name = name
         self.path = path
         self.state = NodeState.JOINING
-        self.place: Round | None = None
+        self.place: RoundAssignment | None = None
         """The round in which its workers run, or ran last."""
-        self.finished_in: list[Round | None] = []
+        self.finished_in: list[RoundAssignment | None] = []
         self.os_process = OsProcess(network.clock)
         self.status = Status()
         self.is_stopped = False
@@ -170,7 +170,7 @@ class SimNode:
 
     def _read_listener(self) -> None:
         for message in self.listener.link.receive() or ():
-            if isinstance(message, IncarnationOver) and self._session is not None:
+            if isinstance(message, IncarnationEnded) and self._session is not None:
                 self._session.is_over(message.incarnation, message.cause)
         self.wake()
 
@@ -202,7 +202,7 @@ class SimNode:
         if self.state is NodeState.STOPPING and now >= self._restarts_at:
             self._restarts_at = inf
             self.state = NodeState.WAITING
-            session.ask_place(self._offer, now)
+            session.request_round(self._offer, now)
         if session.gone is not None and self.state is NodeState.WAITING:
             self.listener.close()
             self._become_member()
@@ -233,6 +233,6 @@ class SimNode:
         if self._session is None:
             self._session = NodeSession(self.name, hello.token, welcome.incarnation, now)
         else:
-            self._session.is_member_again(hello.token, welcome.incarnation)
+            self._session.rejoined(hello.token, welcome.incarnation)
         self.state = NodeState.WAITING
-        self._session.ask_place(self._offer, now)
+        self._session.request_round(self._offer, now)

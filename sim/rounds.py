@@ -17,7 +17,7 @@ import click
 from procguard.lighthouse.events import Effect, Event, SendMessage
 from procguard.lighthouse.rendezvous.formation import STOP_S
 from procguard.wire.messages import Settings
-from procguard.wire.rendezvous_messages import NodeOffer, Round, RoundFormed, RoundId, RunLimits
+from procguard.wire.rendezvous_messages import NodeOffer, RoundAssignment, RoundFormed, RoundId, RunLimits
 from procguard.wire.snapshot_messages import MemberState
 from sim.clock import VirtualClock
 from sim.invariants import OWN_ERRORS, Findings, Violation
@@ -59,7 +59,7 @@ class Rounds:
         """If it is nonzero, no stall or partition in these schedules may evict a node of a running round."""
         self.nodes: dict[str, SimNode] = {}
         self._numbers = numbering()
-        self._formed: dict[RoundId, Round] = {}
+        self._formed: dict[RoundId, RoundAssignment] = {}
         self._faulty: set[str] = set()
         """The nodes that may legitimately be reported as lost."""
 
@@ -169,7 +169,7 @@ class Rounds:
         if core.counters[OWN_ERRORS]:
             self.findings.report("bug", "the lighthouse has raised an error")
 
-    def check_formed(self, core: WatchedCore, formed: Round) -> None:
+    def check_formed(self, core: WatchedCore, formed: RoundAssignment) -> None:
         """Check that a new round has a valid size and no duplicate or known-dead node."""
         if self._formed.get(formed.id) == formed:
             return  # resent to a node that missed it
@@ -188,7 +188,7 @@ class Rounds:
             if member.incarnation != each.incarnation or member.state is not MemberState.ALIVE:
                 self.findings.report("known-dead", f"{each.name} has a rank, but is {member.state.name}")
 
-    def works(self, node: SimNode, place: Round) -> None:
+    def works(self, node: SimNode, place: RoundAssignment) -> None:
         """Check that a node starts its workers in a round that the lighthouse formed."""
         if self._formed.get(place.id) != place:
             self.findings.report(

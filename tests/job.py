@@ -3,7 +3,7 @@
 Every wait has the same deadline, long enough for a loaded machine, and a timeout includes the recent output
 in its message. Trainer events wake the waiting test. Kernel and lighthouse state is polled.
 
-Tests inject faults with ``strike`` and ``fail_with``. ``check`` asserts that no other trainer was
+Tests inject faults with ``inject_signal`` and ``fail_with``. ``check`` asserts that no other trainer was
 reported as failed.
 """
 
@@ -73,7 +73,7 @@ class Trainer:
                 self._job.changed.notify_all()
 
     @property
-    def lives(self) -> bool:
+    def is_running(self) -> bool:
         return self.process.poll() is None
 
     @property
@@ -81,14 +81,14 @@ class Trainer:
         """The trainer's stderr so far."""
         return self._log.read_text(errors="replace")
 
-    def said(self, event: str, **fields: Any) -> list[Event]:
+    def events_of(self, event: str, **fields: Any) -> list[Event]:
         """Return the events of this kind whose fields match ``fields``."""
         return [e for e in list(self.events) if e["event"] == event and fields.items() <= e.items()]
 
     @property
     def last(self) -> Event:
         """The most recent step event."""
-        return self.said("step")[-1]
+        return self.events_of("step")[-1]
 
     @property
     def incarnation(self) -> str:
@@ -99,7 +99,7 @@ class Trainer:
         """Whether a listener process sends the heartbeats, or the trainer is configured to have none."""
         return self.is_threaded or not self.last["has_heartbeat_thread"]
 
-    def do(self, code: str) -> None:
+    def run_code(self, code: str) -> None:
         """Run the Python code ``code`` in the trainer's main thread, in the middle of its next step."""
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps(code) + "\n")
@@ -107,21 +107,21 @@ class Trainer:
 
     def hang(self, code: str = "hang()") -> None:
         """Make the trainer hang mid-step, blocking its peers in their collective. Return once it hangs."""
-        before = len(self.said("hanging"))
-        self.do(code)
-        self._job.until(lambda: len(self.said("hanging")) > before, f"{self.replica_id} hangs")
+        before = len(self.events_of("hanging"))
+        self.run_code(code)
+        self._job.until(lambda: len(self.events_of("hanging")) > before, f"{self.replica_id} hangs")
 
-    def strike(self, number: signal.Signals) -> None:
+    def inject_signal(self, number: signal.Signals) -> None:
         """Send a signal that ends the current incarnation."""
         self.faulted_incarnations.append(self.incarnation)
         self.process.send_signal(number)
         if number == signal.SIGKILL:
-            self.exit_code()  # wait, so that ``lives`` is false afterward
+            self.exit_code()  # wait, so that ``is_running`` is false afterward
 
     def fail_with(self, code: str) -> None:
         """Run Python code in the trainer that ends the current incarnation."""
         self.faulted_incarnations.append(self.incarnation)
-        self.do(code)
+        self.run_code(code)
 
     def exit_code(self) -> int:
         return self.process.wait(DEADLINE_S)
@@ -184,23 +184,23 @@ class Job:
         self.trainers.append(trainer)
         return trainer
 
-    def fill(self, *replica_ids: str, **environ: str) -> list[Trainer]:
+    def ensure_training(self, *replica_ids: str, **environ: str) -> list[Trainer]:
         """Start any missing replicas, and wait until all train together and are monitored."""
         job_id = environ.get("PROCGUARD_JOB_ID", "default")
-        running = {t.replica_id: t for t in self.trainers if t.lives and t.job_id == job_id}
+        running = {t.replica_id: t for t in self.trainers if t.is_running and t.job_id == job_id}
         trainers = [
             running.get(replica_id) or self.start(replica_id, **environ) for replica_id in replica_ids
         ]
-        self.trains(*trainers)
+        self.await_training(*trainers)
         self.until(lambda: all(trainer.is_watched for trainer in trainers), "all trainers have a listener")
         return trainers
 
     def kill_all_except(self, *replica_ids: str) -> None:
         """Kill the trainers of all other replicas."""
         for trainer in self.trainers:
-            if trainer.lives and trainer.replica_id not in replica_ids:
+            if trainer.is_running and trainer.replica_id not in replica_ids:
                 trainer.faulted_incarnations += {
-                    str(event["incarnation"]) for event in trainer.said("step")[-1:]
+                    str(event["incarnation"]) for event in trainer.events_of("step")[-1:]
                 }
                 trainer.process.kill()
                 trainer.exit_code()
@@ -215,7 +215,7 @@ class Job:
                 assert time.monotonic() < deadline, f"timed out waiting until {what}\n{self.tail()}"
                 self.changed.wait(TICK_S)
 
-    def trains(self, *trainers: Trainer) -> None:
+    def await_training(self, *trainers: Trainer) -> None:
         """Wait until these trainers commit several new steps together, in a quorum of only them."""
         seen = {trainer: len(trainer.events) for trainer in trainers}
 
@@ -247,7 +247,7 @@ class Job:
         (*_, incarnation) = victim.faulted_incarnations
 
         def notices(trainer: Trainer) -> list[Event]:
-            return trainer.said("notified", replica_id=victim.replica_id, incarnation=incarnation)
+            return trainer.events_of("notified", replica_id=victim.replica_id, incarnation=incarnation)
 
         self.until(lambda: all(map(notices, by)), f"all are notified about {victim.replica_id}")
         return {event["cause"] for trainer in by for event in notices(trainer)}
@@ -278,7 +278,7 @@ class Job:
         """Assert no false or duplicate notifications, equal weights, and no stray or zombie processes."""
         self._check_notices()
         self._check_weights()
-        running = [trainer for trainer in self.trainers if trainer.lives]
+        running = [trainer for trainer in self.trainers if trainer.is_running]
         wanted = {trainer.pid for trainer in running}
 
         def listeners() -> set[int]:
@@ -294,7 +294,9 @@ class Job:
             for incarnation in trainer.faulted_incarnations
         }
         for trainer in self.trainers:
-            notified = [(event["replica_id"], event["incarnation"]) for event in trainer.said("notified")]
+            notified = [
+                (event["replica_id"], event["incarnation"]) for event in trainer.events_of("notified")
+            ]
             assert len(notified) == len(set(notified)), f"{trainer.replica_id} was notified twice: {notified}"
             assert set(notified) <= faulted, (
                 f"{trainer.replica_id} got false notifications: {set(notified) - faulted}"
@@ -303,7 +305,7 @@ class Job:
     def _check_weights(self) -> None:
         weights = defaultdict(set)
         for trainer in self.trainers:
-            for event in trainer.said("step", committed=True):
+            for event in trainer.events_of("step", committed=True):
                 weights[event["step"], event["quorum"], trainer.rank].add(event["weights"])
         unequal = {step: digests for step, digests in weights.items() if len(digests) > 1}
         assert not unequal, f"weights differ after {unequal}"

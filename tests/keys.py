@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from procguard.transport.zmq.key_files import FOLDERS, SUFFIX, make_directory, read_member, read_server
+from procguard.transport.zmq.key_files import (
+    ROLE_DIRECTORIES,
+    SUFFIX,
+    make_directory,
+    read_member,
+    read_server,
+)
 from procguard.transport.zmq.keys import MEMBER, OPERATOR, MemberKeys, ServerKeys
 
 
@@ -16,7 +22,7 @@ class Keys:
         make_directory(directory, members, ["op"])
 
     def path(self, name: str, role: str = MEMBER) -> Path:
-        return self.directory / FOLDERS[role] / f"{name}{SUFFIX}"
+        return self.directory / ROLE_DIRECTORIES[role] / f"{name}{SUFFIX}"
 
     @property
     def server(self) -> ServerKeys:

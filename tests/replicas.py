@@ -73,7 +73,7 @@ class World:
         for rank in present:
             self.memberships[rank].answer(*[quorum(self._rounds, *members)] * steps)
 
-    def all_do(self, call: Callable[[int, Replica], Any]) -> list[Any]:
+    def run_on_all(self, call: Callable[[int, Replica], Any]) -> list[Any]:
         """Run ``call(rank, replica)`` for all replicas concurrently, and return the results."""
         with ThreadPoolExecutor(len(self.replicas)) as threads:
             return [*threads.map(call, range(len(self.replicas)), self.replicas, timeout=DEADLINE_S)]

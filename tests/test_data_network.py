@@ -26,7 +26,7 @@ from procguard.client.step.description import Description, secret_of
 from procguard.errors import CollectiveError, ConfigError, UsageError
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from tests.adapters.ranks import DEADLINE_S, LONG, assert_works
-from tests.adapters.ring_ranks import Ranks, call_port, port_of
+from tests.adapters.ring_ranks import Ranks, connect_to, port_of
 from tests.client.fakes import participant, quorum
 from tests.keys import Keys
 
@@ -78,7 +78,7 @@ def test_a_connection_without_the_secret_is_refused_and_does_no_harm(secret):
         for group in groups:
             group.authenticate(b"secret")
         first = ranks.start(groups[0].configure, handles, 0, 1, LONG)
-        with call_port(handles[0]) as outsider:
+        with connect_to(handles[0]) as outsider:
             greet(outsider, Kind.HELLO, RingPlace(1, 1, handles, secret))
             assert GreetingReader().read(outsider).kind == Kind.REFUSE
         groups[1].configure(handles, 1, 1, LONG)

@@ -22,8 +22,8 @@ from typing import Any
 import psutil
 import pytest
 
+from tests.forkserver import Child, ForkServer
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, free_ports
-from tests.nursery import Child, Nursery
 
 if importlib.util.find_spec("torch") is None:  # only the trainers import it
     pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)
@@ -62,7 +62,7 @@ class Job:
             Trainer(directory, f"{self.name}-{group}") for group in range(self.groups)
         ]
 
-    def start(self, nursery: Nursery, lighthouse: str) -> None:
+    def start(self, forkserver: ForkServer, lighthouse: str) -> None:
         for group, trainer in enumerate([self.victim, *self.survivors]):
             # torchft's environment variables must work too.
             prefix = "TORCHFT" if group == 1 else "PROCGUARD"
@@ -75,7 +75,7 @@ class Job:
             }
             options = [f"--how={self.how}", f"--at-step={AT_STEP}", f"--steps={STEPS}", "--step-time-ms=20"]
             limits = [f"--timeout={TIMEOUT_S}", f"--progress-timeout={TIMEOUT_S}"]
-            nursery.start(trainer, [*options, *limits, f"--journal={trainer.journal}"], environ)
+            forkserver.start(trainer, [*options, *limits, f"--journal={trainer.journal}"], environ)
 
     @property
     def has_finished(self) -> bool:
@@ -98,11 +98,11 @@ def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[str, b
         port = f"--port={free_ports()}"
         lighthouse = stack.enter_context(Lighthouse(port, f"--state-dir={directory / 'state'}", timeout_flag))
         lighthouse.listening()
-        nursery = Nursery("tests.ddp_nursery", environ={MARK: str(directory)})
+        forkserver = ForkServer("tests.ddp_forkserver", environ={MARK: str(directory)})
         stack.callback(_await_no_processes, str(directory))
-        stack.callback(nursery.close)
+        stack.callback(forkserver.close)
         for job in jobs.values():
-            job.start(nursery, f"127.0.0.1:{port.partition('=')[2]}")
+            job.start(forkserver, f"127.0.0.1:{port.partition('=')[2]}")
         deadline = time.monotonic() + TRAINING_TIMEOUT_S
         while not all(job.has_finished for job in jobs.values()):
             late = [job.tail() for job in jobs.values() if not job.has_finished]

@@ -33,7 +33,7 @@ def fork():
     return child
 
 def is_watched(manager):
-    keeper = manager._membership._keeper
+    keeper = manager._membership._supervisor
     keeper.await_listener(30)
     return keeper._process_slot.is_ready
 

@@ -164,7 +164,7 @@ class FakeLighthouseClient(FakeMembership):
         super().__init__(name)
         self._lighthouse = lighthouse
 
-    def quorum(self, asks: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
+    def quorum(self, asks: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         return self._lighthouse.quorum(asks)
 
 

@@ -39,7 +39,7 @@ def job(keys: Keys, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
 
 @pytest.fixture
 def duo(job: Job, keys: Keys) -> list[Trainer]:
-    return job.fill("a", "b", PROCGUARD_KEYS=str(keys.directory))
+    return job.ensure_training("a", "b", PROCGUARD_KEYS=str(keys.directory))
 
 
 def procguard(job: Job, *arguments: str, **environ: str) -> Result:
@@ -62,10 +62,10 @@ def test_no_key_secret_appears_in_logs_status_or_process_environments(
 
 def test_a_job_with_keys_survives_kill_9(job: Job, duo: list[Trainer], keys: Keys) -> None:
     survivor, victim = duo
-    victim.strike(signal.SIGKILL)
+    victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, [survivor]) == {"killed by SIGKILL"}
-    job.trains(survivor)
-    job.fill("a", "b", PROCGUARD_KEYS=str(keys.path("b")))
+    job.await_training(survivor)
+    job.ensure_training("a", "b", PROCGUARD_KEYS=str(keys.path("b")))
     job.check()
 
 
@@ -75,7 +75,7 @@ def test_a_job_with_keys_survives_a_lighthouse_restart(job: Job, duo: list[Train
     job.start_lighthouse()
     job.lighthouse.keys = keys.member()
     job.await_registered(*duo)
-    job.trains(*duo)
+    job.await_training(*duo)
     assert [trainer.incarnation for trainer in duo] == incarnations
     job.check()
 
@@ -94,14 +94,14 @@ def test_only_an_operator_can_evict_a_replica(job: Job, duo: list[Trainer], keys
     assert "no replica zz in any job; known replicas: a (job default), b (job default)" in unknown.stderr
     nowhere = procguard(job, "kill", "b", "--job=other", PROCGUARD_KEYS=key_of_op)
     assert "no replica b in job other; known replicas: none" in nowhere.stderr
-    assert not survivor.said("notified", incarnation=victim.incarnation)
+    assert not survivor.events_of("notified", incarnation=victim.incarnation)
 
     victim.faulted_incarnations.append(incarnation := victim.incarnation)
     done = procguard(job, "kill", "b", "--job=default", PROCGUARD_KEYS=key_of_op)
     assert done.exit_code == 0, done.stderr
     assert done.stdout == f"Replica b of job default: incarnation {incarnation} was evicted\n"
     assert job.await_notifications(victim, [survivor]) == {"ended by an operator (op)"}
-    job.trains(survivor, victim)
+    job.await_training(survivor, victim)
     assert victim.incarnation != incarnation
     assert victim.process.poll() is None, "its process was not touched"
     shown = json.loads(procguard(job, "status", "--json", PROCGUARD_KEYS=key_of_op).stdout)
@@ -115,7 +115,7 @@ def test_an_operator_drains_a_replica_without_losing_a_step(job: Job, duo: list[
     rejected = procguard(job, "drain", "b", PROCGUARD_KEYS=str(keys.path("a")))
     assert rejected.exit_code == 1
     assert "is not an operator. procguard drain requires an operator key" in rejected.stderr
-    lost_before = survivor.said("step", committed=False)
+    lost_before = survivor.events_of("step", committed=False)
     leaver.faulted_incarnations.append(leaver.incarnation)
     done = procguard(job, "drain", "b", "--reason=new disk", PROCGUARD_KEYS=str(keys.directory))
     assert done.exit_code == 0, done.stderr
@@ -124,9 +124,9 @@ def test_an_operator_drains_a_replica_without_losing_a_step(job: Job, duo: list[
     )
     assert leaver.exit_code() == 0
     assert job.await_notifications(leaver, [survivor]) == {"left (op: new disk)"}
-    job.trains(survivor)
-    assert survivor.said("step", committed=False) == lost_before
-    job.fill("a", "b", PROCGUARD_KEYS=str(keys.path("b")))
+    job.await_training(survivor)
+    assert survivor.events_of("step", committed=False) == lost_before
+    job.ensure_training("a", "b", PROCGUARD_KEYS=str(keys.path("b")))
     job.check()
 
 
@@ -135,12 +135,12 @@ def test_a_member_key_is_added_and_revoked_while_the_job_trains(
 ) -> None:
     path = add_key(keys.directory, Listed(MEMBER, "c"))
     joiner = job.start("c", PROCGUARD_KEYS=str(path))
-    job.trains(*duo, joiner)
+    job.await_training(*duo, joiner)
     job.until(lambda: joiner.is_watched, "the new trainer has a listener")
     joiner.faulted_incarnations.append(joiner.incarnation)
     revoke_key(keys.directory, "c")
     job.await_notifications(joiner, duo)
-    job.trains(*duo)
+    job.await_training(*duo)
     assert job.members()["c"].state is MemberState.FAILED
     joiner.close()
     for pid in joiner.last["listeners"]:  # it would keep retrying its exit report with a revoked key
@@ -188,6 +188,8 @@ def test_a_public_lighthouse_requires_keys_or_the_insecure_flag(keys: Keys) -> N
 def test_ranks_of_a_group_train_with_their_member_key(job: Job, keys: Keys) -> None:
     run = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "WORLD_SIZE": "2", "PROCGUARD_JOB_ID": "group"}
     ranks = [job.start("b", PROCGUARD_KEYS=str(keys.directory), RANK=str(rank), **run) for rank in range(2)]
-    job.until(lambda: all(len(rank.said("step", committed=True)) > 2 for rank in ranks), "both ranks commit")
+    job.until(
+        lambda: all(len(rank.events_of("step", committed=True)) > 2 for rank in ranks), "both ranks commit"
+    )
     for rank in ranks:
         rank.close()

@@ -59,7 +59,7 @@ class SharedJob:
         if self.job is not None:
             try:
                 self.job.kill_all_except(*REPLICAS)
-                self.job.fill(*REPLICAS)
+                self.job.ensure_training(*REPLICAS)
                 return self.job
             except AssertionError:
                 self.close()
@@ -67,7 +67,7 @@ class SharedJob:
         directory = self._directory / f"job-{self._jobs}"
         directory.mkdir()
         self.job = self._stack.enter_context(Job(directory))
-        self.job.fill(*REPLICAS)
+        self.job.ensure_training(*REPLICAS)
         return self.job
 
     def close(self) -> None:
@@ -87,13 +87,13 @@ def job(shared_job: SharedJob) -> Iterator[Job]:
     job = shared_job.restored_job()
     yield job
     job.kill_all_except(*REPLICAS)
-    job.fill(*REPLICAS)
+    job.ensure_training(*REPLICAS)
     job.check()
 
 
 @pytest.fixture
 def trio(job: Job) -> list[Trainer]:
-    return job.fill(*REPLICAS)
+    return job.ensure_training(*REPLICAS)
 
 
 # --- Trainer exits ---
@@ -102,14 +102,14 @@ def trio(job: Job) -> list[Trainer]:
 def test_a_trainer_killed_mid_step_is_reported_and_replaced(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     victim.hang()
-    victim.strike(signal.SIGKILL)
+    victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
-    job.trains(*survivors)
+    job.await_training(*survivors)
     replacement = job.start(victim.replica_id)
-    job.trains(*survivors, replacement)
+    job.await_training(*survivors, replacement)
     assert replacement.incarnation not in victim.faulted_incarnations
-    assert replacement.said("healed")
-    assert all(trainer.lives for trainer in survivors)
+    assert replacement.events_of("healed")
+    assert all(trainer.is_running for trainer in survivors)
 
 
 EXITS = {
@@ -126,11 +126,11 @@ EXITS = {
 
 def test_each_kind_of_exit_is_reported_with_its_cause(job: Job, trio: list[Trainer]) -> None:
     victim_ids = [f"victim-{number}" for number in range(len(EXITS))]
-    victims = job.fill(*REPLICAS, *victim_ids)[len(trio) :]
+    victims = job.ensure_training(*REPLICAS, *victim_ids)[len(trio) :]
     for victim, (code, cause) in zip(victims, EXITS.items(), strict=True):
         victim.fail_with(code)
         assert job.await_notifications(victim, trio) == {cause}, code
-    job.trains(*trio)
+    job.await_training(*trio)
     victims[-1].close()  # still running after exec
 
 
@@ -142,14 +142,14 @@ def test_ctrl_c_is_reported_as_a_departure(job: Job, trio: list[Trainer]) -> Non
     victim.faulted_incarnations.append(victim.incarnation)
     os.killpg(victim.pid, signal.SIGINT)
     assert job.await_notifications(victim, survivors) == {"left after receiving SIGINT"}
-    job.trains(*survivors)
+    job.await_training(*survivors)
 
 
 def test_all_trainers_are_killed_at_once_and_replaced(job: Job, trio: list[Trainer]) -> None:
     for victim in trio:
-        victim.strike(signal.SIGKILL)
+        victim.inject_signal(signal.SIGKILL)
     replacements = [job.start(victim.replica_id) for victim in trio]
-    job.trains(*replacements)
+    job.await_training(*replacements)
 
 
 # --- Lighthouse failures ---
@@ -161,30 +161,30 @@ def test_trainers_survive_a_lighthouse_restart(job: Job, trio: list[Trainer], em
     job.kill_lighthouse()
     job.start_lighthouse(empty=empty)
     job.await_registered(*trio)
-    job.trains(*trio)
+    job.await_training(*trio)
     assert [trainer.incarnation for trainer in trio] == before
 
 
 def test_a_trainer_is_killed_while_the_lighthouse_is_down(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     job.kill_lighthouse()
-    victim.strike(signal.SIGKILL)
+    victim.inject_signal(signal.SIGKILL)
     victim.exit_code()
     job.start_lighthouse()
     causes = {"killed by SIGKILL", "did not come back after the lighthouse restarted"}
     # The victim's listener retries its exit report for ten seconds.
     assert job.await_notifications(victim, survivors) <= causes
-    job.trains(*survivors)
+    job.await_training(*survivors)
 
 
 def test_a_trainer_is_replaced_while_the_lighthouse_is_down(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     job.kill_lighthouse()
-    victim.strike(signal.SIGKILL)
+    victim.inject_signal(signal.SIGKILL)
     replacement = job.start(victim.replica_id)
     job.start_lighthouse()
     job.await_notifications(victim, survivors)
-    job.trains(*survivors, replacement)
+    job.await_training(*survivors, replacement)
 
 
 def test_trainers_survive_a_long_lighthouse_suspension(job: Job, trio: list[Trainer]) -> None:
@@ -198,7 +198,7 @@ def test_trainers_survive_a_long_lighthouse_suspension(job: Job, trio: list[Trai
         "all have logged the outage",
     )
     job.lighthouse.send(signal.SIGCONT)
-    job.trains(*trio)
+    job.await_training(*trio)
     assert [trainer.incarnation for trainer in trio] == before
 
 
@@ -213,11 +213,11 @@ def test_a_killed_listener_is_replaced_by_one_that_reports_exits(job: Job, trio:
         lambda: victim.last["listeners"] not in ([], [listener]) and victim.is_watched,
         "a new listener is running",
     )
-    job.trains(*trio)
+    job.await_training(*trio)
     assert victim.incarnation == incarnation
-    victim.strike(signal.SIGKILL)
+    victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
-    job.trains(*survivors)
+    job.await_training(*survivors)
 
 
 def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trio: list[Trainer]) -> None:
@@ -230,16 +230,16 @@ def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trio
         lambda: victim.incarnation != before and victim.last["listeners"] not in ([], [listener]),
         "the trainer has rejoined with a new listener",
     )
-    job.trains(*trio)
+    job.await_training(*trio)
 
 
 def test_killing_both_listener_and_trainer_is_reported(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     (listener,) = victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
-    victim.strike(signal.SIGKILL)
+    victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, survivors) <= {"connection lost", "killed by SIGKILL"}
-    job.trains(*survivors)
+    job.await_training(*survivors)
 
 
 # --- Suspended trainers ---
@@ -248,27 +248,27 @@ def test_killing_both_listener_and_trainer_is_reported(job: Job, trio: list[Trai
 @pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGTSTP], ids=["SIGSTOP", "Ctrl-Z"])
 def test_a_suspended_trainer_rejoins(job: Job, trio: list[Trainer], number: signal.Signals) -> None:
     *survivors, victim = trio
-    victim.strike(number)
+    victim.inject_signal(number)
     assert job.await_notifications(victim, survivors) == {"process stopped (SIGSTOP)"}
-    job.trains(*survivors)
-    healed = len(victim.said("healed"))
+    job.await_training(*survivors)
+    healed = len(victim.events_of("healed"))
     os.killpg(victim.pid, signal.SIGCONT)
-    job.trains(*trio)
+    job.await_training(*trio)
     assert victim.incarnation not in victim.faulted_incarnations
-    assert len(victim.said("healed")) > healed
+    assert len(victim.events_of("healed")) > healed
 
 
 def test_a_suspension_shorter_than_the_heartbeat_timeout_is_not_a_failure(tmp_path: Path) -> None:
     with Job(tmp_path, *("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")) as job:
-        both = job.fill("0", "1")
+        both = job.ensure_training("0", "1")
         before = [trainer.incarnation for trainer in both]
         os.kill(both[1].pid, signal.SIGSTOP)
         stopped_at_s = job.snapshot().uptime_s
         job.until(lambda: job.snapshot().uptime_s > stopped_at_s + 0.5, "half a second has passed")
         os.kill(both[1].pid, signal.SIGCONT)
-        job.trains(*both)
+        job.await_training(*both)
         assert [trainer.incarnation for trainer in both] == before
-        assert not any(trainer.said("step", committed=False) for trainer in both)
+        assert not any(trainer.events_of("step", committed=False) for trainer in both)
         job.check()
 
 
@@ -278,17 +278,17 @@ def test_a_suspension_shorter_than_the_heartbeat_timeout_is_not_a_failure(tmp_pa
 @pytest.mark.parametrize("code", ["spin()", "hold_the_gil()"])
 def test_a_stalled_trainer_fails_and_rejoins_when_it_resumes(tmp_path: Path, code: str) -> None:
     with Job(tmp_path) as job:
-        both = survivor, victim = job.fill("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
+        both = survivor, victim = job.ensure_training("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         victim.faulted_incarnations.append(victim.incarnation)
         victim.hang(code)
         assert job.await_notifications(victim, [survivor]) == {"no progress (none for 2 s in compute)"}
-        job.trains(survivor)
+        job.await_training(survivor)
         assert job.members()["1"].state is MemberState.FAILED, "heartbeats must not revive it"
-        healed = len(victim.said("healed"))
+        healed = len(victim.events_of("healed"))
         os.kill(victim.pid, signal.SIGUSR1)
-        job.trains(*both)
+        job.await_training(*both)
         assert victim.incarnation not in victim.faulted_incarnations
-        assert len(victim.said("healed")) > healed
+        assert len(victim.events_of("healed")) > healed
         job.check()
 
 
@@ -299,15 +299,15 @@ def test_a_stalled_trainer_fails_and_rejoins_when_it_resumes(tmp_path: Path, cod
 )
 def test_a_long_step_that_reports_progress_or_a_pause_is_not_a_failure(tmp_path: Path, code: str) -> None:
     with Job(tmp_path) as job:
-        both = job.fill("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
+        both = job.ensure_training("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         before = [trainer.incarnation for trainer in both]
         both[1].hang(code)
         begun_at_s = job.snapshot().uptime_s
         job.until(lambda: job.snapshot().uptime_s > begun_at_s + 3, "three seconds have passed")
         os.kill(both[1].pid, signal.SIGUSR1)
-        job.trains(*both)
+        job.await_training(*both)
         assert [trainer.incarnation for trainer in both] == before
-        assert not any(trainer.said("step", committed=False) for trainer in both)
+        assert not any(trainer.events_of("step", committed=False) for trainer in both)
         job.check()
 
 
@@ -318,13 +318,15 @@ BALLAST = {"BALLAST_BYTES": str(3 << 24)}
 
 def pause_mid_transfer(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
     """Return three trainers, the healing source among them, and a joining trainer paused mid-transfer."""
-    trio = job.fill(*REPLICAS, **BALLAST)
+    trio = job.ensure_training(*REPLICAS, **BALLAST)
     for trainer in trio:
-        trainer.do(f"pause_first_transfer({str(mark)!r})")
-    job.until(lambda: all(trainer.said("pause_armed") for trainer in trio), "all have armed the pause")
+        trainer.run_code(f"pause_first_transfer({str(mark)!r})")
+    job.until(lambda: all(trainer.events_of("pause_armed") for trainer in trio), "all have armed the pause")
     joiner = job.start("joiner", **BALLAST)
-    job.until(lambda: any(trainer.said("transfer_paused") for trainer in trio), "one has paused its transfer")
-    (source,) = [trainer for trainer in trio if trainer.said("transfer_paused")]
+    job.until(
+        lambda: any(trainer.events_of("transfer_paused") for trainer in trio), "one has paused its transfer"
+    )
+    (source,) = [trainer for trainer in trio if trainer.events_of("transfer_paused")]
     return trio, source, joiner
 
 
@@ -338,14 +340,14 @@ def test_healing_survives_a_source_failure(tmp_path: Path, number: signal.Signal
     with Job(tmp_path) as job:
         trio, source, joiner = pause_mid_transfer(job, mark)
         survivors = [trainer for trainer in trio if trainer is not source]
-        source.strike(number)
+        source.inject_signal(number)
         assert job.await_notifications(source, survivors) == {cause}
-        job.trains(*survivors, joiner)
-        assert len(joiner.said("healed")) == 1, "it heals once, from another source"
+        job.await_training(*survivors, joiner)
+        assert len(joiner.events_of("healed")) == 1, "it heals once, from another source"
         mark.with_suffix(".go").touch()
         if number is signal.SIGSTOP:
             os.killpg(source.pid, signal.SIGCONT)
-            job.trains(*trio, joiner)
+            job.await_training(*trio, joiner)
         job.check()
 
 
@@ -358,7 +360,7 @@ def test_peers_continue_when_a_healing_replica_is_killed(tmp_path: Path) -> None
         joiner.process.kill()
         mark.with_suffix(".go").touch()
         assert job.await_notifications(joiner, trio) == {"killed by SIGKILL"}
-        job.trains(*trio)
+        job.await_training(*trio)
         job.check()
 
 
@@ -367,18 +369,18 @@ def test_peers_continue_when_a_healing_replica_is_killed(tmp_path: Path) -> None
 
 def test_jobs_with_the_same_replica_ids_are_isolated(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
-        ours = job.fill("0", "1", PROCGUARD_JOB_ID="train")
-        theirs = survivor, victim = job.fill("0", "1", PROCGUARD_JOB_ID="train2")
+        ours = job.ensure_training("0", "1", PROCGUARD_JOB_ID="train")
+        theirs = survivor, victim = job.ensure_training("0", "1", PROCGUARD_JOB_ID="train2")
         before = [trainer.incarnation for trainer in ours]
-        steps = [len(trainer.said("step", committed=False)) for trainer in ours]
+        steps = [len(trainer.events_of("step", committed=False)) for trainer in ours]
         victim.hang()
-        victim.strike(signal.SIGKILL)
+        victim.inject_signal(signal.SIGKILL)
         assert job.await_notifications(victim, [survivor]) == {"killed by SIGKILL"}
-        job.trains(survivor)
-        job.trains(*ours)
-        assert not any(trainer.said("notified") for trainer in ours)
+        job.await_training(survivor)
+        job.await_training(*ours)
+        assert not any(trainer.events_of("notified") for trainer in ours)
         assert [trainer.incarnation for trainer in ours] == before
-        assert [len(trainer.said("step", committed=False)) for trainer in ours] == steps
+        assert [len(trainer.events_of("step", committed=False)) for trainer in ours] == steps
         alive, failed = MemberState.ALIVE, MemberState.FAILED
         for trainers, states in ((ours, [alive, alive]), (theirs, [alive, failed])):
             members = job.members(trainers[0].job_id)
@@ -394,34 +396,34 @@ def test_jobs_with_the_same_replica_ids_are_isolated(tmp_path: Path) -> None:
 def test_the_exit_of_a_forked_data_loader_is_not_a_failure(job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
     parent = trio[-1]
-    parent.do("emit('reaped', status=os.waitpid(fork(manager, keep_running=False), 0)[1])")
-    job.until(lambda: parent.said("reaped", status=0), "the child has exited")
-    errors = parent.said("usage_error")
+    parent.run_code("emit('reaped', status=os.waitpid(fork(manager, keep_running=False), 0)[1])")
+    job.until(lambda: parent.events_of("reaped", status=0), "the child has exited")
+    errors = parent.events_of("usage_error")
     assert len(errors) == 3
     assert all(f"belongs to process {parent.pid}" in error["text"] for error in errors)
-    job.trains(*trio)
+    job.await_training(*trio)
     assert [trainer.incarnation for trainer in trio] == before
 
 
 def test_surviving_children_do_not_hide_a_trainer_crash(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
-    earlier = len(victim.said("child"))
-    victim.do("fork(manager, keep_running=True)")
-    victim.do(
+    earlier = len(victim.events_of("child"))
+    victim.run_code("fork(manager, keep_running=True)")
+    victim.run_code(
         "import multiprocessing\n"
         "context = multiprocessing.get_context('fork')\n"
         "context.Process(target=data_loader, args=(manager,), kwargs={'keep_running': True}).start()"
     )
-    victim.do(
+    victim.run_code(
         "import subprocess\nemit('child', pid=subprocess.Popen(['sleep', '1000'], close_fds=False).pid)"
     )
-    job.until(lambda: len(victim.said("child")) == earlier + 3, "the trainer has three children")
-    job.trains(*trio)
-    victim.strike(signal.SIGKILL)
+    job.until(lambda: len(victim.events_of("child")) == earlier + 3, "the trainer has three children")
+    job.await_training(*trio)
+    victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
-    children = [psutil.Process(event["pid"]) for event in victim.said("child")[earlier:]]
+    children = [psutil.Process(event["pid"]) for event in victim.events_of("child")[earlier:]]
     assert all(child.status() != psutil.STATUS_ZOMBIE for child in children)
-    job.trains(*survivors)
+    job.await_training(*survivors)
     for child in children:
         child.kill()
 
@@ -431,13 +433,13 @@ def test_surviving_children_do_not_hide_a_trainer_crash(job: Job, trio: list[Tra
 
 def test_without_proactive_recovery_a_killed_trainer_costs_its_step(job: Job) -> None:
     threaded = {"PROCGUARD_PROACTIVE_RECOVERY": "0", "PROCGUARD_JOB_ID": "threaded"}
-    *survivors, victim = job.fill("t0", "t1", "t2", **threaded)
+    *survivors, victim = job.ensure_training("t0", "t1", "t2", **threaded)
     assert not any(trainer.last["listeners"] for trainer in (*survivors, victim))
     victim.hang()
-    victim.strike(signal.SIGKILL)
-    job.trains(*survivors)
+    victim.inject_signal(signal.SIGKILL)
+    job.await_training(*survivors)
     assert job.members("threaded")["t2"].cause == Cause(CauseKind.CONNECTION_LOST)
-    assert not any(trainer.said("notified") for trainer in survivors)
+    assert not any(trainer.events_of("notified") for trainer in survivors)
 
 
 # --- Invalid settings ---
@@ -500,7 +502,7 @@ def test_invalid_settings_raise_one_clear_error(job: Job, trio: list[Trainer]) -
             assert message in error
             assert error.startswith("procguard.errors.")
             assert trainer.log.count("Traceback") == 1
-    job.trains(*trio)
+    job.await_training(*trio)
 
 
 # --- Invalid traffic ---
@@ -542,7 +544,7 @@ FRAMES = {
 
 def test_invalid_traffic_on_both_ports_does_not_affect_training(job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
-    steps = [len(trainer.said("step", committed=False)) for trainer in trio]
+    steps = [len(trainer.events_of("step", committed=False)) for trainer in trio]
     with ExitStack() as noise:
         for port in (job.port, job.port + 1):
             for payload in (*FOREIGN_TRAFFIC.values(), *[b""] * IDLE_CONNECTIONS):
@@ -556,10 +558,10 @@ def test_invalid_traffic_on_both_ports_does_not_affect_training(job: Job, trio: 
             dealer.send(frame)
         job.lighthouse.error_line("an HTTP or gRPC client")
         job.lighthouse.error_line("Dropped an invalid frame:")
-        job.trains(*trio)
+        job.await_training(*trio)
     assert job.members().keys() >= set(REPLICAS)
     assert [trainer.incarnation for trainer in trio] == before
-    assert [len(trainer.said("step", committed=False)) for trainer in trio] == steps
+    assert [len(trainer.events_of("step", committed=False)) for trainer in trio] == steps
 
 
 def test_a_failed_incarnation_is_not_brought_back_by_its_heartbeats(job: Job) -> None:

@@ -39,10 +39,10 @@ class Agent:
         place = {"RANK": str(rank), "WORLD_SIZE": str(RANKS)}
         return self.job.start(name, **(run | place | self._environ))
 
-    def trains(self, *names: str) -> None:
+    def await_training(self, *names: str) -> None:
         """Wait until each rank of these groups trains with the same rank of the others."""
         for rank in range(RANKS):
-            self.job.trains(*[self.groups[name][rank] for name in names])
+            self.job.await_training(*[self.groups[name][rank] for name in names])
 
     def is_watched(self) -> None:
         trainers = [trainer for group in self.groups.values() for trainer in group]
@@ -54,7 +54,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     with Job(tmp_path_factory.mktemp("groups")) as job:
         agent = Agent(job)
         agent.start("0", "1")
-        agent.trains("0", "1")
+        agent.await_training("0", "1")
         agent.is_watched()
         yield agent
 
@@ -71,13 +71,13 @@ def test_a_rank_exit_fails_its_group_until_restarted(agent: Agent, rank: int, nu
     job, survivors, group = agent.job, agent.groups["0"], agent.groups["1"]
     victim, other = group[rank], group[1 - rank]
     victim.hang()
-    victim.strike(number)
+    victim.inject_signal(number)
     assert job.await_notifications(victim, survivors) == {f"{how} (rank {rank})"}
     assert other.exit_code() == LOST_PEERS
     assert f"ReplicaGroupLost: replica group 1 has failed ({how} (rank {rank}))" in other.log
-    agent.trains("0")
+    agent.await_training("0")
     agent.start("1")
-    agent.trains("0", "1")
+    agent.await_training("0", "1")
     agent.is_watched()
     assert (
         agent.groups["1"][0].incarnation == agent.groups["1"][1].incarnation != victim.faulted_incarnations[0]
@@ -95,7 +95,7 @@ def test_a_group_survives_losing_the_listener_that_hosts_its_server(agent: Agent
             lambda rank_0=rank_0, gone=listener: rank_0.is_watched and gone not in rank_0.last["listeners"],
             "a new listener is running",
         )
-        agent.trains("0", "1")
+        agent.await_training("0", "1")
     assert [trainer.incarnation for group in agent.groups.values() for trainer in group] == incarnations
     agent.job.check()
 
@@ -104,7 +104,7 @@ def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
     incarnations = [trainer.incarnation for group in agent.groups.values() for trainer in group]
     agent.job.kill_lighthouse()
     agent.job.start_lighthouse()
-    agent.trains("0", "1")
+    agent.await_training("0", "1")
     assert [trainer.incarnation for group in agent.groups.values() for trainer in group] == incarnations
 
     def states() -> list[tuple[MemberState, int]]:
@@ -117,11 +117,11 @@ def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_group_rejoins_in_place_after_one_rank_was_stopped(agent: Agent, rank: int) -> None:
     job, survivors, victim = agent.job, agent.groups["0"], agent.groups["1"][rank]
-    victim.strike(signal.SIGSTOP)
+    victim.inject_signal(signal.SIGSTOP)
     assert job.await_notifications(victim, survivors) == {f"process stopped (SIGSTOP) (rank {rank})"}
-    agent.trains("0")
+    agent.await_training("0")
     victim.process.send_signal(signal.SIGCONT)
-    agent.trains("0", "1")
+    agent.await_training("0", "1")
     agent.is_watched()
     job.check()
 
@@ -129,7 +129,7 @@ def test_a_group_rejoins_in_place_after_one_rank_was_stopped(agent: Agent, rank:
 def test_suspending_all_ranks_loses_no_committed_step(agent: Agent) -> None:
     job, trainers = agent.job, [*agent.groups["0"], *agent.groups["1"]]
     for trainer in trainers:
-        trainer.strike(signal.SIGSTOP)
+        trainer.inject_signal(signal.SIGSTOP)
     job.until(
         lambda: all(member.state is MemberState.FAILED for member in job.members().values()),
         "all are evicted",
@@ -137,7 +137,7 @@ def test_suspending_all_ranks_loses_no_committed_step(agent: Agent) -> None:
     reached = min(member.step for member in job.members().values())
     for trainer in trainers:
         trainer.process.send_signal(signal.SIGCONT)
-    agent.trains("0", "1")
+    agent.await_training("0", "1")
     assert min(member.step for member in job.members().values()) >= reached > 0
     job.check()
 
@@ -148,10 +148,10 @@ def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_
     with Job(tmp_path) as job:
         agent = Agent(job, PROCGUARD_PROACTIVE_RECOVERY="0")
         agent.start("0", "1")
-        agent.trains("0", "1")
-        agent.groups["1"][1].strike(signal.SIGKILL)
-        agent.trains("0")
+        agent.await_training("0", "1")
+        agent.groups["1"][1].inject_signal(signal.SIGKILL)
+        agent.await_training("0")
         survivor = agent.groups["1"][0]  # without a listener, it exits only once it is replaced
         agent.start("1")
         assert survivor.exit_code() == LOST_PEERS
-        agent.trains("0", "1")
+        agent.await_training("0", "1")

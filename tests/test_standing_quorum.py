@@ -28,7 +28,7 @@ def is_standing(job: Job) -> bool:
 
 
 def full_job(job: Job) -> list[Trainer]:
-    trainers = job.fill(*REPLICAS)
+    trainers = job.ensure_training(*REPLICAS)
     job.until(lambda: is_standing(job), "the quorum is reused")
     return trainers
 
@@ -39,7 +39,7 @@ def phase_of(job: Job, trainer: Trainer) -> Phase:
 
 def replicas_with_lost_steps(trainers: list[Trainer], seen: list[int]) -> list[str]:
     """Return the IDs of the replicas with an uncommitted step since ``seen``."""
-    steps = {t.replica_id: t.said("step")[count:] for t, count in zip(trainers, seen, strict=True)}
+    steps = {t.replica_id: t.events_of("step")[count:] for t, count in zip(trainers, seen, strict=True)}
     return [name for name, taken in steps.items() if not all(step["committed"] for step in taken)]
 
 
@@ -51,18 +51,18 @@ def leave_and_return(job: Job, nth: int) -> list[str]:
     """
     trainers = full_job(job)
     leaver = trainers.pop(nth % len(trainers))
-    seen = [len(trainer.said("step")) for trainer in trainers]
+    seen = [len(trainer.events_of("step")) for trainer in trainers]
     leaver.hang("trainer.leaves = True; spin()")  # its peers wait in a collective
     leaver.faulted_incarnations.append(leaver.incarnation)
     job.until(lambda: all(phase_of(job, t) is Phase.COLLECTIVE for t in trainers), "its peers are blocked")
     for trainer in trainers:
-        trainer.do(f"await_peer_exit(manager, {leaver.incarnation!r})")
+        trainer.run_code(f"await_peer_exit(manager, {leaver.incarnation!r})")
     leaver.process.send_signal(signal.SIGUSR1)
     assert leaver.exit_code() == 0
-    job.trains(*trainers)
+    job.await_training(*trainers)
     joiner = job.start(leaver.replica_id)
-    job.trains(*trainers, joiner)
-    assert joiner.said("healed")
+    job.await_training(*trainers, joiner)
+    assert joiner.events_of("healed")
     return replicas_with_lost_steps(trainers, seen)
 
 
@@ -77,17 +77,17 @@ def test_peers_lose_no_step_in_twenty_departures_and_rejoins(job: Job) -> None:
 
 def test_killing_the_lighthouse_costs_no_step(job: Job) -> None:
     trainers = full_job(job)
-    seen = [len(trainer.said("step")) for trainer in trainers]
+    seen = [len(trainer.events_of("step")) for trainer in trainers]
     quorum = trainers[0].last["quorum"]
     job.kill_lighthouse()
     enough = [count + STEPS_WITHOUT_LIGHTHOUSE for count in seen]
     job.until(
-        lambda: all(len(t.said("step")) >= count for t, count in zip(trainers, enough, strict=True)),
+        lambda: all(len(t.events_of("step")) >= count for t, count in zip(trainers, enough, strict=True)),
         "all have trained without the lighthouse",
     )
     job.start_lighthouse()
     job.until(lambda: len(job.members()) == len(REPLICAS) and is_standing(job), "all have registered again")
-    job.trains(*trainers)
+    job.await_training(*trainers)
     assert replicas_with_lost_steps(trainers, seen) == []
     assert {trainer.last["quorum"] for trainer in trainers} == {quorum}
     job.check()
@@ -100,9 +100,9 @@ def test_failures_and_joins_are_handled_after_a_lighthouse_restart(job: Job) -> 
     job.await_registered(*survivors, victim)
     job.until(lambda: is_standing(job), "the quorum is reused")
     victim.hang()
-    victim.strike(signal.SIGKILL)
+    victim.inject_signal(signal.SIGKILL)
     assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
-    job.fill(*REPLICAS)
+    job.ensure_training(*REPLICAS)
     job.check()
 
 

@@ -126,7 +126,7 @@ def test_step_buffers_are_freed_without_the_garbage_collector(library: Any, worl
     def steps(count: int) -> None:
         for _ in range(count):
             world.gather()
-            world.all_do(run)
+            world.run_on_all(run)
 
     assert_leaves_nothing(library, steps)
 
@@ -141,7 +141,7 @@ def test_healed_state_is_freed_without_the_garbage_collector(library: Any, world
             assert world.replicas[0].should_commit()
             world.states[1].clear()
             world.gather()
-            world.all_do(heal)
+            world.run_on_all(heal)
             assert float(world.states[1]["weights"][0]) == 7
 
     def heal(rank: int, replica: Replica) -> None:
@@ -200,7 +200,7 @@ def test_memory_does_not_grow_with_the_number_of_steps(library: Any, world: Worl
             assert replica.should_commit()
 
     def train() -> int:
-        world.all_do(run)
+        world.run_on_all(run)
         return allocated_bytes() >> 20
 
     gc.disable()

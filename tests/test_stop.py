@@ -17,7 +17,9 @@ SIGNAL_TIMES = 100
 def assert_stopped_together(trainers: list[Trainer]) -> None:
     """Assert that the trainers exited gracefully after the same step."""
     assert [trainer.exit_code() for trainer in trainers] == [0] * len(trainers)
-    trainers[0]._job.until(lambda: all(trainer.said("finished") for trainer in trainers), "all have finished")
+    trainers[0]._job.until(
+        lambda: all(trainer.events_of("finished") for trainer in trainers), "all have finished"
+    )
     assert len({trainer.last["step"] for trainer in trainers}) == 1
     assert all(trainer.last["committed"] for trainer in trainers)
 
@@ -28,20 +30,20 @@ def stop(directory: Path, scope: str, seed: int) -> None:
     with Job(directory) as job:
         agent = Agent(job, STOP_SIGNALS="SIGTERM", STOP_SCOPE=scope)
         agent.start("0", "1")
-        agent.trains("0", "1")
+        agent.await_training("0", "1")
         agent.is_watched()
         group = agent.groups[random_.choice("01")]
         (others,) = (each for each in agent.groups.values() if each is not group)
         for trainer in [*group, *others] if scope == "job" else group:
             trainer.faulted_incarnations.append(trainer.incarnation)
         delay_s = random_.uniform(0, 2 * STEP_S)
-        random_.choice(group).do(
+        random_.choice(group).run_code(
             f"threading.Timer({delay_s}, os.kill, (os.getpid(), signal.SIGTERM)).start()"
         )
         assert_stopped_together([*group, *others] if scope == "job" else group)
         if scope == "group":
             assert {cause.split()[0] for cause in job.await_notifications(group[0], others)} == {"left"}
-            agent.trains(others[0].replica_id)
+            agent.await_training(others[0].replica_id)
         job.check()
 
 

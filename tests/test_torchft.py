@@ -75,8 +75,8 @@ class Job:
         self._changed = threading.Condition()
         self.codes: dict[int, int] = {}
         self._trainers: list[Trainer] = []
-        self._nursery = subprocess.Popen(
-            [sys.executable, "-m", "tests.torchft_nursery"],
+        self._forkserver = subprocess.Popen(
+            [sys.executable, "-m", "tests.torchft_forkserver"],
             cwd=REPOSITORY,
             env={**os.environ, "OMP_NUM_THREADS": "1"},
             stdin=subprocess.PIPE,
@@ -101,8 +101,8 @@ class Job:
         self.codes.clear()
 
     def _read(self) -> None:
-        assert self._nursery.stdout is not None
-        for line in self._nursery.stdout:
+        assert self._forkserver.stdout is not None
+        for line in self._forkserver.stdout:
             event = json.loads(line)
             with self._changed:
                 if "ended" in event:
@@ -133,9 +133,11 @@ class Job:
             "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{self._port}",
             **environ,
         }
-        assert self._nursery.stdin is not None
-        self._nursery.stdin.write(json.dumps({"environ": variables, "out": str(out), "err": str(err)}) + "\n")
-        self._nursery.stdin.flush()
+        assert self._forkserver.stdin is not None
+        self._forkserver.stdin.write(
+            json.dumps({"environ": variables, "out": str(out), "err": str(err)}) + "\n"
+        )
+        self._forkserver.stdin.flush()
         with self._changed:
             assert self._changed.wait_for(lambda: self._start_events, DEADLINE_S)
             pid = self._start_events.pop(0)["started"]
@@ -175,11 +177,11 @@ class Job:
         return [trainer.events_of("ended")[0] for trainer in trainers]
 
     def close(self) -> None:
-        assert self._nursery.stdin is not None and self._nursery.stdout is not None
-        self._nursery.stdin.close()
-        self._nursery.wait(DEADLINE_S)
+        assert self._forkserver.stdin is not None and self._forkserver.stdout is not None
+        self._forkserver.stdin.close()
+        self._forkserver.wait(DEADLINE_S)
         self._reader.join(DEADLINE_S)
-        self._nursery.stdout.close()
+        self._forkserver.stdout.close()
 
 
 @pytest.fixture(scope="module")

@@ -27,12 +27,12 @@ from procguard.lighthouse.service import Service
 from procguard.wire import codec
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
-    IncarnationOver,
+    IncarnationEnded,
     InQuorum,
     Joined,
     PeerNotices,
     Ready,
-    Stop,
+    StopListener,
     UncaughtError,
 )
 from procguard.wire.messages import (
@@ -111,7 +111,7 @@ class Listener:
             else:
                 self.trainer.receive_from_listener(effect.message)
 
-    def send(self, message: Joined | InQuorum | UncaughtError | Stop) -> None:
+    def send(self, message: Joined | InQuorum | UncaughtError | StopListener) -> None:
         self.perform(self.session.receive_from_trainer(message, self.trainer.cluster.clock()))
 
     def pump(self) -> bool:
@@ -158,7 +158,7 @@ class Trainer:
         self.notifications: list[Notice] = []
         self.abort.on_failure(self.notifications.append)
         self.incarnations: list[Incarnation] = []
-        self.eviction: IncarnationOver | None = None
+        self.eviction: IncarnationEnded | None = None
         self.round = 0
         self.installed: Quorum | None = None
         """The last quorum that the fence accepted."""
@@ -200,7 +200,7 @@ class Trainer:
         self.cluster.settle()
         assert self.requests.done, "the departure is acknowledged"
         assert self.listener is not None
-        self.listener.send(Stop())
+        self.listener.send(StopListener())
         self.lose_host()
 
     def crash(self, cause: Cause = KILLED) -> None:
@@ -241,10 +241,10 @@ class Trainer:
 
     def receive_from_listener(self, message: object) -> None:
         if isinstance(message, PeerNotices):
-            self.abort.peers_over(message.epoch, message.notices)
-        elif isinstance(message, IncarnationOver):
+            self.abort.on_peers_failed(message.epoch, message.notices)
+        elif isinstance(message, IncarnationEnded):
             self.eviction = message
-            self.abort.incarnation_over(message.epoch, message.incarnation, message.cause)
+            self.abort.on_evicted(message.epoch, message.incarnation, message.cause)
         elif isinstance(message, ExcludedFromQuorum):
             self.abort.excluded(message.quorum_id)
 

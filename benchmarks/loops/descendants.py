@@ -15,7 +15,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 @contextmanager
-def ended_at_last() -> Iterator[None]:
+def kill_descendants_on_exit() -> Iterator[None]:
     """Kill and reap all descendants of this process on exit, also after Ctrl-C or SIGTERM.
 
     Orphans, such as the DataLoader workers of a killed trainer, are reparented to this process. Use it only

@@ -103,7 +103,7 @@ class RestartedProcess:
 class RestartingJob:
     """Replicas that run ``checkpointing_trainer``, and their lighthouse, with all files in one directory.
 
-    The caller must clean up the processes, for example with ``ended_at_last``.
+    The caller must clean up the processes, for example with ``kill_descendants_on_exit``.
     """
 
     def __init__(self, library: str, settings: str, directory: Path, groups: int, step_time_s: float) -> None:

@@ -15,8 +15,8 @@ from procguard.wire.codec import decode
 from procguard.wire.messages import Drain, Kill, OperatorAnswer, OperatorResult
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot
 
-LOOK_INTERVAL_S = 0.5
-RETURN_TIMEOUTS = 2
+POLL_INTERVAL_S = 0.5
+RECONNECT_TIMEOUTS = 2
 """The number of heartbeat timeouts for which a restarted lighthouse waits for previous members.
 
 The wait starts over whenever one of them reconnects.
@@ -64,7 +64,7 @@ def look_up(
     """Fetch a snapshot and ``choose`` a member, giving replicas time to reconnect after a restart."""
     while True:
         snapshot = ask(target, job_id, timeout_s)
-        all_reconnected = idle_s(snapshot) > RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
+        all_reconnected = idle_s(snapshot) > RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
         try:
             job, member = choose(snapshot, replica_id, job_id)
         except UsageError:
@@ -73,7 +73,7 @@ def look_up(
         else:
             if member.ranks or all_reconnected:  # without ranks, it is known only through its peers
                 return snapshot, job, member
-        pause(LOOK_INTERVAL_S)
+        pause(POLL_INTERVAL_S)
 
 
 def idle_s(snapshot: Snapshot) -> float:

@@ -24,7 +24,7 @@ from procguard.env import (
 from procguard.errors import ConfigError, LighthouseError, LighthouseUnreachable, ProtocolError, UsageError
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
-from procguard.transport.zmq.key_files import find_person, read_member
+from procguard.transport.zmq.key_files import find_interactive_key, read_member
 from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.wire.codec import decode, encode
@@ -122,7 +122,7 @@ def _keys(flag: str | None) -> MemberKeys | None:
     if not isinstance(path, Path):
         return None
     try:
-        return read_member(find_person(path))
+        return read_member(find_interactive_key(path))
     except ConfigError as error:
         raise ConfigError(f"{origin}: {error}") from None
 

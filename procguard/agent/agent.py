@@ -238,7 +238,7 @@ class LocalElasticAgent:
         return record
 
     def _begin(self, record: RunRecord | None) -> None:
-        event: core.Event = core.Begun()
+        event: core.Event = core.Ready()
         if record and (running := self._runner.adopt(record)):
             self._monitor.begin_round()
             event = core.Adopted(record.round, running)
@@ -257,7 +257,7 @@ class LocalElasticAgent:
         self._step(event)
 
     def _finish(self, outcome: Outcome) -> None:
-        is_interrupted = outcome.ending is Ending.SIGNALLED and not self._runner.snapshots.stop_requested
+        is_interrupted = outcome.ending is Ending.SIGNALED and not self._runner.snapshots.stop_requested
         has_result = not (is_interrupted or isinstance(self._calls.error, LighthouseUnreachable))
         self._supervisor.report(self._state.round.number, self._steps.last_step, has_result=has_result)
         if outcome.ending is Ending.FAILED:
@@ -307,7 +307,7 @@ class LocalElasticAgent:
         if self._is_forwarded[number]:
             self._runner.workers.signal(number)
         else:
-            self._inbox.put(core.Signalled(number))
+            self._inbox.put(core.Signaled(number))
 
     def _handle(self, event: object) -> None:
         match event:
@@ -352,7 +352,7 @@ class LocalElasticAgent:
     def _step(self, event: core.Event) -> None:
         ends_round = isinstance(event, (core.WorkerExited, core.RoundCanceled))
         if ends_round and self._core.phase is Phase.RUNNING and self._runner.snapshots.stop_requested:
-            event = core.Signalled(int(SIGTERM))  # the workers saved a checkpoint; do not restart them
+            event = core.Signaled(int(SIGTERM))  # the workers saved a checkpoint; do not restart them
         for effect in self._core.step(event):
             self._perform(effect)
         self._state.group.state = self._core.state
@@ -381,7 +381,7 @@ class LocalElasticAgent:
             case core.AwaitOthers():
                 self._monitor.record_exits()
                 self._calls.await_others(self._options.barrier_timeout_s)
-            case core.Say():
+            case core.Log():
                 _log.warning("%s", effect.text)
             case core.End():
                 self._outcome = effect.outcome

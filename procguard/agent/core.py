@@ -43,7 +43,7 @@ class Ending(Enum):
     """Workers failed, and there are no restarts left."""
     UNFIT = auto()
     """This node is unfit for the job, which continues without it."""
-    SIGNALLED = auto()
+    SIGNALED = auto()
     NOT_STARTED = auto()
     """The workers cannot be started, and a restart would not help."""
     NO_RESOURCES = auto()
@@ -65,7 +65,7 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class Ready:
     """The agent is ready."""
 
 
@@ -151,14 +151,14 @@ class OthersFinished:
 
 
 @dataclass(frozen=True, slots=True)
-class Signalled:
+class Signaled:
     """The agent received a stop signal."""
 
     number: int
 
 
 Event = (
-    Begun
+    Ready
     | Joined
     | Adopted
     | NotJoined
@@ -169,7 +169,7 @@ Event = (
     | WorkersStopped
     | RoundCanceled
     | OthersFinished
-    | Signalled
+    | Signaled
 )
 
 
@@ -223,7 +223,7 @@ class AwaitOthers:
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class Log:
     """Log a message."""
 
     text: str
@@ -236,7 +236,7 @@ class End:
     outcome: Outcome
 
 
-Effect = Join | StartWorkers | StopWorkers | KillWorkers | CountFailure | Leave | AwaitOthers | Say | End
+Effect = Join | StartWorkers | StopWorkers | KillWorkers | CountFailure | Leave | AwaitOthers | Log | End
 
 
 class AgentCore:
@@ -261,7 +261,7 @@ class AgentCore:
 
     def _step(self, event: Event) -> Iterator[Effect]:
         match event:
-            case Begun():
+            case Ready():
                 yield Join()
             case Joined() | Adopted():
                 yield from self._joined(event)
@@ -274,7 +274,7 @@ class AgentCore:
                     yield from self._failed(event.why, WorkerState.UNHEALTHY, may_restart=not event.is_stuck)
             case RoundCanceled():
                 yield from self._round_canceled(event.why)
-            case Signalled():
+            case Signaled():
                 yield from self._signaled(event.number)
             case _:
                 yield from self._answered(event)
@@ -315,7 +315,7 @@ class AgentCore:
             self.phase, self.state = Phase.STOPPING, WorkerState.FAILED
             text = f"local rank {event.local_rank} reported that it cannot run on this node"
             self._outcome = Outcome(Ending.UNFIT, text)
-            yield Say(f"This node is leaving the job: {text}")
+            yield Log(f"This node is leaving the job: {text}")
             yield Leave()
             yield StopWorkers(text, is_final=True)
             return
@@ -331,11 +331,11 @@ class AgentCore:
 
     def _round_canceled(self, why: str) -> Iterator[Effect]:
         if self.phase is Phase.FINISHED:
-            yield Say(f"The workers on this node succeeded, but the round failed: {why}")
+            yield Log(f"The workers on this node succeeded, but the round failed: {why}")
             self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
             yield Join()
         elif self.phase is Phase.RUNNING:
-            yield Say(f"Stopping all workers: {why}")  # whether a restart is left is not known yet
+            yield Log(f"Stopping all workers: {why}")  # whether a restart is left is not known yet
             self.phase = Phase.STOPPING
             yield StopWorkers(why)
 
@@ -371,7 +371,7 @@ class AgentCore:
             yield self._end(self._outcome)
         elif self._may_restart:
             if self._failure:
-                yield Say(f"Restarting all workers after a failure: {self._failure}")
+                yield Log(f"Restarting all workers after a failure: {self._failure}")
             self.phase, self.state, self._failure = Phase.JOINING, WorkerState.STOPPED, ""
             yield Join()
         elif self._may_restart is not None:
@@ -380,10 +380,10 @@ class AgentCore:
     # --- shutdown ---
 
     def _signaled(self, number: int) -> Iterator[Effect]:
-        if self._outcome is not None and self._outcome.ending is Ending.SIGNALLED:
+        if self._outcome is not None and self._outcome.ending is Ending.SIGNALED:
             yield KillWorkers()  # a second signal skips the grace period
             return
-        self._outcome = Outcome(Ending.SIGNALLED, signal=number)
+        self._outcome = Outcome(Ending.SIGNALED, signal=number)
         if self._is_stopped or self.phase is Phase.FINISHED:
             yield self._end(self._outcome)
         else:

@@ -20,7 +20,7 @@ from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import MemberState, Snapshot, SnapshotRequest
 
-CHECK_S = 0.2
+RESTART_DELAY_S = 0.2
 """The delay before the lighthouse is restarted."""
 START_TIMEOUT_S = 60.0
 LEAVE_TIMEOUT_S = 10.0
@@ -53,7 +53,7 @@ class EmbeddedLighthouse:
                 raise UsageError(f"cannot start the job's lighthouse: {error}") from None
             stack.callback(self._helper.close)
             self._wait_until_listening(log)
-            self._helper.keep_running("the lighthouse", CHECK_S)
+            self._helper.keep_running("the lighthouse", RESTART_DELAY_S)
             self._stack = stack.pop_all()
 
     def close(self) -> None:

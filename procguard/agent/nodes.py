@@ -9,7 +9,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
-from procguard.adapters.torchelastic.parameters import KEYS, LIGHTHOUSE, OF_C10D, Parameters, parse_parameters
+from procguard.adapters.torchelastic.parameters import (
+    IGNORED_C10D_KEYS,
+    KEYS,
+    LIGHTHOUSE,
+    Parameters,
+    parse_parameters,
+)
 from procguard.agent import endpoints
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, accepts_nodes
 from procguard.agent.endpoints import NO_ID, PORT_MAX, Mode, Plan, RendezvousOptions
@@ -128,7 +134,7 @@ def _parameters(
     elif plan.mode is Mode.EXTERNAL and job.node_rank is not None:
         conf["node_rank"] = job.node_rank
     if plan.mode is not Mode.EXTERNAL:
-        for key in conf.keys() - KEYS.keys() - OF_C10D:
+        for key in conf.keys() - KEYS.keys() - IGNORED_C10D_KEYS:
             _log.warning("--rdzv-conf: ignoring unknown setting %s=%s", key, conf.pop(key))
     default_address = str(Variable(LIGHTHOUSE, str).read(environment) or "")
     return parse_parameters(endpoint, *job.nodes, conf, default_address)

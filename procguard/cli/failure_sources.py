@@ -20,7 +20,7 @@ from procguard.cli.status_and_kill import NO_GUARD, lighthouse_is_named
 from procguard.env import parse_name, parse_path
 from procguard.errors import GuardUnreachable, LighthouseUnreachable, ProcGuardError, UsageError
 from procguard.guard.control.client import ControlClient
-from procguard.guard.recovery.workers import FOLDER_SUFFIX
+from procguard.guard.recovery.workers import DIRECTORY_SUFFIX
 from procguard.process.health.reports import DIRECTORY_NAME, FailureReports
 from procguard.wire.snapshot_messages import JobView
 
@@ -132,7 +132,7 @@ def _named_guard(config: str | None, socket: str | None, timeout_s: float) -> Fa
         if config is None:
             raise
         state_file = state_file_in(parse_path(config))
-        directory = state_file.with_name(state_file.name + FOLDER_SUFFIX) / DIRECTORY_NAME
+        directory = state_file.with_name(state_file.name + DIRECTORY_SUFFIX) / DIRECTORY_NAME
         if not os.path.isdir(directory):  # also if access is denied
             raise
         return ExitedGuard(directory)

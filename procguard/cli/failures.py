@@ -124,7 +124,7 @@ def _print(failure_data: FailureData, count: int) -> None:
             click.echo(f"The job has been {printable(health.headline(job.health, job.outcome))}")
         for line in health.outcome(job.outcome):
             click.echo(printable(line))
-        notable = incidents.worth_telling(job.incidents)
+        notable = incidents.notable_incidents(job.incidents)
         rows = [incidents.row(one, failure_data.at) for one in notable[-count:]]
         _print_table(incidents.HEADINGS, rows, incidents.NUMBERS)
         if job.health:

@@ -22,7 +22,7 @@ DEPARTURE_COST_S_MIN = 0.1
 """A graceful departure that delayed the other replicas for less than this is not shown."""
 
 
-def worth_telling(incidents: Sequence[IncidentView]) -> list[IncidentView]:
+def notable_incidents(incidents: Sequence[IncidentView]) -> list[IncidentView]:
     """Return the failures and the departures that had a cost, oldest first."""
     return [
         incident

@@ -12,7 +12,7 @@ import click
 
 from procguard.system.text import table
 from procguard.transport.zmq.key_files import (
-    FOLDERS,
+    ROLE_DIRECTORIES,
     SUFFIX,
     add_key,
     listed_keys,
@@ -76,7 +76,7 @@ def new(directory: Path, members: tuple[str, ...], operators: tuple[str, ...]) -
     """
     make_directory(directory, members, operators)
     _show(directory)
-    first = directory / FOLDERS[MEMBER] / f"{members[0]}{SUFFIX}"
+    first = directory / ROLE_DIRECTORIES[MEMBER] / f"{members[0]}{SUFFIX}"
     click.echo(
         f"\nLighthouse:  procguard-lighthouse --keys {directory}\nEach member: export "
         f"{VARIABLE}={first}   (one file per replica, shared by its ranks)"

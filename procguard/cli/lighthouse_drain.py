@@ -16,8 +16,8 @@ import click
 
 from procguard.admin.commands import (
     KEYS_NEEDED,
-    LOOK_INTERVAL_S,
-    RETURN_TIMEOUTS,
+    POLL_INTERVAL_S,
+    RECONNECT_TIMEOUTS,
     command,
     idle_s,
     look_up,
@@ -53,7 +53,7 @@ class DrainTarget(NamedTuple):
         """Whether this incarnation may still be running."""
         member = self.seen_in(snapshot)
         if member is None:
-            return idle_s(snapshot) < RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
+            return idle_s(snapshot) < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
         return member.state <= MemberState.SUSPECT
 
 
@@ -138,7 +138,7 @@ def wait_for_drain(
     hint_at = time.monotonic() + HINT_S
     failed = []
     while draining:
-        pause(LOOK_INTERVAL_S)
+        pause(POLL_INTERVAL_S)
         try:
             snapshot = snapshot_now()
             _resend_after_restart(draining, snapshot, request_drain)

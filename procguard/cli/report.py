@@ -88,7 +88,7 @@ def _job(job: JobView, now: float) -> Iterator[str]:
     yield incidents.summary(job)
     yield _current_state(job)
     yield from _health(job, now)
-    notable = incidents.worth_telling(job.incidents)
+    notable = incidents.notable_incidents(job.incidents)
     if notable:
         yield "### Incidents"
         yield _table(incidents.HEADINGS, [incidents.row(incident, now) for incident in notable])

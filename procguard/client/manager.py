@@ -34,7 +34,7 @@ from procguard.client.step.state_check import StateCheck
 from procguard.client.step.stop import scope_of
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
-from procguard.client.uncaught import exit_by_error
+from procguard.client.uncaught import install_exit_hook
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
@@ -137,7 +137,7 @@ class Manager(Replica):
         stop_scope: Literal["group", "job"] = "group",
         on_nonfinite: Literal["ignore", "warn", "exclude"] | None = None,
     ) -> None:
-        exit_by_error()
+        install_exit_hook()
         pg = as_process_group(pg)
         options = ManagerOptions.resolve(
             lighthouse_addr=lighthouse_addr,

@@ -34,7 +34,7 @@ _previous_hook: Callable[[type[BaseException], BaseException, TracebackType | No
 _crashed = threading.Event()
 
 
-def exit_by_error() -> None:
+def install_exit_hook() -> None:
     """Install the ``sys.excepthook`` that sets the exit code. It stays for the life of the process."""
     global _previous_hook
     if _previous_hook is None:

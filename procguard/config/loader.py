@@ -31,7 +31,7 @@ from procguard.config.problems import (
     validated,
 )
 from procguard.config.worker import WorkerConfig, worker_warnings
-from procguard.config.worker_requirements import missing_places, not_writable
+from procguard.config.worker_requirements import not_writable, unmet_requirements
 from procguard.config.yaml_file import YamlFile, read_yaml
 from procguard.errors import ConfigError
 from procguard.system.files import is_stream
@@ -170,7 +170,7 @@ class ConfigLoader:
     def _check_machine(self, workers: list[tuple[int, WorkerConfig]], sections: Mapping[str, Any]) -> None:
         """Report executables, directories, and permissions that are missing on this machine."""
         for index, worker in workers:
-            for missing in missing_places(worker):
+            for missing in unmet_requirements(worker):
                 self._add_problem(("workers", index, missing.key), missing.value, missing.phrase)
         for path, section in ((("state", "state_file"), "state"), (("logging", "file"), "logging")):
             file = getattr(sections.get(section), path[-1], None)

@@ -26,7 +26,7 @@ class Missing(NamedTuple):
     """The problem and its fix, worded to follow ``key = value``."""
 
 
-def missing_places(worker: WorkerConfig) -> Iterator[Missing]:
+def unmet_requirements(worker: WorkerConfig) -> Iterator[Missing]:
     """Yield every unmet requirement that would prevent this worker from starting."""
     try:
         directory = Path(worker.working_dir or Path.cwd())

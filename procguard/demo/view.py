@@ -159,7 +159,7 @@ def print_report(result: Result) -> None:
 
 def _print_incidents(console: Console, final_snapshot: FinalSnapshot, *, since_restart: bool) -> None:
     """Print the lighthouse's incidents since its last start, as ``procguard failures`` does."""
-    notable = incidents.worth_telling(final_snapshot.job.incidents)
+    notable = incidents.notable_incidents(final_snapshot.job.incidents)
     at = time.time() - (time.monotonic() - final_snapshot.answered_at)
     console.print()
     what = "the time since the lighthouse restarted" if since_restart else "it"

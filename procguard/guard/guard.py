@@ -43,7 +43,7 @@ from procguard.guard.recovery.handler import FailureHandler, OutcomeKind, Recove
 from procguard.guard.recovery.plan import longest_stop
 from procguard.guard.recovery.reload import Reload, ReloadResult
 from procguard.guard.recovery.state import StateManager
-from procguard.guard.recovery.workers import FOLDER_SUFFIX
+from procguard.guard.recovery.workers import DIRECTORY_SUFFIX
 from procguard.guard.remote.workers import RemoteWorkers
 from procguard.guard.systemd import ServiceManager
 from procguard.process.events import WorkerEnded, WorkerEvent
@@ -143,7 +143,7 @@ class ProcGuard:
         raise_limit(OPEN_FILES_WANTED)
         self._worker_configs = {worker.worker_id: worker for worker in config.workers}
         state_file = Path(config.state.state_file)
-        directory = state_file.with_name(state_file.name + FOLDER_SUFFIX)
+        directory = state_file.with_name(state_file.name + DIRECTORY_SUFFIX)
         self.event_log = EventLog()
         self.state_manager = StateManager(state_file, config.state.auto_save)
         self.state_manager.lock()

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from procguard.config.worker import WorkerConfig, parse_worker
-from procguard.config.worker_requirements import missing_places
+from procguard.config.worker_requirements import unmet_requirements
 from procguard.errors import Conflict, ProcGuardError, UsageError
 from procguard.exit_codes import USAGE
 from procguard.launcher.guard_link import TOKEN_VARIABLE, parse_url
@@ -23,7 +23,7 @@ from procguard.system import ctrl_c
 from procguard.system.logs import log_file, written_log
 
 LOGS = "logs"
-FOLDER_SUFFIX = ".d"
+DIRECTORY_SUFFIX = ".d"
 """Suffix of the launcher's state directory, which is next to the worker's log."""
 DEFAULT_URL = "http://127.0.0.1:5000"
 """Avoids ``localhost``, which may resolve to ``::1``, where another program could be listening."""
@@ -100,7 +100,7 @@ def main(**options: Any) -> None:
         with ctrl_c.Working():
             config = worker_config(options)
             url = parse_url(options["manager_url"])
-            directory = Path(LOGS, f"{config.worker_id}{FOLDER_SUFFIX}").absolute()
+            directory = Path(LOGS, f"{config.worker_id}{DIRECTORY_SUFFIX}").absolute()
             with ExitStack() as stack:
                 launcher = Launcher(
                     config, url, options["token"], directory,
@@ -130,7 +130,7 @@ def worker_config(options: dict[str, Any]) -> WorkerConfig:
         if options[key] is not None:
             settings[key] = options[key]
     config = parse_worker(options["worker_id"], settings)
-    for missing in missing_places(config):
+    for missing in unmet_requirements(config):
         raise UsageError(f"{config.worker_id}: {missing.key} = {str(missing.value)!r} {missing.phrase}")
     return config
 

@@ -20,7 +20,7 @@ from procguard.system import proc
 from procguard.system.signals import signal_number
 from procguard.system.threads import JobThread
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
-from procguard.transport.zmq.key_files import find_person, read_member
+from procguard.transport.zmq.key_files import find_interactive_key, read_member
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import Ack, Cause, CauseKind, Obituary, Process
@@ -48,7 +48,9 @@ class ExitReporter:
         found = TrainerSettings.read(environment)
         self._lighthouse = found.lighthouse
         self._job_id = found.job_id or DEFAULT_JOB
-        self._keys = read_member(find_person(found.keys)) if found.lighthouse and found.keys else None
+        self._keys = (
+            read_member(find_interactive_key(found.keys)) if found.lighthouse and found.keys else None
+        )
         self._process: Process | None = None
         self._jobs = JobThread("procguard-obituary")
 

@@ -10,6 +10,7 @@ and torchft's two polling intervals are ignored with a log message.
 from __future__ import annotations
 
 from procguard.system import ctrl_c
+from procguard.system.helper_process import linger_after_parent_exit
 
 if __name__ == "__main__":
     ctrl_c.quiet_start()
@@ -163,6 +164,7 @@ def _serve(config: LighthouseConfig) -> None:
         )
         core = Core(options, epoch, time.monotonic())
         stay_in_memory()
+        linger_after_parent_exit(0.2)  # an embedded lighthouse still relays its killed agent's exit report
         alert = None
         if config.webhook_url:
             alert = stack.enter_context(contextlib.closing(Webhook(config.webhook_url))).send

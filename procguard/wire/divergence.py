@@ -43,7 +43,7 @@ def with_sum(text: bytes, reported: StateSum | None) -> bytes:
     return text + MARK + f"{'heal' if reported.heals else 'tell'} {sums}{after}".encode()
 
 
-def parted(data: bytes) -> tuple[bytes, StateSum | None]:
+def split_checksum(data: bytes) -> tuple[bytes, StateSum | None]:
     """Split ``data`` into the arguments of ``with_sum``. Data in any other format is returned as text."""
     text, mark, last = data.rpartition(MARK)
     match = _CHECKSUM_LINE.fullmatch(last) if mark else None
@@ -55,7 +55,7 @@ def parted(data: bytes) -> tuple[bytes, StateSum | None]:
 
 def of_group(ranks: Iterable[Participant]) -> StateSum | None:
     """Combine the checksums of a group's ranks, in order. Return None if any rank has none."""
-    reported = [parted(rank.data)[1] for rank in ranks]
+    reported = [split_checksum(rank.data)[1] for rank in ranks]
     known = [each for each in reported if each is not None]
     if len(known) < len(reported):
         return None
@@ -66,7 +66,7 @@ def of_group(ranks: Iterable[Participant]) -> StateSum | None:
 
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     """Return how a quorum's replicas differ, or None if they agree or too few report a checksum."""
-    reported = [(p, state) for p in participants if MARK in p.data and (state := parted(p.data)[1])]
+    reported = [(p, state) for p in participants if MARK in p.data and (state := split_checksum(p.data)[1])]
     if len(reported) < 2:  # the common case, so return early
         return None
     furthest = max((p.step, p.committed_in) for p in participants)

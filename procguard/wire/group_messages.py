@@ -25,7 +25,7 @@ from procguard.wire.messages import (
 GROUP_VERSION = 1
 
 
-class Verdict(NamedTuple):
+class CommitDecision(NamedTuple):
     """From the server: the commit decision of this round, which is the same for every rank."""
 
     incarnation: Incarnation
@@ -33,14 +33,14 @@ class Verdict(NamedTuple):
     commits: bool
 
 
-class Stands(NamedTuple):
+class StandingId(NamedTuple):
     """Identifies one formation of a standing quorum."""
 
     quorum_id: QuorumId
     formation: UInt63
 
 
-class RankAsks(NamedTuple):
+class RankRequest(NamedTuple):
     """From a rank: its quorum request for ``participant.round``. ``ranks`` contains only this rank."""
 
     group_rank: UInt63
@@ -48,9 +48,9 @@ class RankAsks(NamedTuple):
     epoch: UInt63
     """The highest lighthouse epoch that this rank has seen."""
     participant: Participant
-    last: Verdict | None
+    last: CommitDecision | None
     """The last commit decision that it received, for a server that has started since."""
-    goes_on: Stands | None
+    goes_on: StandingId | None
     """Its last quorum, if this rank can reuse it for another step."""
 
 
@@ -71,13 +71,13 @@ class GroupFormed(NamedTuple):
     quorum: Quorum
 
 
-class GroupGoesOn(NamedTuple):
+class GroupReusesQuorum(NamedTuple):
     """From the server: all ranks reuse their last quorum in this round."""
 
     round: UInt63
 
 
-class GroupForgoes(NamedTuple):
+class GroupWithdrew(NamedTuple):
     """From the server: the group has withdrawn its request in order to stop, so this round is its last."""
 
     round: UInt63
@@ -96,19 +96,19 @@ class GroupWaiting(NamedTuple):
     waiting: QuorumWaiting | None
 
 
-FromRank = RankAsks | Vote
-FromServer = GroupFormed | GroupGoesOn | GroupForgoes | GroupWaiting | Verdict
+FromRank = RankRequest | Vote
+FromServer = GroupFormed | GroupReusesQuorum | GroupWithdrew | GroupWaiting | CommitDecision
 GroupMessage = FromRank | FromServer
 
 GROUP: Codec[GroupMessage] = Codec(
     GROUP_VERSION,
     {
-        1: RankAsks,
+        1: RankRequest,
         2: Vote,
         32: GroupFormed,
         33: GroupWaiting,
-        34: Verdict,
-        35: GroupGoesOn,
-        36: GroupForgoes,
+        34: CommitDecision,
+        35: GroupReusesQuorum,
+        36: GroupWithdrew,
     },
 )

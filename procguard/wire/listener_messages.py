@@ -59,7 +59,7 @@ class UncaughtError(NamedTuple):
     """If given, other threads delay the exit, so report the failure now."""
 
 
-class Stop(NamedTuple):
+class StopListener(NamedTuple):
     """From the trainer: exit, because the trainer has left or has another listener."""
 
 
@@ -74,7 +74,7 @@ class PeerNotices(NamedTuple):
     notices: tuple[Notice, ...]
 
 
-class IncarnationOver(NamedTuple):
+class IncarnationEnded(NamedTuple):
     """From the listener: the lighthouse of this epoch has ended the trainer's own incarnation."""
 
     epoch: UInt63
@@ -94,14 +94,14 @@ class RegroupPublished(NamedTuple):
     regroup: Regroup
 
 
-class LighthouseHeard(NamedTuple):
+class LighthouseContact(NamedTuple):
     """From the listener: it has forwarded everything that the lighthouse had published by ``at``."""
 
     at: Seconds
     """Monotonic time, which all processes on a machine share."""
 
 
-class LighthouseAway(NamedTuple):
+class LighthouseUnavailable(NamedTuple):
     """From the listener: the lighthouse has become unreachable or reachable again."""
 
     is_away: bool
@@ -114,15 +114,15 @@ class LogLine(NamedTuple):
     text: Text
 
 
-FromTrainer = Joining | Joined | InQuorum | UncaughtError | Stop | Diagnosis
+FromTrainer = Joining | Joined | InQuorum | UncaughtError | StopListener | Diagnosis
 FromListener = (
     Ready
     | PeerNotices
-    | IncarnationOver
+    | IncarnationEnded
     | ExcludedFromQuorum
     | RegroupPublished
-    | LighthouseHeard
-    | LighthouseAway
+    | LighthouseContact
+    | LighthouseUnavailable
     | LogLine
     | Diagnose
     | Abort
@@ -135,17 +135,17 @@ LINK: Codec[LinkMessage] = Codec(
         1: Joined,
         2: InQuorum,
         3: UncaughtError,
-        4: Stop,
+        4: StopListener,
         5: Joining,
         7: Diagnosis,
         32: Ready,
         33: PeerNotices,
-        34: IncarnationOver,
+        34: IncarnationEnded,
         35: ExcludedFromQuorum,
         36: LogLine,
         37: RegroupPublished,
-        38: LighthouseHeard,
-        39: LighthouseAway,
+        38: LighthouseContact,
+        39: LighthouseUnavailable,
         40: Diagnose,
         41: Abort,
     },

@@ -68,7 +68,7 @@ class RoundId(NamedTuple):
     number: UInt63
 
 
-class Round(NamedTuple):
+class RoundAssignment(NamedTuple):
     """One assignment of group ranks to a run's nodes."""
 
     id: RoundId
@@ -113,7 +113,7 @@ class NodeReport(NamedTuple):
     end: RunEnd
     """If not ``OPEN``, ends the run for all nodes."""
     end_reason: Text
-    claim: Round | None
+    claim: RoundAssignment | None
     """That round in full, for a lighthouse that may have restarted."""
 
 
@@ -184,7 +184,7 @@ class RoundFormed(NamedTuple):
     """Sent to all nodes of a new round."""
 
     epoch: UInt63
-    round: Round
+    round: RoundAssignment
 
 
 class StoreAnswer(NamedTuple):

@@ -29,7 +29,7 @@ from procguard.client.rendezvous.rounds import Rendezvous, Round
 from procguard.errors import LighthouseUnreachable, ProcGuardError
 from procguard.exit_codes import DONE, FAILED, SIGNAL_BASE, code_for
 from procguard.process.exits import Exit, ExitKind
-from procguard.wire.listener_messages import IncarnationOver, Joined, Joining
+from procguard.wire.listener_messages import IncarnationEnded, Joined, Joining
 from procguard.wire.messages import Cause, CauseKind, Claim, Hello, Incarnation, Process, Provenance, Welcome
 from procguard.wire.progress_messages import Report
 from procguard.wire.rendezvous_messages import HostedReplica, RunLimits
@@ -89,8 +89,8 @@ class _NodeMembership:
 
     def _read(self) -> None:
         for message in self.listener.link.receive() or ():
-            if isinstance(message, IncarnationOver):
-                self._observer.incarnation_over(message.epoch, message.incarnation, message.cause)
+            if isinstance(message, IncarnationEnded):
+                self._observer.on_evicted(message.epoch, message.incarnation, message.cause)
 
 
 class Agent:
@@ -138,7 +138,7 @@ class Agent:
     def receive_signal(self, number: int) -> None:
         def deliver() -> None:
             if self._handles_signals:
-                self._inbox.put(core.Signalled(number))
+                self._inbox.put(core.Signaled(number))
             else:
                 self.die(-number)
 
@@ -163,7 +163,7 @@ class Agent:
         self.launcher.inbox.put((self.group, code))
 
     def stepped(self, worker: Rank, step: int) -> None:
-        self._steps.hear(Report(worker.number, step))
+        self._steps.on_report(Report(worker.number, step))
         self.os_process.do(self._report)
 
     def worker_ended(self, worker: TrainerProcess) -> None:
@@ -175,12 +175,12 @@ class Agent:
         self._task.sleep(self.cluster.random.uniform(0.1, 0.4))
         self._calls = RoundCalls(self._rendezvous(), _ALWAYS_READY, self._inbox.put, _NO_EVENTS)
         self._handles_signals = True
-        self._step(core.Begun())
+        self._step(core.Ready())
         while self._outcome is None:
             self._report()
             self._take(self._inbox.get())
         outcome, error = self._outcome, self._calls.error
-        has_result = outcome.ending is not Ending.SIGNALLED and not isinstance(error, LighthouseUnreachable)
+        has_result = outcome.ending is not Ending.SIGNALED and not isinstance(error, LighthouseUnreachable)
         self._link.report(self._round.number, self._steps.last_step, has_result=has_result)
         self._calls.end(outcome)
         if outcome.signal is not None:
@@ -256,7 +256,7 @@ class Agent:
                     self._calls.leave()
                 case core.AwaitOthers():
                     self._calls.await_others(inf)
-                case core.Say():
+                case core.Log():
                     self.cluster.line(f"{self.name}: {effect.text}")
                 case core.End():
                     self.cluster.line(f"{self.name}: {effect.outcome.ending.name} {effect.outcome.text}")

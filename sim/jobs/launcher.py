@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from typing import TYPE_CHECKING, Any, cast
 
-from procguard.agent.embedded_lighthouse import CHECK_S
+from procguard.agent.embedded_lighthouse import RESTART_DELAY_S
 from procguard.agent.replicas import core, link
 from procguard.agent.replicas.layout import shares
 from procguard.agent.replicas.reporter import Reporter
@@ -57,7 +57,7 @@ class Launcher:
         self.inbox.put(number)
 
     def restart_lighthouse(self) -> None:
-        self.cluster.clock.after(CHECK_S, self.os_process.do, self.cluster.lighthouse.start)
+        self.cluster.clock.after(RESTART_DELAY_S, self.os_process.do, self.cluster.lighthouse.start)
 
     def die(self, *, vanished: bool = False) -> None:
         """Exit, and kill the launcher's agents and its embedded lighthouse."""
@@ -128,8 +128,8 @@ class Launcher:
             supervision.observe(name, self._status(name))
             supervision.agent_exited(name, code, f"exit code {code}")
 
-    def _perform(self, effect: core.StartAgent | core.StopAgent | core.Say) -> None:
-        if isinstance(effect, core.Say):
+    def _perform(self, effect: core.StartAgent | core.StopAgent | core.Log) -> None:
+        if isinstance(effect, core.Log):
             self.cluster.invariants.launcher_logged(self, effect.text)
         elif isinstance(effect, core.StartAgent):
             self._link(effect.group).clear()

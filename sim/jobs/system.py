@@ -18,8 +18,8 @@ from procguard.client import departure
 from procguard.client.membership import lighthouse_client
 from procguard.client.membership.session import ToLighthouse
 from procguard.client.rendezvous import lighthouse_rendezvous
-from procguard.client.rendezvous.conversation import RECEIVE_MAX, Conversation
 from procguard.client.rendezvous.session import NodeSession
+from procguard.client.rendezvous.session_thread import RECEIVE_MAX, SessionThread
 from procguard.wire import codec
 from sim.clock import Alarm, VirtualClock
 from sim.network import MemberEnd, Network, Path
@@ -141,13 +141,13 @@ class _JobThread:
             self._jobs.get()()
 
 
-class _Conversation(Conversation):
+class _Conversation(SessionThread):
     """Runs the loop of the rendezvous thread from the virtual clock instead of a thread."""
 
     def __init__(self, session: NodeSession, transport: Socket) -> None:
         self.session, self.called_off, self.callbacks = session, "", []
-        self.news: Any = Condition()
-        self._told_of, self._is_over = None, False
+        self.changed: Any = Condition()
+        self._last_canceled_round, self._is_closed = None, False
         self._socket, transport.on_input = transport, self.wake
         self._os_process: OsProcess = current_task().os_process
         self._alarm: Alarm | None = None
@@ -157,23 +157,23 @@ class _Conversation(Conversation):
         self._alarm = self._os_process.clock.at(at, self._os_process.do, self._turn) if at < inf else None
 
     def close(self) -> None:
-        self._is_over = True
+        self._is_closed = True
         self._socket.close()
 
     def _turn(self) -> None:
-        if self._is_over:
+        if self._is_closed:
             return
-        for effect in self._take_in(self._socket.receive(RECEIVE_MAX), self._os_process.clock.now):
+        for effect in self._handle_frames(self._socket.receive(RECEIVE_MAX), self._os_process.clock.now):
             if isinstance(effect, ToLighthouse):
                 self._socket.send(codec.encode(effect.message))
             else:
                 self._socket.reconnect()
         self.called_off = self.session.called_off
-        if self.called_off and self.session.round is not self._told_of:
-            self._told_of = self.session.round
+        if self.called_off and self.session.round is not self._last_canceled_round:
+            self._last_canceled_round = self.session.round
             for callback in self.callbacks:
                 callback()
-        self.news.notify_all()
+        self.changed.notify_all()
         self.wake(self.session.next_deadline())
 
 
@@ -194,7 +194,7 @@ def virtual_system(clock: VirtualClock) -> Iterator[None]:
 
     replacements: list[tuple[object, str, object]] = [
         (lighthouse_rendezvous, "time", time),
-        (lighthouse_rendezvous, "Conversation", _Conversation),
+        (lighthouse_rendezvous, "SessionThread", _Conversation),
         (lighthouse_rendezvous, "HeldPort", held_port),
         (standalone, "HeldPort", held_port),
         (round_calls, "JobThread", _JobThread),

@@ -11,10 +11,10 @@ from procguard.client.step.replica import Replica
 from procguard.wire.messages import Cause, Notice
 from tests.client.fakes import KILLED, LEFT, notice, participant
 
-__all__ = ["HASTE", "KILLED", "LEFT", "FirstReplica"]
+__all__ = ["FAST_TIME", "KILLED", "LEFT", "FirstReplica"]
 
 NAME = "!"
-HASTE = SimpleNamespace(monotonic=count(step=100).__next__, sleep=lambda seconds: None)
+FAST_TIME = SimpleNamespace(monotonic=count(step=100).__next__, sleep=lambda seconds: None)
 """A replacement for the ``time`` module in which timeouts expire almost immediately."""
 
 

@@ -22,7 +22,7 @@ from tests.adapters import framework_reference, framework_scripts
 from tests.adapters.torch import programs
 from tests.adapters.torch.programs import await_file, replica, weights, whole
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
-from tests.nursery import serve
+from tests.forkserver import serve
 
 BATCH, GLOBAL_BATCH = 2, 12  # three shares of two ranks, so two replicas have unequal parts
 MANAGER = {"check_state_every": 2}

@@ -32,7 +32,7 @@ def port_of(handle: str) -> int:
     return int(handle.rpartition(":")[2])
 
 
-def call_port(handle: str, text: bytes = b"") -> socket.socket:
+def connect_to(handle: str, text: bytes = b"") -> socket.socket:
     client = socket.create_connection(("127.0.0.1", port_of(handle)), DEADLINE_S)
     client.sendall(text)
     return client

@@ -23,7 +23,7 @@ from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters import framework_checkpoints, framework_scripts
 from tests.adapters.torch.checkpointing.runs import Runs, assert_equals_reference
-from tests.nursery import Nursery
+from tests.forkserver import ForkServer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
 FRAMEWORKS = pytest.mark.parametrize("framework", ["lightning", "transformers", "accelerate"])
@@ -175,17 +175,17 @@ def test_lightning_reports_its_own_exit_on_sigterm_as_unfinished(tmp_path, monke
 
 
 @pytest.fixture(scope="module")
-def nursery():
-    with closing(Nursery(framework_checkpoints.__name__, environ={"OMP_NUM_THREADS": "1"})) as nursery:
-        yield nursery
+def forkserver():
+    with closing(ForkServer(framework_checkpoints.__name__, environ={"OMP_NUM_THREADS": "1"})) as forkserver:
+        yield forkserver
 
 
 @pytest.mark.parametrize(
     ("framework", "options"),
     [("lightning", {"fsdp": True}), ("transformers", {}), ("accelerate", {"fsdp": True})],
 )
-def test_two_ranks_stop_on_sigterm_and_three_continue(nursery, tmp_path, framework, options):
-    runs = Runs(nursery, tmp_path)
+def test_two_ranks_stop_on_sigterm_and_three_continue(forkserver, tmp_path, framework, options):
+    runs = Runs(forkserver, tmp_path)
     try:
         runs.run(framework, "12", "2", code=143, **options)
         (stopped,) = runs.checkpoints.steps()

@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.fleet import lighthouse
 from tests.adapters.torch.jobs import Job
-from tests.nursery import Nursery
+from tests.forkserver import ForkServer
 
 for name in ("lightning", "transformers", "accelerate"):
     pytest.importorskip(name)
@@ -42,9 +42,9 @@ DEFAULT = [
 @pytest.fixture(scope="module")
 def cluster():
     long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
-    nursery = Nursery("tests.adapters.framework_programs", environ={"OMP_NUM_THREADS": "1"})
-    with closing(nursery), lighthouse(*long_timeouts) as address:
-        yield nursery, address
+    forkserver = ForkServer("tests.adapters.framework_programs", environ={"OMP_NUM_THREADS": "1"})
+    with closing(forkserver), lighthouse(*long_timeouts) as address:
+        yield forkserver, address
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from procguard.agent.endpoints import lighthouse_ports
-from tests.guard.conftest import nothing_left
+from tests.guard.conftest import no_leaked_processes
 from tests.lighthouse.running import free_ports
 
-__all__ = ["nothing_left"]
+__all__ = ["no_leaked_processes"]
 
 Run = Callable[..., "subprocess.Popen[str]"]
 REPOSITORY = Path(__file__).parents[2]
@@ -35,7 +35,7 @@ def master_port() -> int:
 
 
 @pytest.fixture
-def run(tmp_path: Path, nothing_left: None) -> Iterator[Run]:
+def run(tmp_path: Path, no_leaked_processes: None) -> Iterator[Run]:
     """Yield ``run(program, *options, arguments=(...), **variables)``. ``program`` is a script's source."""
     started = []
 

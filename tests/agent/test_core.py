@@ -10,7 +10,6 @@ from procguard.agent.core import (
     Adopted,
     AgentCore,
     AwaitOthers,
-    Begun,
     CountFailure,
     Effect,
     End,
@@ -21,13 +20,14 @@ from procguard.agent.core import (
     Joined,
     KillWorkers,
     Leave,
+    Log,
     NotJoined,
     NotStarted,
     OthersFinished,
     Outcome,
+    Ready,
     RoundCanceled,
-    Say,
-    Signalled,
+    Signaled,
     StartWorkers,
     StopWorkers,
     WorkerExited,
@@ -49,12 +49,12 @@ def round_of(number: int = 0, workers: int = 2) -> Round:
 
 def effects_of(core: AgentCore, *events: Event) -> list[Effect]:
     """Apply the events and return their effects, except for log lines."""
-    return [effect for event in events for effect in core.step(event) if not isinstance(effect, Say)]
+    return [effect for event in events for effect in core.step(event) if not isinstance(effect, Log)]
 
 
 def running() -> AgentCore:
     core = AgentCore()
-    assert effects_of(core, Begun()) == [Join()]
+    assert effects_of(core, Ready()) == [Join()]
     assert effects_of(core, Joined(round_of())) == [StartWorkers(round_of())]
     return core
 
@@ -121,7 +121,7 @@ def test_a_canceled_round_restarts_all_workers_without_counting_a_failure() -> N
 
 
 def test_the_log_line_for_a_canceled_round_does_not_announce_a_restart() -> None:
-    assert running().step(RoundCanceled("workers failed on b"))[0] == Say(
+    assert running().step(RoundCanceled("workers failed on b"))[0] == Log(
         "Stopping all workers: workers failed on b"
     )
 
@@ -152,25 +152,25 @@ def test_a_worker_that_survives_sigkill_ends_the_run() -> None:
 
 def test_a_signal_stops_the_workers_and_a_second_signal_kills_them() -> None:
     core = running()
-    leave, stop = effects_of(core, Signalled(signal.SIGINT))
+    leave, stop = effects_of(core, Signaled(signal.SIGINT))
     assert leave == Leave(), "the other nodes are notified first"
     assert isinstance(stop, StopWorkers)
     assert (stop.signal, stop.is_final) == (signal.SIGINT, True)
-    assert effects_of(core, Signalled(signal.SIGINT)) == [KillWorkers()]
-    assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(Ending.SIGNALLED, signal=signal.SIGINT)
+    assert effects_of(core, Signaled(signal.SIGINT)) == [KillWorkers()]
+    assert outcome_of(effects_of(core, WorkersStopped())) == Outcome(Ending.SIGNALED, signal=signal.SIGINT)
 
 
 def test_a_signal_during_a_restart_ends_the_run_without_restarting() -> None:
     core = running()
-    effects_of(core, WorkerExited(0, ERROR_EXIT), Signalled(signal.SIGTERM))
-    assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.SIGNALLED
+    effects_of(core, WorkerExited(0, ERROR_EXIT), Signaled(signal.SIGTERM))
+    assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.SIGNALED
 
 
 @pytest.mark.parametrize("late", [Joined(round_of()), NotJoined("closed")])
 def test_a_signal_during_rendezvous_ends_the_run_immediately(late: Event) -> None:
     core = AgentCore()
-    effects_of(core, Begun())
-    assert outcome_of(effects_of(core, Signalled(signal.SIGTERM))).signal == signal.SIGTERM
+    effects_of(core, Ready())
+    assert outcome_of(effects_of(core, Signaled(signal.SIGTERM))).signal == signal.SIGTERM
     assert effects_of(core, late) == []
 
 
@@ -183,7 +183,7 @@ def test_a_worker_that_cannot_be_started_ends_the_run_without_a_restart() -> Non
 
 def test_a_failed_rendezvous_ends_the_run() -> None:
     core = AgentCore()
-    effects_of(core, Begun())
+    effects_of(core, Ready())
     assert outcome_of(effects_of(core, NotJoined("1 of 2 nodes"))) == Outcome(Ending.NO_ROUND, "1 of 2 nodes")
 
 

@@ -125,7 +125,7 @@ def test_a_pause_or_progress_on_another_node_prevents_the_timeout(report, is_hun
 
     nodes = [OtherNodes(watch, share_as(name)) for name, watch in enumerate(watches)]
     for watch, node in zip(watches, nodes, strict=True):
-        watch.hear(Report(1, step=1))
+        watch.on_report(Report(1, step=1))
         node.exchange(1)
         node.close()
     assert not any(notes.values()), "nodes that make progress post no notes"
@@ -133,9 +133,9 @@ def test_a_pause_or_progress_on_another_node_prevents_the_timeout(report, is_hun
     while now < 100 and hung_at is None:
         now += 2.0
         if report:
-            watches[0].hear(report)
+            watches[0].on_report(report)
         for node in nodes:
             node.exchange(1)
-        if (late := watches[1].look()) and not late.is_early:
+        if (late := watches[1].check()) and not late.is_early:
             hung_at = now
     assert hung_at == (20.0 if is_hung else None)

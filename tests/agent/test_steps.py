@@ -64,24 +64,24 @@ class WatchedWorker:
 
     def after(self, seconds):
         self.now += seconds
-        return self.watch.look()
+        return self.watch.check()
 
     def steps(self, count: int, each_s: float) -> None:
         for _ in range(count):
             self.now += each_s
-            self.watch.hear(Report(100, round(self.now / each_s)))
+            self.watch.on_report(Report(100, round(self.now / each_s)))
 
 
 def test_an_early_hang_check_precedes_the_progress_timeout() -> None:
     worker = WatchedWorker(40.0)
     worker.steps(2, 1.0)
-    assert worker.watch.look() is None
+    assert worker.watch.check() is None
     assert worker.after(30.0).is_early
-    assert worker.watch.look() is None
+    assert worker.watch.check() is None
     late = worker.after(10.0)
     assert late.why == "no step for 40 s after step 2 (typical step time: 1.00 s)"
     assert not late.not_restarting
-    assert worker.watch.look() is None
+    assert worker.watch.check() is None
 
 
 def test_a_learned_timeout_restarts_only_after_enough_steps() -> None:
@@ -97,12 +97,12 @@ def test_a_learned_timeout_restarts_only_after_enough_steps() -> None:
 )
 def test_collectives_start_the_timer_unless_a_manager_will_report_steps(timeout, has_manager, restarts):
     worker = WatchedWorker(timeout)
-    worker.watch.hear(Report(100, collectives=True))
+    worker.watch.on_report(Report(100, collectives=True))
     if has_manager:
-        worker.watch.hear(Report(100, is_state=True, manager=0.0))
+        worker.watch.on_report(Report(100, is_state=True, manager=0.0))
     for _ in range(15):
         assert worker.after(5.0) is None
-        worker.watch.hear(Report(100, collectives=True))
+        worker.watch.on_report(Report(100, collectives=True))
     assert worker.after(50.0).is_early
     assert bool(worker.after(10.0).not_restarting) is not restarts
 
@@ -111,14 +111,14 @@ def test_collectives_do_not_hide_missing_steps():
     worker = WatchedWorker(10.0)
     worker.steps(1, 1.0)
     assert worker.after(8.0).is_early
-    worker.watch.hear(Report(100, collectives=True))
+    worker.watch.on_report(Report(100, collectives=True))
     assert not worker.after(2.0).not_restarting
 
 
 def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
     report = parse(b'{"version":1,"pid":100,"progress":1,"paused":0}')
     worker = WatchedWorker(10.0)
-    worker.watch.hear(report)
+    worker.watch.on_report(report)
     assert worker.after(8.0).is_early
     assert not worker.after(2.0).not_restarting
     assert worker.watch.last_step is None
@@ -126,7 +126,7 @@ def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
 
 def test_a_manager_that_hangs_in_its_first_step_causes_a_warning():
     worker = WatchedWorker(None)
-    worker.watch.hear(Report(100, is_state=True, manager=0.0))
+    worker.watch.on_report(Report(100, is_state=True, manager=0.0))
     assert worker.after(50.0).is_early
     assert worker.after(10.0).is_expected
 
@@ -157,9 +157,9 @@ def test_a_long_step_is_not_overdue_if_earlier_steps_were_long() -> None:
     assert not worker.watch.overdue_s
     worker.now += 200.0
     assert worker.watch.overdue_s == 1000.0
-    worker.watch.hear(Report(100, paused=1))
+    worker.watch.on_report(Report(100, paused=1))
     assert not worker.watch.overdue_s
-    assert worker.watch.look() is None
+    assert worker.watch.check() is None
 
 
 def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_that_hung():
@@ -169,14 +169,14 @@ def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_th
         assert worker.after(timeout_s - 1).is_early
         assert not worker.after(1.0).not_restarting
         worker.watch.begin_round(1, RANKS, [0])
-        worker.watch.hear(Report(100, step=step))
+        worker.watch.on_report(Report(100, step=step))
 
 
 @pytest.mark.parametrize(("letter", "is_hung"), [("S", False), ("T", True), ("X", True)])
 def test_a_pause_ends_when_its_process_is_suspended_or_exits(letter, is_hung):
     worker = WatchedWorker(10.0)
     worker.steps(1, 0.1)
-    worker.watch.hear(Report(200, paused=1))
+    worker.watch.on_report(Report(200, paused=1))
     alerts = []
     for _ in range(30):
         worker.watch.poll({100: "S", 200: letter}.get)
@@ -197,9 +197,9 @@ def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
     timeout, manager, is_left_behind, restarts_after
 ):
     worker = WatchedWorker(timeout)
-    worker.watch.hear(Report(100, step=5, manager=manager))
+    worker.watch.on_report(Report(100, step=5, manager=manager))
     if is_left_behind:
-        worker.watch.hear(Report(7, is_left_behind=True))
+        worker.watch.on_report(Report(7, is_left_behind=True))
         assert "left behind" in worker.after(15.0).why
     alerts = [(worker.after(5.0), worker.now) for _ in range(200)]
     restarts = [at for late, at in alerts if late and not (late.is_early or late.not_restarting)]
@@ -210,11 +210,11 @@ def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
 def test_a_replica_that_is_left_behind_while_healing_is_restarted_unless_it_rejoins(has_returned):
     worker = WatchedWorker(None)
     healing = Report(100, paused=1, is_healing=True, is_state=True, manager=600.0)
-    worker.watch.hear(healing)
-    worker.watch.hear(Report(7, is_left_behind=True))
+    worker.watch.on_report(healing)
+    worker.watch.on_report(Report(7, is_left_behind=True))
     if has_returned:
-        worker.watch.hear(Report(100, waiting=1, is_state=True, manager=600.0))
-    alerts = [worker.watch.hear(healing) or worker.after(5.0) for _ in range(130)]
+        worker.watch.on_report(Report(100, waiting=1, is_state=True, manager=600.0))
+    alerts = [worker.watch.on_report(healing) or worker.after(5.0) for _ in range(130)]
     assert any(late and not (late.is_early or late.not_restarting) for late in alerts) is not has_returned
 
 
@@ -308,10 +308,10 @@ def test_a_replica_whose_ranks_all_wait_for_a_peer_is_not_hung(waiting, is_hung)
     now, alerts = 100.0, []
     watch = StepWatch(8.0, 3, lambda: now)
     for pid in (1, 2):
-        watch.hear(Report(pid, 15, manager=0.0))
+        watch.on_report(Report(pid, 15, manager=0.0))
     for _ in range(30):
         now += 1.0
         for pid in waiting:
-            watch.hear(parse(b'{"pid":%d,"waiting":1}' % pid))
-        alerts.append(watch.look())
+            watch.on_report(parse(b'{"pid":%d,"waiting":1}' % pid))
+        alerts.append(watch.check())
     assert any(late and not late.is_early for late in alerts) is is_hung

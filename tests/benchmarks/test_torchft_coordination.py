@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from benchmarks.fleet import Hands
+from benchmarks.fleet import HelperProcesses
 from benchmarks.torchft_coordination import IS_INSTALLED, heartbeat_stats, rate_per_s, torchft_lighthouse
 
 DEADLINE_S = 60.0
@@ -19,8 +19,8 @@ def test_the_heartbeat_rate_is_derived_from_heartbeat_ages() -> None:
 
 @pytest.mark.skipif(not IS_INSTALLED, reason="torchft is not installed: pip install 'procguard[torchft]'")
 def test_all_members_send_heartbeats() -> None:
-    with torchft_lighthouse() as running, Hands() as helpers:
-        assert helpers.hire("benchmarks.torchft_coordination", "beat", running.address, "10").hear() == {
+    with torchft_lighthouse() as running, HelperProcesses() as helpers:
+        assert helpers.start("benchmarks.torchft_coordination", "beat", running.address, "10").receive() == {
             "ready": 10
         }
         deadline = time.monotonic() + DEADLINE_S

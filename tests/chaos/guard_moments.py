@@ -140,8 +140,8 @@ def run_schedule(directory: Path, rules: Rules, schedule: Schedule) -> None:
             guard.start()
         guard.until(lambda: _each_task_has_one_worker(guard), "every task is on one live worker")
         strays = guard.processes() - {guard.pid, *guard.pids().values()}
-        assert not strays, f"{strays} are running but unknown to the guard\n{guard.account()}"
-        assert guard.stop() == 0, guard.account()
+        assert not strays, f"{strays} are running but unknown to the guard\n{guard.diagnostics()}"
+        assert guard.stop() == 0, guard.diagnostics()
         journal = [json.loads(line) for line in lines(directory / "journal")]
         assert all(alone for *_, alone in journal), _describe_duplicate(journal, guard)
 
@@ -164,7 +164,9 @@ def _each_task_has_one_worker(guard: Guard) -> bool:
 
 def _describe_duplicate(journal: list[list[object]], guard: Guard) -> str:
     entries = "\n".join(map(str, journal))
-    return f"two live workers had the same task (name, pid, at, tasks, alone):\n{entries}\n{guard.account()}"
+    return (
+        f"two live workers had the same task (name, pid, at, tasks, alone):\n{entries}\n{guard.diagnostics()}"
+    )
 
 
 def command_of(seed: int, chain_s: float, rules: Rules) -> str:

@@ -179,7 +179,7 @@ class Deployment:
             while actor.ident is None:
                 time.sleep(0.01)
         actor.join(ANSWER_S)
-        assert answers, f"{case.action.value} was not answered\n{self.account()}"
+        assert answers, f"{case.action.value} was not answered\n{self.diagnostics()}"
         self.until_settled()
         if case.action in (Action.RESTART, Action.CRASH):
             self.until(lambda: self.pid() not in (None, before), "another process runs")
@@ -240,7 +240,7 @@ class Deployment:
             int(line.split()[1]) for line in lines(self.directory / "journal") if line.startswith("start")
         ]
         running = self.guard.processes() & set(started)
-        assert len(running) <= 1, f"several workers are running: {running}\n{self.account()}"
+        assert len(running) <= 1, f"several workers are running: {running}\n{self.diagnostics()}"
         return next(iter(running), None)
 
     def until(self, condition: Callable[[], object], what: str) -> None:
@@ -248,7 +248,7 @@ class Deployment:
         try:
             self.guard.until(condition, what)
         except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.account()}") from None
+            raise AssertionError(f"{error}\n{self.diagnostics()}") from None
 
     def until_settled(self) -> None:
         """Wait until the worker is in the requested state, the guard agrees, and no recovery is running."""
@@ -264,7 +264,9 @@ class Deployment:
             return worker["state"] in states and worker["pid"] == pid and (pid is not None) == self.runs
 
         self.until(is_settled, f"the worker {'runs' if self.runs else 'is stopped'}")
-        assert not [line for line in lines(self.directory / "journal") if "second" in line], self.account()
+        assert not [line for line in lines(self.directory / "journal") if "second" in line], (
+            self.diagnostics()
+        )
 
     def check_signal(self, *, was_sent: bool) -> None:
         wanted = f"signal {signal.SIGRTMIN + self.signals}"
@@ -278,7 +280,7 @@ class Deployment:
 
         if was_sent:
             self.until(count, f"{wanted} has arrived")
-        assert count() <= 1, f"{wanted} has arrived {count()} times\n{self.account()}"
+        assert count() <= 1, f"{wanted} has arrived {count()} times\n{self.diagnostics()}"
 
     def check_output(self) -> None:
         """Stop the worker, and compare its output with the guard's copy."""
@@ -287,22 +289,22 @@ class Deployment:
         self.until_settled()
         for suffix in ("log", "err"):
             own = self.directory / "logs" / f"{WORKER}.{suffix}"
-            copy = self.guard.own_folder / "remote" / "logs" / f"{WORKER}.{suffix}"
+            copy = self.guard.data_directory / "remote" / "logs" / f"{WORKER}.{suffix}"
             self.until(copy.exists, f"the first upload of {own}")
             self.until(
                 lambda o=own, c=copy: c.stat().st_size >= o.stat().st_size, f"the complete upload of {own}"
             )
-            assert own.read_bytes() == copy.read_bytes(), f"{copy} differs from {own}\n{self.account()}"
+            assert own.read_bytes() == copy.read_bytes(), f"{copy} differs from {own}\n{self.diagnostics()}"
             expected: Counter[str] = Counter()
             for line in lines(own):
                 pid, _, number = line.split()
                 assert int(number) == expected[pid], f"{own}: {line}"
                 expected[pid] += 1
 
-    def account(self) -> str:
+    def diagnostics(self) -> str:
         reported = (self.directory / "launcher.stderr").read_text()
         journal = "\n".join(lines(self.directory / "journal"))
-        return f"{self.guard.account()}\n--- launcher\n{reported}\n--- journal\n{journal}"
+        return f"{self.guard.diagnostics()}\n--- launcher\n{reported}\n--- journal\n{journal}"
 
     def __enter__(self) -> Deployment:
         return self

@@ -52,7 +52,7 @@ HEALTHY = LinkConditions()
 CUT = LinkConditions(loss=1.0)
 
 
-def why_not() -> str:
+def unavailable_reason() -> str:
     """Return why this machine cannot run a ``Network``, or an empty string if it can."""
     if shutil.which("ip") is None:
         return "there is no `ip` command"

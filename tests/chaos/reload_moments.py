@@ -121,13 +121,13 @@ def run_schedule(directory: Path, schedule: Schedule) -> None:
                 guard.write(wanted, **SECTIONS)
             guard.start()
         guard.until(lambda: _runs(guard, wanted), "exactly the configured workers run")
-        assert guard.pids()["same"] == same, f"the unchanged worker was restarted\n{guard.account()}"
+        assert guard.pids()["same"] == same, f"the unchanged worker was restarted\n{guard.diagnostics()}"
         strays = guard.processes() - {guard.pid, *guard.pids().values()}
-        assert not strays, f"{strays} are running but unknown to the guard\n{guard.account()}"
-        assert guard.state()["chains_count"] == 0, f"the reload triggered a recovery\n{guard.account()}"
-        assert guard.stop() == 0, guard.account()
+        assert not strays, f"{strays} are running but unknown to the guard\n{guard.diagnostics()}"
+        assert guard.state()["chains_count"] == 0, f"the reload triggered a recovery\n{guard.diagnostics()}"
+        assert guard.stop() == 0, guard.diagnostics()
         journal = [json.loads(line) for line in lines(directory / "journal")]
-        assert all(alone for *_, alone in journal), f"a worker ran twice: {journal}\n{guard.account()}"
+        assert all(alone for *_, alone in journal), f"a worker ran twice: {journal}\n{guard.diagnostics()}"
 
 
 def _runs(guard: Guard, wanted: list[dict[str, Any]]) -> bool:

@@ -21,8 +21,8 @@ from typing import Any
 
 import pytest
 
+from tests.forkserver import Child, ForkServer
 from tests.lighthouse.running import Lighthouse
-from tests.nursery import Child, Nursery
 
 pytestmark = pytest.mark.chaos
 
@@ -74,7 +74,9 @@ class Job:
             "FOLDER": str(directory),
             **{name: str(value) for name, value in variables.items()},
         }
-        self._nursery = Nursery("tests.chaos.framework_nursery", framework, environ={"OMP_NUM_THREADS": "1"})
+        self._forkserver = ForkServer(
+            "tests.chaos.framework_forkserver", framework, environ={"OMP_NUM_THREADS": "1"}
+        )
         self._started = 0
         self.history: EventsByReplica = defaultdict(list)
         self.last_step_at: dict[str, float] = {}
@@ -83,7 +85,7 @@ class Job:
     def start(self, name: str) -> None:
         self._started += 1
         replica = self.running[name] = Replica(self._directory / f"{self._started:03d}-{name}.log")
-        self._nursery.start(replica, [self._framework], {**self._environ, "REPLICA_GROUP_ID": name})
+        self._forkserver.start(replica, [self._framework], {**self._environ, "REPLICA_GROUP_ID": name})
 
     def collect(self, name: str) -> None:
         for event in self.running[name].new_events():
@@ -148,7 +150,7 @@ class Job:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._nursery.close()
+        self._forkserver.close()
 
 
 def steps(history: EventsByReplica) -> Iterator[dict[str, Any]]:

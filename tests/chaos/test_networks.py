@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from procguard.wire.snapshot_messages import MemberState
-from tests.chaos.network import CUT, HEALTHY, LinkConditions, Network, why_not
+from tests.chaos.network import CUT, HEALTHY, LinkConditions, Network, unavailable_reason
 from tests.job import Job, Trainer
 
 LIGHTHOUSE = "lighthouse"
@@ -21,7 +21,7 @@ HOLE = LinkConditions(hole_bytes=200)
 """Heartbeats and acknowledgments fit through. Quorum messages do not."""
 HOLE_S = 2.5
 
-pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
+pytestmark = pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason())
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def hosts_job(network: Network, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with Job(tmp_path_factory.mktemp("networks"), "--bind=0.0.0.0", "--insecure") as job:
         job.address = f"{network.address(LIGHTHOUSE)}:{job.port}"
         job.command_prefixes = {name: network.on(name) for name in HOSTS}
-        job.fill(*HOSTS)
+        job.ensure_training(*HOSTS)
         yield job
         network.everywhere(HEALTHY)
 
@@ -43,32 +43,32 @@ def hosts_job(network: Network, tmp_path_factory: pytest.TempPathFactory) -> Ite
 @pytest.fixture
 def job(network: Network, hosts_job: Job) -> Iterator[Job]:
     network.everywhere(HEALTHY)
-    hosts_job.fill(*HOSTS)
+    hosts_job.ensure_training(*HOSTS)
     yield hosts_job
     network.everywhere(HEALTHY)
-    hosts_job.fill(*HOSTS)
+    hosts_job.ensure_training(*HOSTS)
     hosts_job.check()
 
 
 @pytest.fixture
 def trio(job: Job) -> list[Trainer]:
-    return job.fill(*HOSTS)
+    return job.ensure_training(*HOSTS)
 
 
 def committed(trainer: Trainer) -> int:
-    return len(trainer.said("step", committed=True))
+    return len(trainer.events_of("step", committed=True))
 
 
 def test_trainers_use_the_simulated_network(network: Network, job: Job, trio: list[Trainer]) -> None:
     before = network.passed
-    job.trains(*trio)
+    job.await_training(*trio)
     assert network.passed > before
     addresses = {member.ranks[0].process.pid: name for name, member in job.members().items()}
     assert addresses == {trainer.pid: trainer.replica_id for trainer in trio}
 
 
 def test_packet_loss_and_delay_fail_no_step(network: Network, job: Job, trio: list[Trainer]) -> None:
-    before = [(trainer.incarnation, len(trainer.said("step", committed=False))) for trainer in trio]
+    before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
     steps = [committed(trainer) for trainer in trio]
     network.everywhere(LOSSY)
     job.until(
@@ -76,8 +76,8 @@ def test_packet_loss_and_delay_fail_no_step(network: Network, job: Job, trio: li
     )
     assert network.dropped > 0
     network.everywhere(HEALTHY)
-    job.trains(*trio)
-    assert [(t.incarnation, len(t.said("step", committed=False))) for t in trio] == before
+    job.await_training(*trio)
+    assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trio] == before
 
 
 @pytest.mark.parametrize(
@@ -91,10 +91,10 @@ def test_a_host_partitioned_in_one_direction_is_evicted_and_rejoins(
     network.between(origin, target, CUT)
     (cause,) = job.await_notifications(victim, survivors)
     assert cause.startswith("heartbeat timed out")
-    job.trains(*survivors)
+    job.await_training(*survivors)
     assert job.members()["c"].state is MemberState.FAILED
     network.between(origin, target, HEALTHY)
-    job.trains(*trio)
+    job.await_training(*trio)
     assert victim.incarnation not in victim.faulted_incarnations
 
 
@@ -102,22 +102,22 @@ def test_an_mtu_black_hole_fails_no_member(network: Network, job: Job, trio: lis
     before = [trainer.incarnation for trainer in trio]
     dropped = network.dropped
     network.between("c", LIGHTHOUSE, HOLE)
-    trio[0].do("manager.report_error(RuntimeError('forces a new quorum'))")
+    trio[0].run_code("manager.report_error(RuntimeError('forces a new quorum'))")
     begun_at_s = job.snapshot().uptime_s
     job.until(lambda: job.snapshot().uptime_s > begun_at_s + HOLE_S, "the black hole has lasted long enough")
     assert network.dropped > dropped
     assert [member.state for member in job.members().values()] == [MemberState.ALIVE] * len(trio)
     network.everywhere(HEALTHY)
-    job.trains(*trio)
+    job.await_training(*trio)
     assert [trainer.incarnation for trainer in trio] == before
 
 
 def test_a_brief_full_partition_fails_no_member(network: Network, job: Job, trio: list[Trainer]) -> None:
     """The partition is shorter than the lease, and lost packets are retransmitted."""
-    before = [(trainer.incarnation, len(trainer.said("step", committed=False))) for trainer in trio]
+    before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
     network.everywhere(CUT)
     begun_at_s = job.snapshot().uptime_s  # a local query, which the partition does not affect
     job.until(lambda: job.snapshot().uptime_s > begun_at_s + 0.3, "0.3 s have passed")
     network.everywhere(HEALTHY)
-    job.trains(*trio)
-    assert [(t.incarnation, len(t.said("step", committed=False))) for t in trio] == before
+    job.await_training(*trio)
+    assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trio] == before

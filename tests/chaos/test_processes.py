@@ -41,28 +41,28 @@ def busy_processes() -> Iterator[None]:
 
 
 def committed(trainer: Trainer) -> int:
-    return len(trainer.said("step", committed=True))
+    return len(trainer.events_of("step", committed=True))
 
 
 @pytest.mark.chaos  # it also slows down concurrent tests
 def test_an_overloaded_machine_reports_only_real_failures(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
-        *survivors, victim = trio = job.fill(*REPLICAS)
-        before = [(trainer.incarnation, len(trainer.said("step", committed=False))) for trainer in trio]
+        *survivors, victim = trio = job.ensure_training(*REPLICAS)
+        before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
         steps = [committed(trainer) for trainer in trio]
         with busy_processes():
             job.until(
                 lambda: all(committed(t) > n + LOADED_STEPS for t, n in zip(trio, steps, strict=True)),
                 "all have trained under load",
             )
-            assert [(t.incarnation, len(t.said("step", committed=False))) for t in trio] == before
+            assert [(t.incarnation, len(t.events_of("step", committed=False))) for t in trio] == before
             job.kill_lighthouse()
             job.start_lighthouse()
-            job.trains(*trio)
+            job.await_training(*trio)
             assert [trainer.incarnation for trainer in trio] == [incarnation for incarnation, _ in before]
-            victim.strike(signal.SIGKILL)
+            victim.inject_signal(signal.SIGKILL)
             assert job.await_notifications(victim, survivors) == {"killed by SIGKILL"}
-            job.trains(*survivors)
+            job.await_training(*survivors)
         job.check()
 
 
@@ -74,7 +74,7 @@ def test_a_core_dump_is_reported_before_it_finishes(tmp_path: Path) -> None:
     dump = tmp_path / "dump"
     dump.mkdir()
     with Job(tmp_path) as job:
-        survivor, victim = job.fill("0", "1")
+        survivor, victim = job.ensure_training("0", "1")
         victim.fail_with(
             f"os.chdir({str(dump)!r})\n"
             f"ballast = b'x' * {DUMPED_BYTES}\n"
@@ -82,7 +82,7 @@ def test_a_core_dump_is_reported_before_it_finishes(tmp_path: Path) -> None:
             "os.abort()"
         )
         assert job.await_notifications(victim, [survivor]) == {"killed by SIGABRT, core dumped"}
-        job.trains(survivor)
+        job.await_training(survivor)
         assert victim.exit_code() == -signal.SIGABRT
         job.check()
 
@@ -92,7 +92,7 @@ def test_a_core_dump_is_reported_before_it_finishes(tmp_path: Path) -> None:
 
 def kill(victim: Trainer) -> None:
     """Kill and reap the victim. Survivors may be notified before this process sees the exit."""
-    victim.strike(signal.SIGKILL)
+    victim.inject_signal(signal.SIGKILL)
     victim.exit_code()
 
 
@@ -115,8 +115,8 @@ class RandomFaults:
     def inject(self) -> str:
         """Inject one random fault, check the recovery, and return the fault's name."""
         fault = self.rng.choice(self.faults)
-        fault(self.job.fill(*REPLICAS))
-        self.job.fill(*REPLICAS)
+        fault(self.job.ensure_training(*REPLICAS))
+        self.job.ensure_training(*REPLICAS)
         self.job.check()
         return fault.__name__
 
@@ -141,7 +141,7 @@ class RandomFaults:
 
     def stop_a_trainer(self, trio: list[Trainer]) -> None:
         victim = self.rng.choice(trio)
-        victim.strike(signal.SIGSTOP)
+        victim.inject_signal(signal.SIGSTOP)
         survivors = [trainer for trainer in trio if trainer is not victim]
         assert self.job.await_notifications(victim, survivors) == {"process stopped (SIGSTOP)"}
         os.killpg(victim.pid, signal.SIGCONT)
@@ -149,7 +149,7 @@ class RandomFaults:
     def kill_the_lighthouse(self, trio: list[Trainer]) -> None:
         self.job.kill_lighthouse()
         self.job.start_lighthouse(empty=self.rng.random() < 0.3)
-        self.job.trains(*trio)
+        self.job.await_training(*trio)
 
     def kill_all_but_one(self, trio: list[Trainer]) -> None:
         survivor, *victims = self.rng.sample(trio, len(trio))

@@ -6,7 +6,7 @@
 
 Every wait has the same timeout, which is long enough for a loaded machine. On a timeout, the failure message
 includes the guard's status and output. On exit, all processes with the guard's tag are killed. Leftover
-processes fail the test if the guard was still running and ``orderly`` is set.
+processes fail the test if the guard was still running and ``graceful`` is set.
 """
 
 from __future__ import annotations
@@ -58,20 +58,20 @@ class Guard:
     Args:
         folder: The directory for the configuration file and all output.
         sections: Top-level YAML sections other than ``workers``.
-        orderly: Whether to stop the guard gracefully on exit and assert that no process is left.
+        graceful: Whether to stop the guard gracefully on exit and assert that no process is left.
     """
 
     def __init__(
-        self, folder: Path, workers: Sequence[Entry], *, orderly: bool = True, **sections: Any
+        self, folder: Path, workers: Sequence[Entry], *, graceful: bool = True, **sections: Any
     ) -> None:
         self.folder = folder
         folder.mkdir(exist_ok=True)
         self.config = folder / "guard.yaml"
         self.state_file = folder / "state.json"
-        self.said_file = folder / "guard.stderr"
+        self.output_file = folder / "guard.stderr"
         self.process: subprocess.Popen[bytes] | None = None
         self.environ: dict[str, str] = {}
-        self._orderly = orderly
+        self._orderly = graceful
         self.mark = secrets.token_hex(8)
         self._client: ControlClient | None = None
         self.write(workers, **sections)
@@ -86,14 +86,14 @@ class Guard:
     def start(self, *words: str, at: Sequence[str] = ()) -> None:
         """Start the guard. ``at`` is a command prefix, such as ``nohup``."""
         assert self.process is None or self.process.poll() is not None, "the guard is already running"
-        with self.said_file.open("ab") as said:
+        with self.output_file.open("ab") as printed:
             self.process = subprocess.Popen(
                 [*at, sys.executable, "-m", "procguard.main", "--config", str(self.config), *words],
                 cwd=REPOSITORY,
                 env={**os.environ, MARK: self.mark, **self.environ},
                 stdin=subprocess.DEVNULL,
-                stdout=said,
-                stderr=said,
+                stdout=printed,
+                stderr=printed,
             )
 
     @property
@@ -125,7 +125,7 @@ class Guard:
         try:
             return self.process.wait(DEADLINE_S)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"the guard did not exit\n{self.account()}") from None
+            raise AssertionError(f"the guard did not exit\n{self.diagnostics()}") from None
 
     def __enter__(self) -> Guard:
         return self
@@ -149,7 +149,7 @@ class Guard:
             if not living:
                 break
             time.sleep(TICK_S)
-        assert not left, f"processes {left} survived a graceful stop\n{self.account()}"
+        assert not left, f"processes {left} survived a graceful stop\n{self.diagnostics()}"
 
     # --- queries
 
@@ -208,7 +208,7 @@ class Guard:
         return Path(self.ask("log_paths", id=worker_id)["stdout"])
 
     @property
-    def own_folder(self) -> Path:
+    def data_directory(self) -> Path:
         """The guard's data directory, next to its state file."""
         return self.state_file.with_name(f"{self.state_file.name}.d")
 
@@ -221,9 +221,9 @@ class Guard:
         ]
 
     @property
-    def said(self) -> str:
+    def printed(self) -> str:
         """The guard's stdout and stderr so far."""
-        return self.said_file.read_text(errors="replace") if self.said_file.exists() else ""
+        return self.output_file.read_text(errors="replace") if self.output_file.exists() else ""
 
     def state(self) -> dict[str, Any]:
         """Return the parsed state file."""
@@ -238,7 +238,7 @@ class Guard:
             if found := condition():
                 return found
             assert time.monotonic() < until, (
-                f"timed out after {DEADLINE_S:g} s waiting for: {what}\n{self.account()}"
+                f"timed out after {DEADLINE_S:g} s waiting for: {what}\n{self.diagnostics()}"
             )
             time.sleep(TICK_S)
 
@@ -268,10 +268,10 @@ class Guard:
 
         self.until(over, f"{chains_count} recoveries have finished")
 
-    def account(self) -> str:
+    def diagnostics(self) -> str:
         """Return the guard's status and output for a failure message."""
         status = json.dumps(self.snapshot(), indent=1) if self.lives else "the guard is not running"
-        return f"--- status\n{status}\n--- {self.said_file}\n{self.said}"
+        return f"--- status\n{status}\n--- {self.output_file}\n{self.printed}"
 
     # --- processes
 

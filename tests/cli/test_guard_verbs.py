@@ -57,7 +57,7 @@ def scripted_pause(*steps: Callable[[], Any]) -> Callable[[float], None]:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message", "told"),
+    ("arguments", "message", "calls"),
     [
         (["start", "w1"], "w1: running\n", ("start", ["w1"])),
         (["stop", "w1", "w0"], "w1: stopped\nw0: stopped\n", ("stop", ["w1", "w0"], False)),
@@ -66,14 +66,14 @@ def scripted_pause(*steps: Callable[[], Any]) -> Callable[[float], None]:
     ],
 )
 def test_start_stop_and_restart_reach_the_guard_and_print_the_result(
-    guard: FakeCommands, arguments: list[str], message: str, told: tuple[Any, ...]
+    guard: FakeCommands, arguments: list[str], message: str, calls: tuple[Any, ...]
 ) -> None:
     for _ in range(2):
         shown = procguard(*arguments)
         assert (shown.exit_code, shown.stdout, shown.stderr) == (0, message, "")
-    assert guard.told == [told, told]
+    assert guard.calls == [calls, calls]
     as_json = json.loads(procguard(*arguments, "--json").stdout)
-    assert as_json == dict.fromkeys(told[1], True)
+    assert as_json == dict.fromkeys(calls[1], True)
 
 
 def test_stop_reports_workers_that_it_had_to_kill(guard: FakeCommands) -> None:
@@ -106,7 +106,7 @@ def test_a_command_requires_known_workers_or_all_but_not_both(guard: FakeCommand
     assert "(w0)" in procguard(verb, "w0", "--all").stderr
     unknown = procguard(verb, "w00")
     assert (unknown.exit_code, unknown.stderr) == (2, "Error: no worker 'w00'; did you mean w0?\n")
-    assert guard.told == []
+    assert guard.calls == []
 
 
 def test_without_a_guard_each_subcommand_explains_how_to_start_one(short_dir: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.cli.incidents import HEADINGS, as_lines, clock, row, share, summary, worth_telling
+from procguard.cli.incidents import HEADINGS, as_lines, clock, notable_incidents, row, share, summary
 from procguard.wire.messages import Cause, CauseKind
 from procguard.wire.snapshot_messages import CostView
 from tests.cli.incident_views import LEFT, incident, job
@@ -48,7 +48,7 @@ def test_a_departure_is_listed_only_if_it_had_a_cost() -> None:
         incident(3, "c", **quiet, seconds_lost=4.0),
         incident(4, "d", departure=True, cause=LEFT),
     )
-    assert [one.replica_id for one in worth_telling(view.incidents)] == ["b", "c", "d"]
+    assert [one.replica_id for one in notable_incidents(view.incidents)] == ["b", "c", "d"]
 
 
 def test_the_summary_describes_the_cost_of_failures() -> None:

@@ -22,7 +22,7 @@ class DrainDuringRestart:
         self.scenario = Scenario()
         self.scenario.join("a", "b")
         if in_quorum:
-            self.scenario.ask("a", "b")
+            self.scenario.request_quorum("a", "b")
         incarnation = self.scenario.trainer("b").incarnation
         assert incarnation is not None
         self.draining = {DrainTarget(JOB, "b", incarnation): self.scenario.core.epoch}
@@ -41,7 +41,7 @@ class DrainDuringRestart:
     def pause(self, seconds: float) -> None:
         self.scenario.advance(seconds)
         assert self.scenario.now < 60.0, "the wait must be bounded"
-        self.scenario.come_back(*[who for who, at in self.reconnect_at.items() if at == self.scenario.now])
+        self.scenario.reconnect(*[who for who, at in self.reconnect_at.items() if at == self.scenario.now])
 
 
 def test_the_drain_is_repeated_when_the_replica_reconnects_after_a_restart(

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 
 from procguard.cli.lighthouse_status import as_json, as_text
 from procguard.env import Address
-from procguard.main import DOORS, main
+from procguard.main import SUBCOMMANDS, main
 from procguard.wire.messages import (
     Cause,
     CauseKind,
@@ -336,10 +336,12 @@ def test_watch_reconnects_after_a_lighthouse_restart(tmp_path: Path, monkeypatch
 def test_help_names_each_subcommand() -> None:
     shown = procguard("--help")
     assert shown.exit_code == 0
-    assert all(f"  {name} " in shown.output and door.summary in shown.output for name, door in DOORS.items())
+    assert all(
+        f"  {name} " in shown.output and door.summary in shown.output for name, door in SUBCOMMANDS.items()
+    )
 
 
-@pytest.mark.parametrize("name", DOORS)
+@pytest.mark.parametrize("name", SUBCOMMANDS)
 def test_each_subcommand_loads_and_shows_its_help(name: str) -> None:
     shown = procguard(name, "--help")
     assert shown.exit_code == 0

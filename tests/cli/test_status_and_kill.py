@@ -116,7 +116,7 @@ def test_conflicting_or_invalid_arguments_are_errors(
 def test_an_empty_flag_value_is_a_usage_error(short_dir: Path, arguments: list[str]) -> None:
     with fake_guard(short_dir, folders=guard_folders()) as (_, commands):
         shown = procguard(*arguments)
-        assert (shown.exit_code, shown.stdout, commands.told) == (2, "", [])
+        assert (shown.exit_code, shown.stdout, commands.calls) == (2, "", [])
         assert f"Error: {arguments[-1][:-1]} is empty" in shown.stderr
 
 
@@ -125,7 +125,7 @@ def test_kill_signals_workers(short_dir: Path) -> None:
         killed = procguard("kill", "w0", "w1", "--signal", "term")
         assert (killed.exit_code, killed.stdout) == (0, "w0: received SIGTERM\nw1: received SIGTERM\n")
         assert json.loads(procguard("kill", "w1", "--json").stdout) == {"w1": True}
-        assert commands.told == [("kill", ["w0", "w1"], signal.SIGTERM), ("kill", ["w1"], signal.SIGKILL)]
+        assert commands.calls == [("kill", ["w0", "w1"], signal.SIGTERM), ("kill", ["w1"], signal.SIGKILL)]
         commands.outcome = False
         down = procguard("kill", "w0")
         assert (down.exit_code, down.stderr) == (1, "w0: not running; no signal was sent\n")
@@ -138,7 +138,7 @@ def test_killing_an_unknown_worker_suggests_the_lighthouse_option(short_dir: Pat
         assert shown.exit_code == 2
         assert "no worker 'replica-7'" in shown.stderr
         assert "--lighthouse" in shown.stderr
-        assert commands.told == []
+        assert commands.calls == []
 
 
 def test_kill_does_not_signal_a_local_worker_if_a_lighthouse_is_set(short_dir: Path) -> None:
@@ -146,4 +146,4 @@ def test_kill_does_not_signal_a_local_worker_if_a_lighthouse_is_set(short_dir: P
         shown = procguard("kill", "w0", PROCGUARD_LIGHTHOUSE="localhost:1")
         assert shown.exit_code == 2
         assert shown.stderr.startswith("Error: procguard kill requires an operator key")
-        assert commands.told == []
+        assert commands.calls == []

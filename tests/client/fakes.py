@@ -48,11 +48,11 @@ SETTINGS = Settings(
 )
 KILLED = Cause(CauseKind.PROCESS_EXIT, signal=9)
 LEFT = Cause(CauseKind.LEFT)
-TOLD_TO_END = Cause(CauseKind.LEFT, signal=15)
+TERMINATED = Cause(CauseKind.LEFT, signal=15)
 STOPPED = Cause(CauseKind.STOPPED)
 
 
-def life(number: int, epoch: int = EPOCH) -> Incarnation:
+def incarnation_id(number: int, epoch: int = EPOCH) -> Incarnation:
     return Incarnation(epoch, number)
 
 
@@ -63,11 +63,11 @@ def hello(replica_id: str = "a", **fields: Any) -> Hello:
 
 
 def welcome(number: int = 1, epoch: int = EPOCH, seq: int = 0) -> Welcome:
-    return Welcome(epoch, life(number), 29511, seq, SETTINGS)
+    return Welcome(epoch, incarnation_id(number), 29511, seq, SETTINGS)
 
 
 def joined(number: int = 1, epoch: int = EPOCH, seq: int = 0, replica_id: str = "a") -> Joined:
-    claim = Claim(life(number), None)
+    claim = Claim(incarnation_id(number), None)
     return Joined(hello(replica_id, claim=claim, epoch=epoch), 29511, seq, SETTINGS, "")
 
 
@@ -81,7 +81,7 @@ def no_rank(host: str, port: int) -> MemberTransport:
 
 def participant(replica_id: str, number: int = 1, **fields: Any) -> Participant:
     rank = Rank(f"handle of {replica_id}", f"checkpoint of {replica_id}")
-    plain = Participant(replica_id, life(number), 1, 0, 0, 1, "host", False, 0, b"", (rank,))
+    plain = Participant(replica_id, incarnation_id(number), 1, 0, 0, 1, "host", False, 0, b"", (rank,))
     return plain._replace(**fields)
 
 
@@ -90,7 +90,7 @@ def quorum(number: int, *members: Participant, epoch: int = EPOCH) -> Quorum:
 
 
 def notice(replica_id: str, number: int = 1, cause: Cause = KILLED, step: int = 0) -> Notice:
-    return Notice(replica_id, life(number), cause, step)
+    return Notice(replica_id, incarnation_id(number), cause, step)
 
 
 class Clock:
@@ -129,9 +129,9 @@ class FakeWork:
             self.future.set_exception(error)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait for the result. Unless ``others_are_at_work`` is set, pending work times out immediately."""
+        """Wait for the result. Unless ``blocks_in_wait`` is set, pending work times out immediately."""
         limit_s = DEADLINE_S if timeout is None else timeout.total_seconds()
-        if not self._group.others_are_at_work and not self.future.done():
+        if not self._group.blocks_in_wait and not self.future.done():
             limit_s = 0.0
         try:
             self.future.result(limit_s)
@@ -149,18 +149,18 @@ class FakeGroup:
     """A process group whose aborts are sticky and affect only the given quorum.
 
     Attributes:
-        refusals: The errors that the next calls of ``configure`` raise.
+        configure_errors: The errors that the next calls of ``configure`` raise.
         at_configure: Called by ``configure`` with the quorum ID, before it checks for an abort.
     """
 
     def __init__(self) -> None:
         self.configured: list[tuple[tuple[str, ...], int, int]] = []
-        self.refusals: deque[Exception] = deque()
+        self.configure_errors: deque[Exception] = deque()
         self.at_configure: Callable[[int], None] = lambda quorum_id: None
         self.aborted: list[int] = []
         self.works: list[FakeWork] = []
         self.is_shut_down = False
-        self.others_are_at_work = False
+        self.blocks_in_wait = False
         self.host = ""
 
     @property
@@ -180,8 +180,8 @@ class FakeGroup:
         self.at_configure(quorum_id)
         if quorum_id in self.aborted:
             raise CollectiveAborted(f"quorum {quorum_id} was aborted", quorum_id)
-        if self.refusals:
-            raise self.refusals.popleft()
+        if self.configure_errors:
+            raise self.configure_errors.popleft()
         self.configured.append((tuple(handles), rank, quorum_id))
 
     def allreduce(self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False) -> FakeWork:
@@ -215,14 +215,14 @@ class FakeCheckpoints:
 
     Attributes:
         sent: The state dict, ranks and step of each ``send_checkpoint``.
-        silences: The inactivity timeout of each transfer.
+        inactivity_timeouts: The inactivity timeout of each transfer.
         at_fetch: Called by ``recv_checkpoint`` before it checks for an abort.
     """
 
     def __init__(self) -> None:
         self.states: dict[str, Any] = {}
         self.sent: list[tuple[Any, list[int], int]] = []
-        self.silences: list[timedelta] = []
+        self.inactivity_timeouts: list[timedelta] = []
         self.at_fetch: Callable[[], None] = lambda: None
         self.at_send: Callable[[], None] = lambda: None
         self.is_serving = False
@@ -239,7 +239,7 @@ class FakeCheckpoints:
         pass
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
-        self.silences.append(timeout)
+        self.inactivity_timeouts.append(timeout)
         self.at_send()
         if self.is_aborted:
             raise CheckpointError("aborted: sending")
@@ -250,7 +250,7 @@ class FakeCheckpoints:
         self.is_serving = False
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
-        self.silences.append(timeout)
+        self.inactivity_timeouts.append(timeout)
         self.at_fetch()
         if self.is_aborted:
             raise CheckpointError("aborted: fetching")
@@ -279,7 +279,7 @@ class FakeMembership:
         self.outvoted = False
         """Whether another rank of the group votes against the commit."""
         self.group_error: Exception | None = None
-        self.incarnation = life(1)
+        self.incarnation = incarnation_id(1)
         self.listening_pids: list[int] = []
         self.asked: list[Participant] = []
         self.reuse_allowed: list[bool] = []
@@ -287,9 +287,9 @@ class FakeMembership:
         self.timeouts_s: list[float] = []
         self.later: list[tuple[float, Callable[[], None]]] = []
         self.can_stand = False
-        self.hears_lighthouse = True
+        self.has_valid_lease = True
         """Whether the lease of the standing quorum is still valid."""
-        self.lighthouse_is_away = False
+        self.is_lighthouse_unreachable = False
         self.status: dict[str, Any] = {}
         self.phases: list[Phase] = []
         self.left_at: int | None = None
@@ -303,10 +303,10 @@ class FakeMembership:
             self._answers.extend(answers)
             self._changed.notify_all()
 
-    def quorum(self, asks: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
+    def quorum(self, asks: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         with self._changed:
             self.asked.append(asks)
-            self.reuse_allowed.append(goes_on)
+            self.reuse_allowed.append(can_reuse)
             self.timeouts_s.append(timeout_s)
             self._changed.notify_all()
             assert self._changed.wait_for(lambda: self._answers or self.left_at is not None, DEADLINE_S)
@@ -319,8 +319,8 @@ class FakeMembership:
             raise answer
         return answer
 
-    def may_go_on(self) -> bool:
-        return self.hears_lighthouse
+    def is_lease_valid(self) -> bool:
+        return self.has_valid_lease
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait=None) -> bool:
         if self.group_error is not None:
@@ -346,7 +346,7 @@ class FakeMembership:
             self.phases += [fields["phase"]] if "phase" in fields else []
             self._changed.notify_all()
 
-    def wait_until_shown(self, phase: Phase) -> None:
+    def wait_for_phase(self, phase: Phase) -> None:
         with self._changed:
             assert self._changed.wait_for(lambda: self.status["phase"] is phase, DEADLINE_S)
 

@@ -19,7 +19,7 @@ from procguard.system.progress import Signal
 from procguard.wire.messages import Phase
 from procguard.wire.progress_messages import Report
 from tests.adapters.communication.test_contract import eventually
-from tests.client.step.test_replica import Stage, no_thread_is_left, of  # noqa: F401 - a fixture
+from tests.client.step.test_replica import Harness, no_thread_is_left, quorum_with  # noqa: F401 - a fixture
 from tests.lighthouse.running import REPOSITORY
 
 REPORTS = {
@@ -87,7 +87,7 @@ def beats(guard, monkeypatch):
 
 @each_report
 def test_a_report_reaches_the_lighthouse_and_the_agent(agent, report):
-    stage = Stage()
+    stage = Harness()
     report(stage.replica)
     assert stage.membership.status["progress"] == 1
     _, line = agent()
@@ -102,22 +102,22 @@ def test_every_report_resets_the_agents_timer_and_only_some_start_it(agent, name
 
     def after(seconds):
         now[0] += seconds
-        return watch.look() and watch.look()
+        return watch.check() and watch.check()
 
-    REPORTS[name](Stage().replica)
+    REPORTS[name](Harness().replica)
     for report in agent():
-        watch.hear(report)
+        watch.on_report(report)
     assert bool(after(61.0).not_restarting) is (name in ("beat", "Manager"))
-    watch.hear(Report(report.pid, 1))
+    watch.on_report(Report(report.pid, 1))
     now[0] += 40.0
-    watch.hear(report)
+    watch.on_report(report)
     assert after(40.0) is None
     assert not after(21.0).not_restarting
 
 
 @pytest.mark.parametrize("name", REPORTS)
 def test_every_report_resets_the_guards_timer_and_only_some_start_it(guard, beats, name):
-    manager = Stage().replica
+    manager = Harness().replica
     REPORTS[name](manager)
     assert bool(beats) is (name in ("report_progress", "beat"))
     beat()
@@ -129,7 +129,7 @@ def test_every_report_resets_the_guards_timer_and_only_some_start_it(guard, beat
 
 @each_pause
 def test_a_pause_reaches_the_lighthouse_and_the_agent_until_the_outermost_ends(agent, pause):
-    stage = Stage()
+    stage = Harness()
     agent()
     with pytest.raises(KeyError), pause(stage.replica):
         with pause_progress():
@@ -143,7 +143,7 @@ def test_a_pause_reaches_the_lighthouse_and_the_agent_until_the_outermost_ends(a
 
 @each_pause
 def test_the_guard_gets_heartbeats_during_a_pause_and_none_during_a_hang(beats, pause):
-    manager = Stage().replica
+    manager = Harness().replica
     report_progress()
     tick()
     beats.clear()
@@ -158,16 +158,16 @@ def test_the_guard_gets_heartbeats_during_a_pause_and_none_during_a_hang(beats, 
 
 
 def test_a_manager_sends_heartbeats_to_the_guard_only_after_the_first_progress_report(beats):
-    stage = Stage()
+    stage = Harness()
     with stage.replica.pause_progress("saving"):
         tick()
-    assert stage.start(of(1)).should_commit()
+    assert stage.start(quorum_with(1)).should_commit()
     tick()
     assert beats == [], "a first heartbeat would activate the guard's timeout"
     report_progress()
     tick()
     beats.clear()
-    assert stage.start(of(1)).should_commit()
+    assert stage.start(quorum_with(1)).should_commit()
     tick()
     tick()
     assert len(beats) == 1
@@ -207,7 +207,7 @@ def test_report_progress_reuses_an_existing_heart_without_running_its_commands(g
 
 
 def test_a_managers_progress_calls_do_not_affect_other_managers():
-    one, other = Stage(), Stage()
+    one, other = Harness(), Harness()
     one.replica.report_progress()
     with one.replica.pause_progress("saving"):
         assert "progress" not in other.membership.status
@@ -221,19 +221,19 @@ def test_shutdown_suspends_the_agents_timeout_until_the_next_report_progress(age
         nonlocal now
         call()
         for report in agent():
-            watch.hear(report)
+            watch.on_report(report)
         now += 61.0
-        late = watch.look() and watch.look()
+        late = watch.check() and watch.check()
         return bool(late and not late.not_restarting)
 
     assert restarts_after(lambda: report_progress(2))
-    assert not restarts_after(Stage().replica.shutdown)
+    assert not restarts_after(Harness().replica.shutdown)
     assert not restarts_after(beat)
     assert restarts_after(lambda: report_progress(3))
 
 
 def test_the_end_of_a_reported_wait_is_sent_immediately(agent):
-    manager = Stage().replica
+    manager = Harness().replica
     with manager._phases.during(Phase.QUORUM):
         tick()
         assert agent()[-1].state is Signal.WAIT
@@ -261,7 +261,7 @@ def test_torch_compile_pauses_hang_detection(agent):
 
 def test_after_shutdown_a_beat_resumes_the_guards_hang_detection(beats):
     beat()
-    Stage().replica.shutdown()
+    Harness().replica.shutdown()
     tick()
     beats.clear()
     tick()

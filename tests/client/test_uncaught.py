@@ -16,7 +16,7 @@ import sys
 from datetime import timedelta
 from procguard.adapters.collective import RingProcessGroup
 from procguard.client import Manager
-from procguard.client.uncaught import exit_by_error
+from procguard.client.uncaught import install_exit_hook
 from procguard.errors import ReplicaGroupLost
 
 def join():
@@ -31,13 +31,13 @@ def join():
         ("join()", LOST_PEERS, "LighthouseUnreachable"),
         ("del os.environ['PROCGUARD_LIGHTHOUSE']; join()", USAGE, "PROCGUARD_LIGHTHOUSE"),
         (
-            "exit_by_error(); exit_by_error(); raise ReplicaGroupLost('over')",
+            "install_exit_hook(); install_exit_hook(); raise ReplicaGroupLost('over')",
             LOST_PEERS,
             "ReplicaGroupLost: over",
         ),
-        ("exit_by_error(); raise ValueError('loss is nan')", FAILED, "ValueError: loss is nan"),
+        ("install_exit_hook(); raise ValueError('loss is nan')", FAILED, "ValueError: loss is nan"),
         (
-            "exit_by_error(); sys.ps1 = '>>> '; raise ReplicaGroupLost('over')",
+            "install_exit_hook(); sys.ps1 = '>>> '; raise ReplicaGroupLost('over')",
             FAILED,
             "ReplicaGroupLost: over",
         ),

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from procguard.config.worker import WorkerConfig, error_file_of, parse_worker
-from procguard.config.worker_requirements import missing_places
+from procguard.config.worker_requirements import unmet_requirements
 from procguard.errors import UsageError
-from tests.closed_folder import close
+from tests.permissions import deny_access
 
 COMMAND = {"command": "sleep 1"}
 
@@ -76,7 +76,7 @@ def test_all_errors_are_reported_together() -> None:
 
 def missing(tmp_path: Path, **settings: Any) -> list[tuple[str, str]]:
     worker = parse_worker("a", {**COMMAND, "working_dir": str(tmp_path), **settings})
-    return [(found.key, found.phrase) for found in missing_places(worker)]
+    return [(found.key, found.phrase) for found in unmet_requirements(worker)]
 
 
 def test_path_checks_create_no_files(tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ def test_unwritable_directory_is_reported(tmp_path: Path) -> None:
 
 def test_inaccessible_directory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shut = tmp_path / "shut"
-    close(shut, monkeypatch)
+    deny_access(shut, monkeypatch)
     [(key, phrase)] = missing(tmp_path, working_dir=str(shut / "job"))
     assert (key, "permissions" in phrase) == ("working_dir", True)
     found = missing(tmp_path, command="shut/train", pid_file="shut/a.pid", log_file="shut/logs/a.log")

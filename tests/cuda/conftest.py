@@ -9,7 +9,7 @@ import pytest
 from benchmarks.fleet import lighthouse
 from tests.adapters.torch.jobs import Job
 from tests.cuda import emulator
-from tests.nursery import Nursery
+from tests.forkserver import ForkServer
 
 FAULTS = ("launch_delay_ms", "abort_delay_ms", "link_is_down", "link_error_is_reported")
 
@@ -30,9 +30,9 @@ def cuda():
 @pytest.fixture(scope="module")
 def cluster(request):
     long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
-    nursery = Nursery(getattr(request.module, "PROGRAMS", "tests.cuda.programs"), environ={})
-    with closing(nursery), lighthouse(*long_timeouts) as address:
-        yield nursery, address
+    forkserver = ForkServer(getattr(request.module, "PROGRAMS", "tests.cuda.programs"), environ={})
+    with closing(forkserver), lighthouse(*long_timeouts) as address:
+        yield forkserver, address
 
 
 @pytest.fixture

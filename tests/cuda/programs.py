@@ -22,7 +22,7 @@ from procguard.adapters.torch import ProcessGroupGloo, ddp, prepare
 from tests.adapters.torch.programs import await_file, die, is_alone_after_kill, replica
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of
 from tests.cuda.emulator import kernels, variable
-from tests.nursery import serve
+from tests.forkserver import serve
 
 BATCH, GLOBAL_BATCH = 3, 12
 INPUTS = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(1))

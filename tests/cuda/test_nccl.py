@@ -85,7 +85,7 @@ def world():
     """Two replicas within a step, connected for small collectives."""
     with closing(World([group_on(rank) for rank in range(2)])) as world:
         world.gather()
-        world.all_do(
+        world.run_on_all(
             lambda rank, replica: (replica.start_quorum(), replica.allreduce(full(rank, 0), "sum").wait())
         )
         yield world
@@ -203,7 +203,7 @@ def test_a_replica_that_joins_on_a_device_in_use_is_rejected(monkeypatch):
         world.gather(0)
         assert step(0, world.replicas[0])
         world.gather()
-        committed, error = world.all_do(step)
+        committed, error = world.run_on_all(step)
     assert committed is False and "CUDA_VISIBLE_DEVICES" in error
 
 
@@ -283,9 +283,9 @@ def test_a_wait_for_a_peer_is_reported_as_collective_wherever_the_host_blocks(wo
 
     with ThreadPoolExecutor(1) as thread:
         early = thread.submit(train, 0)
-        world.memberships[0].wait_until_shown(Phase.COLLECTIVE)
+        world.memberships[0].wait_for_phase(Phase.COLLECTIVE)
         assert train(1) == early.result(DEADLINE_S) == 2
-    world.memberships[0].wait_until_shown(Phase.COMPUTE)
+    world.memberships[0].wait_for_phase(Phase.COMPUTE)
 
 
 def test_a_wait_for_the_local_device_is_reported_as_compute(cuda, world):
@@ -294,7 +294,7 @@ def test_a_wait_for_the_local_device_is_reported_as_compute(cuda, world):
         replica.allreduce(full(rank, 1), "sum")
     with ThreadPoolExecutor(2) as threads:
         commits = [threads.submit(replica.should_commit) for replica in world.replicas]
-        world.memberships[0].wait_until_shown(Phase.COLLECTIVE)
+        world.memberships[0].wait_for_phase(Phase.COLLECTIVE)
         time.sleep(STALL_S + 0.3)
         phase = world.memberships[1].status["phase"]
         release.set()
@@ -313,7 +313,7 @@ def test_backward_does_not_block_the_host(world, aborts):
         assert not world.replicas[0].should_commit()
     else:
         wrappers[1](full(1, 2)).backward()
-        assert world.all_do(lambda rank, replica: replica.should_commit()) == [True, True]
+        assert world.run_on_all(lambda rank, replica: replica.should_commit()) == [True, True]
     assert layers[0].weight.grad.tolist() == [[0.0 if aborts else 1.5] * 2]
 
 

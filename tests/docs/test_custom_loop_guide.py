@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import code_blocks
+from tests.forkserver import Child, ForkServer
 from tests.lighthouse.running import Lighthouse
-from tests.nursery import Child, Nursery
 
 if find_spec("torch") is None:
     pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)
@@ -21,30 +21,32 @@ DEADLINE_S = 120
 
 
 @pytest.fixture
-def nursery():
-    with closing(Nursery("tests.script_nursery", "torch._dynamo", "sklearn.datasets", environ={})) as nursery:
-        yield nursery
+def forkserver():
+    with closing(
+        ForkServer("tests.script_forkserver", "torch._dynamo", "sklearn.datasets", environ={})
+    ) as forkserver:
+        yield forkserver
 
 
-def test_replicas_agree_and_a_restart_restores_their_weights(nursery: Nursery, tmp_path: Path) -> None:
+def test_replicas_agree_and_a_restart_restores_their_weights(forkserver: ForkServer, tmp_path: Path) -> None:
     script = code_blocks("docs/guides/custom-loop.md", "python")[0]
     script, count = re.subn(r"(?m)^(STEPS, .*) = .*$", r"\1 = 20, 2, 10", script)
     assert count == 1, "the script no longer has the constants that this test shortens"
     (tmp_path / "train.py").write_text(script)
     with Lighthouse("--port=0", "--min-replicas=2").listening() as running:
-        first, second = final_weights(nursery, tmp_path, running.port, "0", "1")
+        first, second = final_weights(forkserver, tmp_path, running.port, "0", "1")
     assert first == second
     assert (tmp_path / "checkpoint.pt").exists()
     with Lighthouse("--port=0").listening() as running:
-        assert final_weights(nursery, tmp_path, running.port, "0") == [first]
+        assert final_weights(forkserver, tmp_path, running.port, "0") == [first]
 
 
-def final_weights(nursery: Nursery, directory: Path, port: int, *groups: str) -> list[str]:
+def final_weights(forkserver: ForkServer, directory: Path, port: int, *groups: str) -> list[str]:
     """Run one replica per group to completion, and return the weight sum that each printed last."""
     replicas = [Child(directory / f"{len(groups)}-{group}.log") for group in groups]
     for group, replica in zip(groups, replicas, strict=True):
         environ = {"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{port}", "REPLICA_GROUP_ID": group}
-        nursery.start(replica, [str(directory), "train.py"], environ)
+        forkserver.start(replica, [str(directory), "train.py"], environ)
     deadline = time.monotonic() + DEADLINE_S
     while any(replica.code is None for replica in replicas):
         assert time.monotonic() < deadline

@@ -10,20 +10,20 @@ from pathlib import Path
 import pytest
 
 from procguard.process.manager import ProcessManager
-from tests.guard.processes import MARK, Heard, carriers_of, kill
+from tests.guard.processes import MARK, EventRecorder, kill, pids_with_mark
 
 GRACE_S = 2.0
 """How long to wait for a reaper process that is still exiting."""
 
 
 @pytest.fixture(autouse=True)
-def nothing_left(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def no_leaked_processes(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Tag the test's processes with an environment variable, and fail if any outlives the test."""
     mark = secrets.token_hex(8)
     monkeypatch.setenv(MARK, mark)
     yield
     deadline = time.monotonic() + GRACE_S
-    while (left := carriers_of(mark)) and time.monotonic() < deadline:
+    while (left := pids_with_mark(mark)) and time.monotonic() < deadline:
         time.sleep(0.005)
     for pid in left:
         kill(pid)
@@ -31,12 +31,12 @@ def nothing_left(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def manager(tmp_path: Path, nothing_left: None) -> Iterator[ProcessManager]:
+def manager(tmp_path: Path, no_leaked_processes: None) -> Iterator[ProcessManager]:
     with ProcessManager(tmp_path / "state") as running:
         yield running
 
 
 @pytest.fixture
-def heard(manager: ProcessManager) -> Heard:
+def heard(manager: ProcessManager) -> EventRecorder:
     """Record the events of the manager's workers."""
-    return Heard(manager)
+    return EventRecorder(manager)

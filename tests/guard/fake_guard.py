@@ -39,19 +39,19 @@ def worker(worker_id: str, state: str = "running", **fields: Any) -> dict[str, A
 
 
 class FakeCommands:
-    """Records guard commands. Commands in ``slow`` block until ``go_on`` is set.
+    """Records guard commands. Commands in ``slow`` block until ``release`` is set.
 
     If ``refusal`` is set, start, stop, restart, kill and reload raise it.
     """
 
     def __init__(self, *workers: Mapping[str, Any]) -> None:
         self.workers = list(workers) or [worker("w0"), worker("w1")]
-        self.told: list[tuple[Any, ...]] = []
+        self.calls: list[tuple[Any, ...]] = []
         self.outcome = True
         self.refusal: Exception | None = None
         self.slow: set[str] = set()
         self.busy = threading.Event()
-        self.go_on = threading.Event()
+        self.release = threading.Event()
         self.paths: dict[str, str] = {}
         self.reloaded: dict[str, Any] = {"workers": {"w0": "unchanged"}, "troubles": {}, "needs_restart": []}
         self.happened: list[dict[str, Any]] = []
@@ -119,10 +119,10 @@ class FakeCommands:
     def _done(self, verb: str, ids: Sequence[str], *more: Any) -> Mapping[str, bool]:
         if self.refusal:
             raise self.refusal
-        self.told.append((verb, list(ids), *more))
+        self.calls.append((verb, list(ids), *more))
         if verb in self.slow:
             self.busy.set()
-            assert self.go_on.wait(DEADLINE_S)
+            assert self.release.wait(DEADLINE_S)
         return dict.fromkeys(ids, self.outcome)
 
 
@@ -140,4 +140,4 @@ def fake_guard(
         try:
             yield server, commands
         finally:
-            commands.go_on.set()
+            commands.release.set()

@@ -23,7 +23,7 @@ POLL_S = 0.005
 
 T = TypeVar("T")
 
-FOR_EVER = ["sleep", "1000"]
+SLEEP_FOREVER = ["sleep", "1000"]
 IGNORES_TERM = ["sh", "-c", "trap '' TERM; echo deaf; while :; do sleep 0.05; done"]
 
 
@@ -46,7 +46,7 @@ def lives(pid: int) -> bool:
     return stat is not None and not stat.ended
 
 
-def living_of(manager: ProcessManager, worker_id: str) -> list[int]:
+def live_pids_of(manager: ProcessManager, worker_id: str) -> list[int]:
     """Return the PIDs of the processes from all runs of this worker, oldest first."""
     key = manager._book.key_of(worker_id)
     return [found.pid for _, found in find_by_token({key}).get(key, [])]
@@ -90,7 +90,7 @@ def pids_in(file: Path, number: int = 1) -> list[int]:
     return until(look, f"{number} pids in {file}")
 
 
-def carriers_of(mark: str) -> list[int]:
+def pids_with_mark(mark: str) -> list[int]:
     """Return the PIDs of the other live processes that have this mark in their environment."""
     wanted = f"{MARK}={mark}".encode()
     found = []
@@ -102,7 +102,7 @@ def carriers_of(mark: str) -> list[int]:
     return found
 
 
-class Heard:
+class EventRecorder:
     """Records the events of a ProcessManager in order."""
 
     def __init__(self, manager: ProcessManager) -> None:

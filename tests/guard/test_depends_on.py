@@ -78,5 +78,5 @@ def test_failed_dependency_is_reported_and_its_dependent_never_starts(tmp_path, 
     with Guard(tmp_path, [migration, server], recovery=recovery) as guard:
         guard.start()
         assert guard.wait() == 1
-        assert "depends_on failed permanently: migration" in guard.said
+        assert "depends_on failed permanently: migration" in guard.printed
     assert not (tmp_path / "started").exists()

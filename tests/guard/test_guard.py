@@ -45,7 +45,7 @@ def test_crash_restarts_all_workers_with_their_tasks(tmp_path: Path) -> None:
         assert shown["a"]["restarts"] == 1
         assert shown["b"]["last_exit"]["text"] == "stopped for a recovery"
         assert shown["b"]["restarts"] == 0, "a healthy worker's restart is not counted"
-        reports = guard.own_folder / "failures"
+        reports = guard.data_directory / "failures"
         [report] = guard.until(lambda: list(reports.glob("*.json")), "there is a report")
         assert "SIGKILL" in report.read_text()
         assert guard.stop() == 0
@@ -211,7 +211,7 @@ def test_guard_restarted_after_sigkill_adopts_and_supervises_its_workers(tmp_pat
 
 def test_tasks_of_a_removed_worker_go_to_the_next_worker_that_starts(tmp_path: Path) -> None:
     a, b = worker("a", tasks=["s0"]), worker("b", tasks=["s1"])
-    with Guard(tmp_path, [a, b], orderly=False) as guard:
+    with Guard(tmp_path, [a, b], graceful=False) as guard:
         guard.start()
         pids = guard.until_running("a", "b")
         guard.kill()
@@ -325,8 +325,8 @@ def test_restart_limit_exits_the_guard_with_a_code_and_a_reason(tmp_path: Path) 
     with Guard(tmp_path, [crashes, worker("b")]) as guard:
         guard.start()
         assert guard.wait() == 1
-        assert "a failed again" in guard.said
-        assert "failed again after 2 restarts within 300 s (max_restarts)" in guard.said
+        assert "a failed again" in guard.printed
+        assert "failed again after 2 restarts within 300 s (max_restarts)" in guard.printed
         assert not guard.processes()
         assert guard.state()["gave_up"]["exit_code"] == 1
 
@@ -350,7 +350,7 @@ def test_guard_exits_with_0_when_every_worker_has_finished(tmp_path: Path) -> No
     with Guard(tmp_path, [worker("a", "true"), worker("b", "true")]) as guard:
         guard.start()
         assert guard.wait() == 0
-        assert "every worker has finished" in guard.said
+        assert "every worker has finished" in guard.printed
 
 
 def test_restarted_guard_counts_workers_that_finished_before_its_start(tmp_path: Path) -> None:
@@ -365,7 +365,7 @@ def test_restarted_guard_counts_workers_that_finished_before_its_start(tmp_path:
         guard.until_running("long")
         (tmp_path / "go").touch()
         assert guard.wait() == 0
-        assert "every worker has finished" in guard.said
+        assert "every worker has finished" in guard.printed
 
 
 @pytest.mark.parametrize("recovers", [True, False])
@@ -377,9 +377,9 @@ def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, recovers:
     with Guard(tmp_path, [worker("a", [str(script)]), worker("b", "true")], recovery=recovery) as guard:
         guard.start()
         assert guard.wait() == 1
-        assert "a not restarted: could not be started" in guard.said
-        assert "failed permanently: a" in guard.said
-        assert "Traceback" not in guard.said
+        assert "a not restarted: could not be started" in guard.printed
+        assert "failed permanently: a" in guard.printed
+        assert "Traceback" not in guard.printed
 
 
 def test_disabled_recovery_overrides_restart_always(tmp_path: Path) -> None:
@@ -395,7 +395,7 @@ def test_guard_exits_with_1_when_a_restart_never_worker_has_failed(tmp_path: Pat
     ) as guard:
         guard.start()
         assert guard.wait() == 1
-        assert "failed permanently: a" in guard.said
+        assert "failed permanently: a" in guard.printed
 
 
 def test_restart_always_reruns_only_that_worker_after_a_clean_exit(tmp_path: Path) -> None:
@@ -497,7 +497,7 @@ def test_a_corrupt_state_file_is_renamed_and_running_workers_are_still_adopted(t
         guard.start()
         assert guard.until_running("a") == pids
         assert guard.ask("tasks")["workers"] == {"a": ["s0"]}
-        assert "broken-1" in guard.said
+        assert "broken-1" in guard.printed
         assert guard.state_file.with_name("state.json.broken-1").read_text() == "{"
 
 
@@ -506,8 +506,8 @@ def test_a_state_file_of_a_newer_version_is_rejected_and_kept(tmp_path: Path) ->
         guard.state_file.write_text('{"version": 999}')
         guard.start()
         assert guard.wait() == 1
-        assert "newer ProcGuard" in guard.said
-        assert "Traceback" not in guard.said
+        assert "newer ProcGuard" in guard.printed
+        assert "Traceback" not in guard.printed
         assert guard.state_file.read_text() == '{"version": 999}'
 
 
@@ -527,11 +527,11 @@ def test_guards_with_state_files_in_one_directory_share_nothing(tmp_path: Path) 
             environ = environ_of(pids["a"])
             assert json.loads(environ["PROCGUARD_TASKS"]) == [name]
             tasks = Path(environ["PROCGUARD_TASKS_FILE"])
-            assert tasks.parent.parent == guard.own_folder
+            assert tasks.parent.parent == guard.data_directory
             assert [task["task_id"] for task in json.loads(tasks.read_text())] == [name]
             guard.until(partial(lines, guard.log("a")), "the worker has written its log")
             assert lines(guard.log("a")) == [name]
-            [record] = (guard.own_folder / "processes").iterdir()
+            [record] = (guard.data_directory / "processes").iterdir()
             assert json.loads(record.read_text())["pid"] == pids["a"]
         assert one.stop() == 0
         assert lives(second["a"]), "stopping one guard does not affect the other's worker"
@@ -547,7 +547,7 @@ def test_process_that_reuses_a_recorded_pid_is_not_touched(tmp_path: Path) -> No
         guard.until(lambda: not lives(pid), "a is gone")
         other.start()
         unrelated_pid = other.until_running("x")["x"]
-        [record] = list((guard.own_folder / "processes").iterdir())
+        [record] = list((guard.data_directory / "processes").iterdir())
         content = json.loads(record.read_text())
         record.write_text(json.dumps({**content, "pid": unrelated_pid}))
         guard.start()
@@ -574,9 +574,9 @@ def test_removal_of_the_lock_file_is_logged_once(tmp_path: Path) -> None:
         guard.start()
         guard.until_running("a")
         guard.state_file.with_name("state.json.lock").unlink()
-        guard.until(lambda: f"`kill {guard.pid}`" in guard.said, "the removal is logged")
+        guard.until(lambda: f"`kill {guard.pid}`" in guard.printed, "the removal is logged")
         assert guard.stop() == 0
-        assert guard.said.count("was removed") == 1
+        assert guard.printed.count("was removed") == 1
 
 
 def test_guard_raises_its_open_file_limit_but_not_that_of_its_workers(tmp_path: Path) -> None:
@@ -618,7 +618,7 @@ def test_sighup_under_nohup_does_not_stop_the_guard(tmp_path: Path) -> None:
         guard.signal(signal.SIGHUP)
         assert guard.until_running("a") == pids
         assert guard.stop() == 0
-        assert "received SIGTERM" in guard.said
+        assert "received SIGTERM" in guard.printed
 
 
 def test_workers_do_not_inherit_ignored_signals(tmp_path: Path) -> None:
@@ -641,7 +641,7 @@ def test_sigint_stops_the_guard_gracefully(tmp_path: Path) -> None:
         guard.until_running("a")
         guard.signal(signal.SIGINT)
         assert guard.wait() == 0
-        assert "SIGINT" in guard.said
+        assert "SIGINT" in guard.printed
         assert not guard.processes()
 
 

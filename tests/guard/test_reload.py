@@ -165,10 +165,10 @@ def test_sighup_reloads_and_logs_the_result(tmp_path: Path) -> None:
         guard.write([worker("a"), worker("b")])
         guard.signal(signal.SIGHUP)
         assert guard.until_running("a", "b")["a"] == pids["a"]
-        guard.until(lambda: "started b" in guard.said, "the reload is logged")
+        guard.until(lambda: "started b" in guard.printed, "the reload is logged")
         guard.config.write_text("wrokers: []")
         guard.signal(signal.SIGHUP)
-        guard.until(lambda: "did you mean workers?" in guard.said, "the error is logged")
+        guard.until(lambda: "did you mean workers?" in guard.printed, "the error is logged")
         assert guard.until_running("a", "b")["a"] == pids["a"]
 
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from procguard.process.health.notify_socket import socket_path
-from tests.guard.conftest import nothing_left
+from tests.guard.conftest import no_leaked_processes
 from tests.launcher.fake_guard import FakeGuard
 
-__all__ = ["nothing_left"]
+__all__ = ["no_leaked_processes"]
 
 Launch = Callable[..., "subprocess.Popen[str]"]
 STOP_TIMEOUT_S = 60
@@ -29,7 +29,7 @@ def guard() -> Iterator[FakeGuard]:
 
 
 @pytest.fixture
-def launch(tmp_path: Path, nothing_left: None) -> Iterator[Launch]:
+def launch(tmp_path: Path, no_leaked_processes: None) -> Iterator[Launch]:
     """Yield ``launch(manager, command, *options)``, which starts a remote agent in ``tmp_path``.
 
     Teardown stops each agent and its worker.

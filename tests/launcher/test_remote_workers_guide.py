@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from procguard.process.exits import WorkerState
-from tests.guard.processes import MARK, carriers_of, kill, lives, until
+from tests.guard.processes import MARK, kill, lives, pids_with_mark, until
 from tests.lighthouse.running import free_ports
 
 REPOSITORY = Path(__file__).parents[2]
@@ -80,9 +80,9 @@ class Clone:
         for background in self.background:
             background.send_signal(signal.SIGTERM)
             assert background.wait(DEADLINE_S) in (0, 2), (self.directory / "output").read_text()
-        for pid in carriers_of(str(self.directory)):
+        for pid in pids_with_mark(str(self.directory)):
             os.kill(pid, signal.SIGTERM)
-        until(lambda: not carriers_of(str(self.directory)), "all processes exit")
+        until(lambda: not pids_with_mark(str(self.directory)), "all processes exit")
 
     def start_manager(self, line: str, **variables: str) -> None:
         """Run a command that starts the guard as a daemon."""
@@ -103,7 +103,7 @@ def clone(tmp_path: Path) -> Iterator[Clone]:
         yield made
         made.close()
     finally:
-        for pid in carriers_of(str(tmp_path)):
+        for pid in pids_with_mark(str(tmp_path)):
             kill(pid)
 
 

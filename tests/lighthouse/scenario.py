@@ -5,7 +5,7 @@ events and the expected results::
 
     scenario = Scenario()
     scenario.join("a", "b")
-    scenario.ask("a", "b")
+    scenario.request_quorum("a", "b")
     scenario.expect_quorum("a", "b")
     scenario.kill("b")
     scenario.expect_notice("b", CauseKind.PROCESS_EXIT)
@@ -142,7 +142,7 @@ class Scenario:
         self.end_turn()
         while self._hello_wanted:
             trainer = self._hello_wanted.pop(0)
-            self.come_back(trainer)
+            self.reconnect(trainer)
             if trainer.asks:
                 self.send(trainer.trainer_peer, trainer.asks)
 
@@ -191,9 +191,9 @@ class Scenario:
         trainer.incarnation = None
         self.send(trainer.trainer_peer, trainer.hello())
         if trainer.incarnation:
-            self.come_back(trainer)
+            self.reconnect(trainer)
 
-    def come_back(self, *trainers: str | Trainer) -> None:
+    def reconnect(self, *trainers: str | Trainer) -> None:
         """Connect each trainer's listener and send a Hello with the trainer's claim."""
         for who in trainers:
             trainer = self.trainer(who)
@@ -219,7 +219,7 @@ class Scenario:
         self.step(TopicUnsubscribed(self.trainer(who).topic))
         self.end_turn()
 
-    def ask(
+    def request_quorum(
         self, *trainers: str | Trainer, step: int | None = None, ttl_s: float = 600.0, **asks: Any
     ) -> None:
         """Request a quorum for the next round."""

@@ -201,7 +201,7 @@ class TestListener:
         scenario.send(a.listener_peer, a.hello(claim=True, topic=True))
         assert scenario.state("a") is ALIVE
 
-    @pytest.mark.parametrize("show_alive", [Scenario.come_back, Scenario.send_heartbeat])
+    @pytest.mark.parametrize("show_alive", [Scenario.reconnect, Scenario.send_heartbeat])
     def test_a_reconnect_within_the_grace_period_keeps_the_incarnation(self, show_alive) -> None:
         scenario = Scenario()
         a = scenario.join("a")
@@ -240,7 +240,7 @@ class TestListener:
         a = scenario.join("a")
         old = a.topic
         a.topic = b"\0thread"
-        scenario.come_back("a")
+        scenario.reconnect("a")
         scenario.step(TopicUnsubscribed(old))
         assert scenario.state("a") is ALIVE
         scenario.step(TopicUnsubscribed(a.topic))
@@ -310,7 +310,7 @@ class TestLease:
         scenario.advance(0.1)
         scenario.kill("b")
         assert scenario.expect_notice("b", CauseKind.PROCESS_EXIT).step == 8
-        scenario.ask("a", step=9)
+        scenario.request_quorum("a", step=9)
         assert scenario.member("a").step == 9
 
     def test_heartbeats_in_the_inbox_count_before_deadlines(self) -> None:

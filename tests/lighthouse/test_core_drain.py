@@ -15,7 +15,7 @@ from procguard.wire.messages import (
 )
 from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.scenario import Scenario
-from tests.lighthouse.test_core_standing import ask, regroups, train, trained
+from tests.lighthouse.test_core_standing import regroups, request_quorum, train, trained
 from tests.lighthouse.trainer import JOB
 
 PEER = b"operator"
@@ -48,7 +48,7 @@ def test_a_drain_ends_a_standing_quorum_at_a_future_step(scope: StopScope) -> No
     (regroup,) = regroups(scenario)
     assert not regroup.is_over
     assert regroup.at_step > scenario.trainer("a").step
-    ask(scenario, "a", "b", step=regroup.at_step)
+    request_quorum(scenario, "a", "b", step=regroup.at_step)
     quorum = scenario.expect_quorum("a", "b")
     assert stops(quorum.participants) == {"a": scope, "b": StopScope.NONE}
     assert quorum.participants[0].stop_reason == "ann: new disk"
@@ -57,7 +57,7 @@ def test_a_drain_ends_a_standing_quorum_at_a_future_step(scope: StopScope) -> No
 def test_a_member_that_cannot_get_a_quorum_receives_the_drain_directly() -> None:
     scenario = Scenario(min_replicas=3)
     scenario.join("a", "b")
-    scenario.ask("a", "b")
+    scenario.request_quorum("a", "b")
     drain(scenario, "a")
     scenario.advance(0.5)
     received = scenario.expect("a", Drain)
@@ -78,7 +78,7 @@ def test_the_leave_notice_names_the_operator_and_the_reason() -> None:
     train(scenario, 3.0)
     drain(scenario, "a")
     assert scenario.member("a").stop_reason == "ann: new disk"
-    ask(scenario, "a", "b", step=99)
+    request_quorum(scenario, "a", "b", step=99)
     scenario.leave("a", 100)
     assert str(scenario.expect_notice("a", CauseKind.LEFT).cause) == "left (ann: new disk)"
     assert scenario.member("a").stop_reason == ""
@@ -88,7 +88,7 @@ def test_a_drained_member_that_keeps_training_causes_no_further_regroup() -> Non
     scenario = trained("a", "b")
     train(scenario, 3.0)
     drain(scenario, "a")
-    ask(scenario, "a", "b", step=99)
+    request_quorum(scenario, "a", "b", step=99)
     scenario.effects.clear()
     train(scenario, 5.0)
     assert regroups(scenario) == []
@@ -99,7 +99,7 @@ def test_a_drain_does_not_apply_to_the_next_incarnation() -> None:
     drain(scenario, "a")
     scenario.leave("a")
     scenario.join("a")
-    ask(scenario, "a", "b")
+    request_quorum(scenario, "a", "b")
     assert set(stops(scenario.expect_quorum("a", "b").participants).values()) == {StopScope.NONE}
 
 
@@ -119,17 +119,17 @@ def test_draining_a_member_that_has_left_succeeds_without_effect() -> None:
 
 def test_the_leave_notice_names_the_signal_that_stopped_the_replica() -> None:
     scenario = trained("a", "b")
-    ask(scenario, "a", "b", step=7, stops=GROUP, stop_reason="SIGTERM at replica a")
+    request_quorum(scenario, "a", "b", step=7, stops=GROUP, stop_reason="SIGTERM at replica a")
     scenario.leave("a", 8)
     assert str(scenario.expect_notice("a", CauseKind.LEFT).cause) == "left (SIGTERM at replica a)"
 
 
 def test_peers_continue_while_a_drained_member_saves_its_last_checkpoint() -> None:
     scenario = trained("a", "b", "c")
-    ask(scenario, "b", "c", step=7)
-    ask(scenario, "a", step=7, stops=GROUP)
+    request_quorum(scenario, "b", "c", step=7)
+    request_quorum(scenario, "a", step=7, stops=GROUP)
     assert scenario.expect_quorum("a", "b", "c").formation == 0, "not reused, because a stops"
-    ask(scenario, "b", "c", step=8)
+    request_quorum(scenario, "b", "c", step=8)
     scenario.expect_quorum("b", "c")
     assert scenario.state("a") is MemberState.ALIVE
     scenario.advance(30.0)
@@ -140,8 +140,8 @@ def test_peers_continue_while_a_drained_member_saves_its_last_checkpoint() -> No
 @pytest.mark.parametrize("scope", [GROUP, WHOLE_JOB])
 def test_peers_do_not_wait_for_a_stopping_member_that_withdraws_its_request(scope: StopScope) -> None:
     scenario = trained("a", "b", "c")
-    ask(scenario, "b", "c", step=7)
-    ask(scenario, "a", step=7, ttl_s=0.0, stops=scope)
+    request_quorum(scenario, "b", "c", step=7)
+    request_quorum(scenario, "a", step=7, ttl_s=0.0, stops=scope)
     quorum = scenario.expect_quorum("b", "c")
     assert all((each is WHOLE_JOB) is (scope is WHOLE_JOB) for each in stops(quorum.participants).values())
 
@@ -149,8 +149,8 @@ def test_peers_do_not_wait_for_a_stopping_member_that_withdraws_its_request(scop
 def test_a_member_that_withdraws_for_a_local_stop_does_not_cancel_a_job_stop() -> None:
     scenario = trained("a", "b", "c")
     drain(scenario, "a", WHOLE_JOB)
-    ask(scenario, "b", "c", step=7)
-    ask(scenario, "a", step=7, ttl_s=0.0, stops=GROUP)
+    request_quorum(scenario, "b", "c", step=7)
+    request_quorum(scenario, "a", step=7, ttl_s=0.0, stops=GROUP)
     quorum = scenario.expect_quorum("b", "c")
     assert stops(quorum.participants) == {"b": WHOLE_JOB, "c": WHOLE_JOB}
     assert quorum.participants[0].stop_reason == "ann: new disk"
@@ -158,10 +158,10 @@ def test_a_member_that_withdraws_for_a_local_stop_does_not_cancel_a_job_stop() -
 
 def test_a_joining_replica_waits_until_the_only_member_has_left() -> None:
     scenario = trained("a")
-    ask(scenario, "a", step=7, stops=GROUP)
+    request_quorum(scenario, "a", step=7, stops=GROUP)
     scenario.expect_quorum("a")
     scenario.join("b")
-    ask(scenario, "b", step=0)
+    request_quorum(scenario, "b", step=0)
     scenario.expect_no_quorum()
     scenario.leave("a", 8)
     scenario.expect_quorum("b")

@@ -348,7 +348,7 @@ class TestEarlierIncarnations:
         scenario.send_heartbeat(first)
         assert scenario.expect(first, Rejoin).cause.kind is CauseKind.SUPERSEDED
         assert not first.sends_heartbeats
-        scenario.ask(first)
+        scenario.request_quorum(first)
         scenario.expect(first, Rejoin)
         scenario.expect_nothing(first, QuorumFormed)
 
@@ -357,7 +357,7 @@ class TestEarlierIncarnations:
         a = scenario.join("a")
         scenario.silence("a")
         scenario.advance(1.1)
-        scenario.ask("a")
+        scenario.request_quorum("a")
         assert scenario.expect(a, Rejoin).cause.kind is CauseKind.HEARTBEAT_TIMEOUT
         scenario.expect_no_quorum()
 
@@ -377,7 +377,7 @@ class TestEarlierIncarnations:
         a = scenario.join("a")
         scenario.silence("a")
         scenario.advance(1.1)
-        scenario.come_back("a")
+        scenario.reconnect("a")
         assert scenario.expect(a, Rejoin).incarnation == a.incarnation
         assert scenario.state("a") is FAILED
 

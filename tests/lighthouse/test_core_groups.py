@@ -136,9 +136,9 @@ class TestFailuresAndDepartures:
         scenario.cut("a")
         scenario.cut("a/1")
         assert scenario.state("a") is SUSPECT
-        scenario.come_back("a")
+        scenario.reconnect("a")
         assert scenario.state("a") is SUSPECT
-        scenario.come_back("a/1")
+        scenario.reconnect("a/1")
         assert scenario.state("a") is ALIVE
         scenario.cut("a/1")
         scenario.advance(0.31)
@@ -165,7 +165,7 @@ class TestQuorum:
     def test_rank_0_requests_and_receives_the_quorum_for_its_group(self) -> None:
         scenario = Scenario()
         group(scenario, "a", "b")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         quorum = scenario.expect_quorum("a", "b")
         assert [len(p.ranks) for p in quorum.participants] == [2, 2]
         scenario.expect_nothing("a/1", QuorumFormed)
@@ -173,21 +173,21 @@ class TestQuorum:
     def test_an_incomplete_group_cannot_request_a_quorum(self) -> None:
         scenario = Scenario()
         scenario.join("a", **RUN)
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_no_quorum()
         assert scenario.count("quorum requests that do not speak for every rank") == 1
         scenario.join("a/1", **RUN)
-        scenario.ask("a", ranks=())
+        scenario.request_quorum("a", ranks=())
         scenario.expect_no_quorum()
         assert scenario.count("quorum requests that do not speak for every rank") == 2
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_quorum("a")
 
     def test_others_wait_for_an_incomplete_group(self) -> None:
         scenario = Scenario()
         scenario.join("a", **RUN)
         scenario.join("b")
-        scenario.ask("b")
+        scenario.request_quorum("b")
         scenario.expect_waiting("b", Reason.MEMBERS_MISSING, 1, 2)
 
     def test_a_new_group_server_may_ask_for_the_last_answer(self) -> None:
@@ -195,7 +195,7 @@ class TestQuorum:
         group(scenario, "a")
         a = scenario.trainer("a")
         assert a.incarnation is not None
-        scenario.ask("a")
+        scenario.request_quorum("a")
         quorum = scenario.expect_quorum("a")
         for round, incarnation in ((2, a.incarnation), (1, a.incarnation._replace(number=99))):
             scenario.send(b"new server", AnswerWanted(a.token, incarnation, round))
@@ -206,9 +206,9 @@ class TestQuorum:
     def test_every_rank_of_an_excluded_group_is_notified(self) -> None:
         scenario = Scenario()
         group(scenario, "a", "b", "c")
-        scenario.ask("a", "b", "c")
+        scenario.request_quorum("a", "b", "c")
         scenario.expect_quorum("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(61)
         scenario.expect_quorum("a", "b")
         scenario.expect("c", Excluded)
@@ -231,7 +231,7 @@ class TestLookup:
         group(scenario, "a")
         rank, server = scenario.trainer("a/1"), scenario.trainer("a")
         server.group_address = "host:2"
-        scenario.come_back("a")
+        scenario.reconnect("a")
         scenario.send(rank.trainer_peer, Lookup(rank.token))
         assert scenario.expect(rank, LookedUp).group_address == "host:2"
 
@@ -242,7 +242,7 @@ class TestLookup:
         late = server.hello(claim=True, topic=True)
         before = server.topic
         server.topic, server.listener_peer, server.group_address = b"\0next", b"next", "host:2"
-        scenario.come_back("a")
+        scenario.reconnect("a")
         scenario.send(b"before", late)
         scenario.step(TopicUnsubscribed(before))
         scenario.end_turn()
@@ -303,7 +303,7 @@ class TestRestart:
     def both_trained(self) -> Scenario:
         scenario = Scenario()
         group(scenario, "a", "b")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
         for name in ("a", "b"):
             scenario.trainer(f"{name}/1").claimed = scenario.trainer(name).claimed
@@ -317,7 +317,7 @@ class TestRestart:
         scenario.expect_no_notice()
         assert [scenario.member(name).incarnation for name in ("a", "b")] == incarnations
         assert [scenario.state(name) for name in ("a", "b")] == [ALIVE, ALIVE]
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
 
     def test_a_rank_that_does_not_come_back_fails_its_group(self) -> None:
@@ -328,14 +328,14 @@ class TestRestart:
         assert scenario.state("a") is SUSPECT
         scenario.advance(1.2)
         scenario.expect_notice("a", CauseKind.LOST_IN_RESTART)
-        scenario.ask("b")
+        scenario.request_quorum("b")
         scenario.expect_quorum("b")
 
     def test_a_rank_that_died_during_the_restart_fails_its_group(self) -> None:
         scenario = self.both_trained()
         scenario.silence("a/1")
         scenario.restart()
-        scenario.come_back("a/1")
+        scenario.reconnect("a/1")
         scenario.kill("a/1")
         scenario.expect_notice("a", CauseKind.PROCESS_EXIT)
 

@@ -44,7 +44,7 @@ def test_members_of_a_job_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     scenario.kill("b")
     scenario.join("b", "other:d")
     assert [m.replica_id for m in scenario.job().members] == ["a", "b", "c"]
-    scenario.ask("a", "b", "c")
+    scenario.request_quorum("a", "b", "c")
     scenario.expect_quorum("a", "b", "c")
 
 
@@ -54,11 +54,11 @@ def test_members_known_from_claims_are_limited(monkeypatch: pytest.MonkeyPatch) 
     a = scenario.new_trainer("a", incarnation=Incarnation(EPOCH - 1, 1))
     claimed = tuple((f"r{number:02d}", Incarnation(EPOCH - 1, 2)) for number in range(50))
     a.claimed = QuorumClaim(QuorumId(EPOCH - 1, 9), claimed)
-    scenario.come_back(a)
+    scenario.reconnect(a)
     assert [m.replica_id for m in scenario.job().members] == ["a", "r00", "r01"]
     later = (("r00", Incarnation(EPOCH - 1, 3)), ("r01", Incarnation(EPOCH - 1, 2)))
     a.claimed = QuorumClaim(QuorumId(EPOCH - 1, 10), later)
-    scenario.come_back(a)
+    scenario.reconnect(a)
     assert scenario.expect_notice("r00", CauseKind.SUPERSEDED).incarnation == claimed[0][1]
     assert scenario.member("r00").incarnation == later[0][1], "a known replica ID is exempt from the limit"
 
@@ -104,7 +104,7 @@ def test_a_failed_job_stays_visible_until_its_incidents_expire(monkeypatch: pyte
     scenario = Scenario()
     for job_id in ("failed", "left"):
         scenario.join(f"{job_id}:a", f"{job_id}:b", min_replicas=2)
-        scenario.ask(f"{job_id}:a", f"{job_id}:b")
+        scenario.request_quorum(f"{job_id}:a", f"{job_id}:b")
         scenario.advance(2.0)
         scenario.leave(f"{job_id}:b")
     scenario.kill("failed:a")
@@ -113,7 +113,7 @@ def test_a_failed_job_stays_visible_until_its_incidents_expire(monkeypatch: pyte
     (job,) = scenario.core.snapshot("", scenario.now).jobs
     assert (job.job_id, job.members, job.incidents[0].replica_id) == ("failed", (), "a")
     scenario.join("failed:a")
-    scenario.ask("failed:a")
+    scenario.request_quorum("failed:a")
     scenario.expect_quorum("failed:a")
     cost = scenario.job("failed").cost
     assert cost is not None
@@ -129,7 +129,7 @@ def test_jobs_without_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> No
     scenario = Scenario()
     for job_id in ("one", "two", "three"):
         scenario.join(f"{job_id}:a")
-        scenario.ask(f"{job_id}:a")
+        scenario.request_quorum(f"{job_id}:a")
     scenario.advance(1.0)
     scenario.kill("one:a", "two:a", "three:a")
     scenario.advance(15.0)

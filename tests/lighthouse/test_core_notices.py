@@ -147,12 +147,12 @@ class TestSnapshot:
         scenario = Scenario()
         scenario.join("a", "b", "c")
         scenario.advance(1.0)
-        scenario.ask("a", "b", "c", step=4)
+        scenario.request_quorum("a", "b", "c", step=4)
         scenario.advance(2.0)
         scenario.trainer("a").phase = Phase.HEAL
         scenario.send_heartbeat("a")
         scenario.kill("c")
-        scenario.ask("a", step=5)
+        scenario.request_quorum("a", step=5)
         scenario.advance(0.05)
         viewer = scenario.new_trainer("viewer")
         scenario.send(viewer.trainer_peer, SnapshotRequest("train"))
@@ -178,8 +178,8 @@ class TestSnapshot:
     def test_a_snapshot_contains_no_token_and_no_checkpoint_address(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
-        scenario.ask("a", "b", data=b"of no interest")
-        scenario.ask("a")
+        scenario.request_quorum("a", "b", data=b"of no interest")
+        scenario.request_quorum("a")
         frame = encode(scenario.core.snapshot("", scenario.now))
         for name in "ab":
             assert scenario.trainer(name).token not in frame

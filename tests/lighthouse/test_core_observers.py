@@ -14,7 +14,7 @@ SERVES, OBSERVES = StepReport(serves_observers=True), StepReport(observes=True)
 def training(*names, report=SERVES, **options):
     scenario = Scenario(settings=SETTINGS._replace(observer_wait_s=WAIT_S), **options)
     scenario.join(*names)
-    scenario.ask(*names, step=7, report=report)
+    scenario.request_quorum(*names, step=7, report=report)
     scenario.expect_quorum(*names)
     scenario.join("new")
     return scenario
@@ -28,36 +28,36 @@ def answer(scenario, name):
 
 def test_peers_serve_at_a_step_boundary_and_continue_without_the_observer():
     scenario = training("a", "b")
-    scenario.ask("new", report=OBSERVES)
-    scenario.ask("a", step=8, report=SERVES)
+    scenario.request_quorum("new", report=OBSERVES)
+    scenario.request_quorum("a", step=8, report=SERVES)
     scenario.expect_nothing("new", QuorumFormed)
-    scenario.ask("b", step=8, report=SERVES)
+    scenario.request_quorum("b", step=8, report=SERVES)
     for name in ("a", "b", "new"):
         assert answer(scenario, name) == {"a": (8, 1), "b": (8, 1), "new": (0, 1)}
     scenario.repeat_request("a")
     assert "new" in answer(scenario, "a")
-    scenario.ask("a", "b", step=8, report=SERVES)
+    scenario.request_quorum("a", "b", step=8, report=SERVES)
     scenario.expect_quorum("a", "b")
 
 
 def test_a_peer_that_waits_for_a_quorum_serves_immediately():
     scenario = training("a", "b", min_replicas=2)
     scenario.kill("b")
-    scenario.ask("a", step=8, report=SERVES)
-    scenario.ask("new", report=OBSERVES)
+    scenario.request_quorum("a", step=8, report=SERVES)
+    scenario.request_quorum("new", report=OBSERVES)
     assert answer(scenario, "new") == answer(scenario, "a") == {"a": (8, 1), "new": (0, 1)}
 
 
 @pytest.mark.parametrize(("step", "report"), [(7, SERVES), (0, StepReport())], ids=["not ahead", "older"])
 def test_an_observer_without_a_source_is_answered_immediately(step, report):
     scenario = training("a", report=report)
-    scenario.ask("new", step=step, report=OBSERVES)
+    scenario.request_quorum("new", step=step, report=OBSERVES)
     assert answer(scenario, "new") == {"new": (step, 1)}
 
 
 def test_an_observer_stops_waiting_for_peers_that_take_no_step():
     scenario = training("a")
-    scenario.ask("new", report=OBSERVES)
+    scenario.request_quorum("new", report=OBSERVES)
     scenario.advance(WAIT_S + 1)
     scenario.send(scenario.trainer("new").trainer_peer, scenario.trainer("new").asks)
     assert answer(scenario, "new") == {"a": (7, 0), "new": (0, 1)}

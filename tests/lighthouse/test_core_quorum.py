@@ -30,7 +30,7 @@ def scenario_of(*names: str, **options: object) -> Scenario:
     """Return a scenario in which the named members have formed their first quorum."""
     scenario = Scenario(**options)
     scenario.join(*names)
-    scenario.ask(*names)
+    scenario.request_quorum(*names)
     scenario.expect_quorum(*names)
     return scenario
 
@@ -38,14 +38,14 @@ def scenario_of(*names: str, **options: object) -> Scenario:
 def test_diverged_states_are_logged_once_and_shown_in_the_job_view() -> None:
     scenario = scenario_of("a", "b", "c")
 
-    def ask(**sums: int) -> None:
+    def request_quorum(**sums: int) -> None:
         for name, each in sums.items():
-            scenario.ask(name, step=10, data=with_sum(b"", StateSum(False, (each,))))
+            scenario.request_quorum(name, step=10, data=with_sum(b"", StateSum(False, (each,))))
 
-    ask(a=1, b=1, c=1)
+    request_quorum(a=1, b=1, c=1)
     assert scenario.job().divergence is None
     for _ in range(2):  # the step is tried again
-        ask(a=1, b=2, c=1)
+        request_quorum(a=1, b=2, c=1)
     scenario.advance(3.0)
     lines = [effect.text for effect in scenario.effects if isinstance(effect, Log)]
     assert [line for line in lines if "diverged" in line] == [
@@ -59,9 +59,9 @@ class TestForming:
     def test_all_members_get_the_same_quorum_sorted_by_replica_id(self) -> None:
         scenario = Scenario()
         scenario.join("b", "c", "a")
-        scenario.ask("c", "a")
+        scenario.request_quorum("c", "a")
         scenario.expect_no_quorum()
-        scenario.ask("b", step=4, committed_in=9, data=b"mine", world_size=2)
+        scenario.request_quorum("b", step=4, committed_in=9, data=b"mine", world_size=2)
         quorum = scenario.expect_quorum("a", "b", "c")
         assert [p.replica_id for p in quorum.participants] == ["a", "b", "c"]
         b = quorum.participants[1]
@@ -75,7 +75,7 @@ class TestForming:
         scenario.join(*names)
         before = len(scenario.effects)
         with scenario.one_batch():
-            scenario.ask(*names)
+            scenario.request_quorum(*names)
         formed = [effect for effect in scenario.effects[before:] if isinstance(effect, SendMessage)]
         assert [type(effect.message) for effect in formed] == [QuorumFormed]
         assert len(formed[0].peers) == 200
@@ -94,14 +94,14 @@ class TestForming:
         scenario = scenario_of(*names)
         monkeypatch.setattr(requests, "decide", counting)
         for name in names:
-            scenario.ask(name)
+            scenario.request_quorum(name)
         # At the first request and at a majority.
         assert [type(outcome) for outcome in decisions] == [Waiting, Waiting]
         scenario.expect_quorum(*names)
 
         # This can change the expected membership, so it triggers a decision.
-        scenario.ask("r000", shrink_only=True)
-        scenario.ask("r001", shrink_only=True)
+        scenario.request_quorum("r000", shrink_only=True)
+        scenario.request_quorum("r001", shrink_only=True)
         assert len(decisions) == 4
 
     def test_the_quorum_id_is_stable_while_the_membership_is_unchanged(self) -> None:
@@ -109,7 +109,7 @@ class TestForming:
         scenario.join("a", "b")
         ids = set()
         for _ in range(5):
-            scenario.ask("a", "b")
+            scenario.request_quorum("a", "b")
             ids.add(scenario.expect_quorum("a", "b").quorum_id)
         assert len(ids) == 1
 
@@ -118,17 +118,17 @@ class TestForming:
         ids = [scenario.job().quorum.quorum_id]
         for _ in range(3):
             scenario.kill("b")
-            scenario.ask("a")
+            scenario.request_quorum("a")
             ids.append(scenario.expect_quorum("a").quorum_id)
             scenario.join("b")
-            scenario.ask("b", "a")
+            scenario.request_quorum("b", "a")
             ids.append(scenario.expect_quorum("a", "b").quorum_id)
         assert ids == sorted(set(ids))
 
     def test_only_a_new_membership_is_logged(self) -> None:
         scenario = scenario_of("a", "b")
         for _ in range(3):
-            scenario.ask("a", "b")
+            scenario.request_quorum("a", "b")
         lines = [effect.text for effect in scenario.effects if isinstance(effect, Log)]
         assert [line for line in lines if "Quorum" in line] == [
             f"Quorum {scenario.job().quorum.quorum_id} of job train: 2 replicas (a, b)"
@@ -137,7 +137,7 @@ class TestForming:
     def test_the_log_line_of_a_large_quorum_truncates_the_member_list(self) -> None:
         names = [f"m{number:02d}" for number in range(60)]
         scenario = scenario_of(*names)
-        scenario.ask(*names)
+        scenario.request_quorum(*names)
         lines = [effect.text for effect in scenario.effects if isinstance(effect, Log)]
         line = [line for line in lines if "Quorum" in line][-1]
         assert "60 replicas (m00, " in line
@@ -146,33 +146,33 @@ class TestForming:
     def test_the_quorum_id_grows_after_commit_failures(self) -> None:
         scenario = scenario_of("a", "b")
         first = scenario.job().quorum.quorum_id
-        scenario.ask("a")
-        scenario.ask("b", commit_failures=1)
+        scenario.request_quorum("a")
+        scenario.request_quorum("b", commit_failures=1)
         second = scenario.expect_quorum("a", "b").quorum_id
         assert second > first
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         assert scenario.expect_quorum("a", "b").quorum_id == second
 
     def test_a_starting_member_does_not_block_the_others(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.join("n")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.expect_no_quorum()
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b", "n")
 
     def test_waiting_requests_survive_the_failure_of_others(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_no_quorum()
         scenario.kill("c")
         scenario.expect_quorum("a", "b")
 
     def test_a_notice_is_published_before_the_quorum_that_follows(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.effects.clear()
         scenario.kill("c")
         kinds = [
@@ -182,20 +182,20 @@ class TestForming:
 
     def test_a_member_that_failed_after_asking_is_not_in_the_quorum(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("b", "c")
+        scenario.request_quorum("b", "c")
         scenario.kill("b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_quorum("a", "c")
 
     def test_jobs_with_the_same_replica_ids_are_isolated(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "other:a", "other:b")
-        scenario.ask("a", "other:b")
+        scenario.request_quorum("a", "other:b")
         scenario.expect_no_quorum()
-        scenario.ask("b")
+        scenario.request_quorum("b")
         ours = scenario.expect_quorum("a", "b")
         scenario.expect_no_quorum()
-        scenario.ask("other:a")
+        scenario.request_quorum("other:a")
         theirs = scenario.expect_quorum("other:a", "other:b")
         assert (ours.job_id, theirs.job_id) == ("train", "other")
         assert ours.quorum_id != theirs.quorum_id
@@ -206,12 +206,12 @@ class TestForming:
 
 
 class TestSuspects:
-    @pytest.mark.parametrize("show_alive", [Scenario.come_back, Scenario.send_heartbeat])
+    @pytest.mark.parametrize("show_alive", [Scenario.reconnect, Scenario.send_heartbeat])
     def test_a_suspect_member_is_not_a_candidate_but_keeps_its_request(self, show_alive) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("b")
+        scenario.request_quorum("b")
         scenario.cut("b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_no_quorum()
         show_alive(scenario, "b")
         scenario.expect_quorum("a", "b")
@@ -219,7 +219,7 @@ class TestSuspects:
     def test_no_quorum_forms_without_a_suspect_until_its_grace_period_is_over(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.cut("c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(0.29)
         scenario.expect_no_quorum()
         scenario.advance(0.02)
@@ -229,7 +229,7 @@ class TestSuspects:
 class TestRounds:
     def test_a_repeated_round_gets_the_same_answer(self) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         quorum = scenario.expect_quorum("a", "b")
         scenario.repeat_request("a")
         assert scenario.expect("a", QuorumFormed).quorum == quorum
@@ -266,7 +266,7 @@ class TestRounds:
     def test_a_repeated_round_gets_the_old_answer_though_others_have_a_new_one(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.kill("c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         quorum = scenario.expect_quorum("a", "b")
         scenario.kill("a")
         scenario.repeat_request("b")
@@ -274,10 +274,10 @@ class TestRounds:
 
     def test_a_request_repeated_while_it_waits_is_one_request(self) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         for _ in range(10):
             scenario.repeat_request("a")
-        scenario.ask("b")
+        scenario.request_quorum("b")
         scenario.expect_quorum("a", "b")
         scenario.expect_no_quorum()
 
@@ -287,12 +287,12 @@ class TestRounds:
         older = QuorumRequest(a.token, 9.0, participant(a)._replace(round=0))
         scenario.send(a.trainer_peer, older)
         assert not scenario.member("a").waiting
-        scenario.ask("a", step=5)
+        scenario.request_quorum("a", step=5)
         scenario.advance(0.1)
         scenario.send(a.trainer_peer, QuorumRequest(a.token, 9.0, participant(a)._replace(round=a.round - 1)))
         scenario.expect("a", QuorumFormed)
         scenario.send(a.trainer_peer, older)
-        scenario.ask("b")
+        scenario.request_quorum("b")
         assert scenario.expect_quorum("a", "b").participants[0].round == a.round
         assert scenario.count("quorum requests of an older round") == 2
 
@@ -300,46 +300,46 @@ class TestRounds:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.join("b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         late = a.asks
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.send(a.trainer_peer, late)
-        scenario.ask("b")
+        scenario.request_quorum("b")
         assert scenario.expect_quorum("a", "b").participants[0].round == 2
 
     def test_a_request_has_a_time_to_live(self) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("a", ttl_s=4.7)
+        scenario.request_quorum("a", ttl_s=4.7)
         scenario.advance(4.6)
         assert scenario.member("a").waiting
         scenario.advance(0.2)
         assert not scenario.member("a").waiting
         assert scenario.job().waiting.reason is Reason.NOBODY_ASKED
-        scenario.ask("b")
+        scenario.request_quorum("b")
         scenario.expect_no_quorum()
         scenario.repeat_request("a")
         scenario.expect_quorum("a", "b")
 
     def test_a_withdrawn_request_is_not_included_in_a_quorum(self) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.trainer("a").round -= 1
-        scenario.ask("a", ttl_s=0.0)
+        scenario.request_quorum("a", ttl_s=0.0)
         scenario.expect("a", Ack)
-        scenario.ask("b")
+        scenario.request_quorum("b")
         scenario.expect_no_quorum()
 
     def test_a_withdrawal_alone_does_not_count_as_a_request(self) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("b")
+        scenario.request_quorum("b")
         with scenario.one_batch():
-            scenario.ask("a", ttl_s=0.0)
+            scenario.request_quorum("a", ttl_s=0.0)
             scenario.step(BatchEnded())
         scenario.expect_no_quorum()
 
     def test_a_repeated_request_renews_its_time_to_live(self) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("a", ttl_s=5.0)
+        scenario.request_quorum("a", ttl_s=5.0)
         scenario.advance(4.0)
         scenario.repeat_request("a")
         scenario.advance(4.0)
@@ -352,7 +352,7 @@ class TestRounds:
         scenario.advance(1.1)
         a.round = 0
         scenario.rejoin("a")
-        scenario.ask("b", "a")
+        scenario.request_quorum("b", "a")
         scenario.expect_quorum("a", "b")
 
 
@@ -360,13 +360,13 @@ class TestMinReplicas:
     def test_no_quorum_forms_below_min_replicas(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "c", min_replicas=3)
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(200.0)
         scenario.expect_no_quorum()
-        scenario.ask("c")
+        scenario.request_quorum("c")
         scenario.expect_quorum("a", "b", "c")
         scenario.kill("c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_waiting("a", Reason.TOO_FEW_REPLICAS, have=2, need=3)
         scenario.advance(200.0)
         scenario.expect_no_quorum()
@@ -374,7 +374,7 @@ class TestMinReplicas:
     def test_the_lighthouse_can_require_a_higher_min_replicas(self) -> None:
         scenario = Scenario(min_replicas=2)
         scenario.join("a", min_replicas=1)
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_waiting("a", Reason.TOO_FEW_REPLICAS, have=1, need=2)
 
     def test_a_conflict_within_a_job_is_rejected(self) -> None:
@@ -402,6 +402,6 @@ class TestMinReplicas:
         intruder = scenario.join("a", min_replicas=1)
         assert scenario.expect(intruder, Rejected).reason is Rejection.ID_IN_USE
         assert scenario.job().min_replicas == 2
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.advance(200.0)
         scenario.expect_no_quorum()

@@ -170,7 +170,7 @@ class Chaos(RuleBasedStateMachine):
         for name in names:
             self.start(name, 0, 1.0, False)
         for index in range(len(names)):
-            self.come_back(index)
+            self.reconnect(index)
         if in_quorum:
             self.all_request(set(), rounds=0)
 
@@ -191,7 +191,7 @@ class Chaos(RuleBasedStateMachine):
         trainer.incarnation = trainer.incarnation or Incarnation(EPOCH, 1)
 
     @rule(index=who)
-    def come_back(self, index: int) -> None:
+    def reconnect(self, index: int) -> None:
         """Reconnect, as a client does after a lost connection or a lighthouse restart."""
         self.hello(index, claim=True, listener=True, held=True)
         self.beat(index, Phase.QUORUM, False, 0)
@@ -203,8 +203,8 @@ class Chaos(RuleBasedStateMachine):
                 continue
             if trainer.over:
                 self.hello(index, claim=False, listener=False, held=False)
-                self.come_back(index)
-            self.ask(index, rounds=1, ttl_s=60.0, shrink_only=False, failed=False)
+                self.reconnect(index)
+            self.request_quorum(index, rounds=1, ttl_s=60.0, shrink_only=False, failed=False)
         self.scenario.turn()
         self.beats(rounds, set())
 
@@ -248,7 +248,7 @@ class Chaos(RuleBasedStateMachine):
         shrink_only=seldom,
         failed=sometimes,
     )
-    def ask(self, index: int, rounds: int, ttl_s: float, shrink_only: bool, failed: bool) -> None:
+    def request_quorum(self, index: int, rounds: int, ttl_s: float, shrink_only: bool, failed: bool) -> None:
         trainer = self.trainer(index)
         trainer.round = max(0, trainer.round + rounds)
         asks = participant(

@@ -31,7 +31,7 @@ def trained(*names: str) -> Scenario:
     """Return a scenario in which the named members have formed a quorum."""
     scenario = Scenario()
     scenario.join(*names)
-    scenario.ask(*names)
+    scenario.request_quorum(*names)
     scenario.expect_quorum(*names)
     return scenario
 
@@ -54,7 +54,7 @@ class TestReconnecting:
         before = scenario.trainer("a").claimed.quorum_id
         scenario.restart()
         scenario.advance(0.2)
-        scenario.ask("a", "b", "c")
+        scenario.request_quorum("a", "b", "c")
         quorum = scenario.expect_quorum("a", "b", "c")
         assert quorum.quorum_id > before
         assert quorum.quorum_id.packed > before.packed
@@ -62,17 +62,17 @@ class TestReconnecting:
 
     def test_a_pending_request_can_be_resent_after_a_restart(self) -> None:
         scenario = trained("a", "b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.restart()
         scenario.advance(0.2)
         scenario.send(scenario.trainer("a").trainer_peer, scenario.trainer("a").asks)
-        scenario.ask("b")
+        scenario.request_quorum("b")
         scenario.expect_quorum("a", "b")
 
     def test_a_trainer_may_reconnect_before_its_listener(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
 
     def test_members_that_do_not_reconnect_fail_after_two_timeouts(self) -> None:
@@ -81,7 +81,7 @@ class TestReconnecting:
         scenario.silence("c")
         scenario.advance(0.2)
         assert scenario.state("c") is SUSPECT
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(1.8)
         scenario.expect_no_notice()
         scenario.expect_no_quorum()
@@ -99,10 +99,10 @@ class TestReconnecting:
         scenario.advance(3.0)
         scenario.expect_notice("b", CauseKind.LOST_IN_RESTART)
         b = scenario.trainer("b")
-        scenario.come_back("b")
+        scenario.reconnect("b")
         assert scenario.expect(b, Rejoin).cause.kind is CauseKind.LOST_IN_RESTART
         scenario.rejoin("b")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
 
     def test_a_new_process_may_replace_an_absent_member(self) -> None:
@@ -113,7 +113,7 @@ class TestReconnecting:
         first = scenario.trainer("b")
         scenario.join("b")
         assert scenario.expect_notice("b", CauseKind.SUPERSEDED).incarnation == first.incarnation
-        scenario.come_back(first)
+        scenario.reconnect(first)
         scenario.expect(first, Rejoin)
         scenario.advance(3.0)
         scenario.expect_no_notice()
@@ -126,7 +126,7 @@ class TestReconnecting:
         scenario.restart()
         scenario.join("b")
         scenario.expect_no_notice()
-        scenario.come_back("a")
+        scenario.reconnect("a")
         assert scenario.expect_notice("b", CauseKind.SUPERSEDED).incarnation == old
         scenario.advance(3.0)
         scenario.expect_no_notice()
@@ -141,7 +141,7 @@ class TestReconnecting:
         scenario.expect_no_notice()
         scenario.advance(1.9)
         assert scenario.state("b") is SUSPECT
-        scenario.come_back("b")
+        scenario.reconnect("b")
         scenario.advance(3.0)
         scenario.expect_no_notice()
 
@@ -157,7 +157,7 @@ class TestManyMembersReconnecting:
         ]
         scenario = Scenario()
         scenario.join(*ranks, **traits)
-        scenario.ask(*names)
+        scenario.request_quorum(*names)
         scenario.expect_quorum(*names)
         for rank in ranks:
             scenario.trainer(rank).claimed = scenario.trainer(names[0]).claimed
@@ -168,7 +168,7 @@ class TestManyMembersReconnecting:
     def test_all_ranks_of_a_large_job_are_waited_for(self) -> None:
         scenario, ranks = self.restarted(50, group_world_size=2, group_run="run 1")
         for rank in ranks:
-            scenario.come_back(rank)
+            scenario.reconnect(rank)
             scenario.advance(0.2)
         scenario.advance(5.0)
         scenario.expect_no_notice()
@@ -177,7 +177,7 @@ class TestManyMembersReconnecting:
     def test_the_last_member_gets_as_long_to_reconnect_as_all_others_took(self) -> None:
         scenario, ranks = self.restarted(10)
         for rank in ranks[:-1]:
-            scenario.come_back(rank)
+            scenario.reconnect(rank)
             scenario.advance(1.0)
         scenario.advance(6.9)
         scenario.expect_no_notice()
@@ -187,16 +187,16 @@ class TestManyMembersReconnecting:
     def test_reconnecting_peers_do_not_extend_the_wait_for_an_absent_member_indefinitely(self) -> None:
         scenario, ranks = self.restarted(70)
         for rank in ranks[:-1]:
-            scenario.come_back(rank)
+            scenario.reconnect(rank)
             scenario.advance(1.9)
         scenario.expect_notice("m069", CauseKind.LOST_IN_RESTART)
 
     def test_a_new_member_waits_while_others_are_still_reconnecting(self) -> None:
         scenario, ranks = self.restarted(3)
         scenario.join("other:n")
-        scenario.ask("other:n")
+        scenario.request_quorum("other:n")
         for rank in ranks:
-            scenario.come_back(rank)
+            scenario.reconnect(rank)
             scenario.advance(1.5)
         scenario.expect_no_quorum()
         scenario.advance(2.0)
@@ -209,17 +209,17 @@ class TestFirstQuorumAfterRestart:
         scenario.silence("a", "b")
         scenario.restart()
         scenario.join("n")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.expect_waiting("n", Reason.SETTLING, have=0, need=1)
         scenario.advance(1.0)
-        scenario.come_back("a", "b")
-        scenario.ask("a", "b")
+        scenario.reconnect("a", "b")
+        scenario.request_quorum("a", "b")
         assert scenario.expect_quorum("a", "b", "n")
 
     def test_a_new_member_forms_a_quorum_alone_if_no_member_reconnects(self) -> None:
         scenario = Scenario(restarted=True)
         scenario.join("n")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.advance(1.9)
         scenario.expect_no_quorum()
         scenario.advance(0.2)
@@ -228,7 +228,7 @@ class TestFirstQuorumAfterRestart:
     def test_a_new_member_is_answered_as_soon_as_the_wait_is_over(self) -> None:
         scenario = Scenario(restarted=True, settings=SETTINGS._replace(heartbeat_timeout_s=0.6))
         scenario.join("n")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.advance(1.19)
         scenario.expect_no_quorum()
         scenario.advance(0.02)
@@ -237,7 +237,7 @@ class TestFirstQuorumAfterRestart:
     def test_the_first_lighthouse_start_does_not_wait_for_earlier_members(self) -> None:
         scenario = Scenario()
         scenario.join("n")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
     def test_a_quorum_without_claimed_members_needs_the_join_timeout(self) -> None:
@@ -247,7 +247,7 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(0.2)
         scenario.kill("a")
         scenario.join("n")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.advance(2.0)
         scenario.expect_notice("b", CauseKind.LOST_IN_RESTART)
         scenario.expect_waiting("n", Reason.PREVIOUS_MEMBERS_MISSING, have=0, need=1)
@@ -263,7 +263,7 @@ class TestFirstQuorumAfterRestart:
         scenario.leave("a")
         scenario.kill("b")
         scenario.join("n")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
     def test_claimed_members_that_have_all_rejoined_do_not_delay_a_quorum(self) -> None:
@@ -274,18 +274,18 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(5.0)
         scenario.rejoin("a")
         scenario.rejoin("b")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
 
     def test_a_new_quorum_ends_the_wait_for_claimed_members(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
         scenario.advance(3.0)
         scenario.kill("a", "b")
         scenario.join("n")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
     def test_one_claimed_member_waits_for_a_majority_that_may_return(self) -> None:
@@ -293,10 +293,10 @@ class TestFirstQuorumAfterRestart:
         scenario.silence("b", "c")
         scenario.restart()
         scenario.advance(0.2)
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=1, need=2)
-        scenario.come_back("b", "c")
-        scenario.ask("b", "c")
+        scenario.reconnect("b", "c")
+        scenario.request_quorum("b", "c")
         scenario.expect_quorum("a", "b", "c")
 
 
@@ -305,15 +305,15 @@ class TestClaims:
         scenario = trained("a", "b", "c")
         with_all = scenario.trainer("a").claimed
         scenario.kill("c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         later = scenario.trainer("b").claimed
         scenario.notices.clear()
         for first in (with_all, later):
             scenario.restart()
             scenario.silence("a", "b")
             scenario.trainer("a").claimed, scenario.trainer("b").claimed = first, later
-            scenario.come_back("a", "b")
-            scenario.ask("a", "b")
+            scenario.reconnect("a", "b")
+            scenario.request_quorum("a", "b")
             if first is with_all:
                 scenario.advance(2.5)
                 scenario.expect_notice("c", CauseKind.LOST_IN_RESTART)
@@ -332,7 +332,7 @@ class TestClaims:
         later = QuorumId(EPOCH, claim.quorum_id.number + 1)
         d.claimed = QuorumClaim(later, (*claim.members, ("d", d.incarnation)))
         scenario.trainers["d"] = d
-        scenario.come_back("d")
+        scenario.reconnect("d")
         assert [scenario.state(name) for name in "abcd"] == [ALIVE, FAILED, FAILED, ALIVE]
         scenario.advance(3.0)
         scenario.expect_no_notice()
@@ -343,15 +343,15 @@ class TestClaims:
         scenario.silence("b")
         scenario.advance(1.1)
         second = scenario.join("b")
-        scenario.ask("b", "a")
+        scenario.request_quorum("b", "a")
         scenario.silence("a", "b")
         scenario.restart()
-        scenario.come_back(first)
+        scenario.reconnect(first)
         scenario.kill(first)
         scenario.notices.clear()
-        scenario.come_back("a")
+        scenario.reconnect("a")
         assert (scenario.state("b"), scenario.member("b").incarnation) == (SUSPECT, second.incarnation)
-        scenario.come_back(second)
+        scenario.reconnect(second)
         scenario.advance(3.0)
         scenario.expect_no_notice()
 
@@ -364,9 +364,9 @@ class TestClaims:
         scenario.notices.clear()
         scenario.silence("a")
         scenario.restart()
-        scenario.come_back(first)
+        scenario.reconnect(first)
         assert scenario.member("a").incarnation == first.incarnation
-        scenario.come_back(second)
+        scenario.reconnect(second)
         assert scenario.member("a").incarnation == second.incarnation
         assert scenario.expect_notice("a", CauseKind.SUPERSEDED).incarnation == first.incarnation
         scenario.send_heartbeat(first)
@@ -379,14 +379,14 @@ class TestClaims:
         scenario.silence("b")
         scenario.advance(1.1)
         second = scenario.join("b")
-        scenario.ask("b", "a")
+        scenario.request_quorum("b", "a")
         scenario.silence("a", "b")
         scenario.notices.clear()
         scenario.restart()
-        scenario.come_back(first, "a")
+        scenario.reconnect(first, "a")
         assert scenario.expect_notice("b", CauseKind.SUPERSEDED).incarnation == first.incarnation
         assert scenario.state("b") is SUSPECT
-        scenario.come_back(second)
+        scenario.reconnect(second)
         assert scenario.state("b") is ALIVE
         scenario.advance(3.0)
         scenario.expect_no_notice()
@@ -406,7 +406,7 @@ class TestClaims:
         scenario.advance(5.0)
         scenario.expect_no_notice()
         assert scenario.state("a") is ALIVE
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         assert scenario.expect_quorum("a", "b").quorum_id == current.quorum_id
 
     def test_claimed_members_of_this_epoch_are_not_awaited(self) -> None:
@@ -414,7 +414,7 @@ class TestClaims:
         liar = scenario.new_trainer("liar", incarnation=Incarnation(EPOCH - 1, 1))
         ours = Incarnation(EPOCH, 2)
         liar.claimed = QuorumClaim(QuorumId(EPOCH - 1, 9), (("a", ours), ("liar", liar.incarnation)))
-        scenario.come_back(liar)
+        scenario.reconnect(liar)
         assert [m.replica_id for m in scenario.job().members] == ["liar"]
 
     def test_the_age_of_a_claimed_quorum_counts_from_its_claim(self) -> None:
@@ -460,17 +460,17 @@ class TestEpochs:
         scenario.join("n", epoch=EPOCH + 7)
         scenario.advance(5.0)
         scenario.expect_no_notice()
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         assert scenario.expect_quorum("a", "b").quorum_id > before
         scenario.kill("a", "b")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         assert scenario.expect_quorum("n"), "it must not wait for the previous quorum's members"
 
     def test_raising_the_epoch_before_a_failure_does_not_delay_the_next_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.join("n", epoch=EPOCH + 7)
         scenario.kill("a", "b")
-        scenario.ask("n")
+        scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
     def test_a_used_up_sequence_raises_the_epoch(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -480,7 +480,7 @@ class TestEpochs:
         given = []
         for _ in range(20):
             given.append(scenario.join("b").incarnation)
-            scenario.ask("b", "a")
+            scenario.request_quorum("b", "a")
             given.append(scenario.expect_quorum("a", "b").quorum_id)
             scenario.kill("b")
         assert given == sorted(set(given))
@@ -493,7 +493,7 @@ class TestEpochs:
         ids = [scenario.trainer("a").claimed.quorum_id]
         for _ in range(3):
             scenario.restart()
-            scenario.ask("a", "b")
+            scenario.request_quorum("a", "b")
             ids.append(scenario.expect("a", QuorumFormed).quorum.quorum_id)
             scenario.expect("b", QuorumFormed)
         assert ids == sorted(set(ids))
@@ -507,21 +507,21 @@ class TestPartlyAnsweredQuorum:
         scenario = trained("a", "b", "c")
         scenario.restart()
         scenario.advance(0.2)
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.advance(1.9)
         scenario.expect_nothing("b", Excluded)
         scenario.advance(0.2)
         for name in ("b", "c"):
             assert scenario.expect(name, Excluded).quorum_id > scenario.trainer(name).claimed.quorum_id
         scenario.expect_nothing("a", Excluded)
-        scenario.ask("b", "c")
+        scenario.request_quorum("b", "c")
         scenario.expect_quorum("a", "b", "c")
 
     def test_a_claimed_quorum_is_invalidated_only_once(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(0.2)
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.advance(2.1)
         scenario.expect("b", Excluded)
         scenario.advance(10.0)
@@ -531,15 +531,15 @@ class TestPartlyAnsweredQuorum:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(10.0)
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.advance(1.9)
-        scenario.ask("b")
+        scenario.request_quorum("b")
         scenario.advance(10.0)
         for name in ("a", "b"):
             scenario.expect_nothing(name, Excluded)
 
     def test_a_quorum_formed_by_the_current_lighthouse_is_not_invalidated(self) -> None:
         scenario = trained("a", "b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.advance(10.0)
         scenario.expect_nothing("b", Excluded)

@@ -28,16 +28,16 @@ STEP_S = 0.25
 EXITED = Cause(CauseKind.PROCESS_EXIT, signal=9)
 
 
-def ask(scenario: Scenario, *names: str, step: int = 5, **asks: Any) -> None:
+def request_quorum(scenario: Scenario, *names: str, step: int = 5, **asks: Any) -> None:
     with scenario.one_batch():
-        scenario.ask(*names, step=step, can_stand=True, **asks)
+        scenario.request_quorum(*names, step=step, can_stand=True, **asks)
 
 
 def trained(*names: str, **asks: Any) -> Scenario:
     """Return a scenario in which the named members have formed a quorum that allows reuse."""
     scenario = Scenario(settings=STANDS)
     scenario.join(*names)
-    ask(scenario, *names, **asks)
+    request_quorum(scenario, *names, **asks)
     scenario.expect_quorum(*names)
     return scenario
 
@@ -82,15 +82,15 @@ class TestStandingConditions:
     def test_a_quorum_is_not_standing_without_a_standing_lease(self) -> None:
         scenario = Scenario()
         scenario.join("a")
-        ask(scenario, "a")
+        request_quorum(scenario, "a")
         assert scenario.expect_quorum("a").formation == 0
 
     @pytest.mark.parametrize("odd", [{"step": 4}, {"committed_in": 7}, {"can_stand": False}])
     def test_a_quorum_is_not_standing_if_a_member_is_behind_or_opts_out(self, odd: dict[str, Any]) -> None:
         scenario = Scenario(settings=STANDS)
         scenario.join("a", "b")
-        ask(scenario, "a")
-        scenario.ask("b", **{"step": 5, "can_stand": True, **odd})
+        request_quorum(scenario, "a")
+        scenario.request_quorum("b", **{"step": 5, "can_stand": True, **odd})
         assert scenario.expect_quorum("a", "b").formation == 0
 
     def test_the_status_shows_a_standing_quorum_until_it_is_invalidated(self) -> None:
@@ -98,7 +98,7 @@ class TestStandingConditions:
         quorum = scenario.job().quorum
         assert quorum is not None
         assert quorum.stands
-        ask(scenario, "a")
+        request_quorum(scenario, "a")
         quorum = scenario.job().quorum
         assert quorum is not None
         assert not quorum.stands
@@ -108,15 +108,15 @@ class TestMemberRequests:
     def test_a_request_from_one_member_immediately_invalidates_the_standing_quorum(self) -> None:
         scenario = trained("a", "b", "c")
         quorum = claimed(scenario)
-        ask(scenario, "a", step=7)
+        request_quorum(scenario, "a", step=7)
         assert regroups(scenario) == [Regroup(quorum.quorum_id, 1, 7, is_over=True)]
-        ask(scenario, "b", "c", step=7)
+        request_quorum(scenario, "b", "c", step=7)
         again = scenario.expect_quorum("a", "b", "c")
         assert (again.quorum_id, again.formation) == (quorum.quorum_id, 2)
 
     def test_no_regroup_is_published_if_all_members_request_together(self) -> None:
         scenario = trained("a", "b")
-        ask(scenario, "a", "b", step=7)
+        request_quorum(scenario, "a", "b", step=7)
         assert regroups(scenario) == []
 
     def test_a_repeated_request_does_not_invalidate_the_standing_quorum(self) -> None:
@@ -127,7 +127,7 @@ class TestMemberRequests:
 
     def test_a_resync_repeats_a_missed_regroup(self) -> None:
         scenario = trained("a", "b")
-        ask(scenario, "a", step=7)
+        request_quorum(scenario, "a", step=7)
         (received,) = renew_lease(scenario, "b")
         assert received.regroup == regroups(scenario)[0]
 
@@ -138,13 +138,13 @@ class TestJoiningReplicaRequests:
         train(scenario, 3.0, "a", "b")
         step = scenario.trainer("a").step
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         (regroup,) = regroups(scenario)
         ahead_s = (regroup.at_step - step) * STEP_S
         assert not regroup.is_over
         assert 0.3 <= ahead_s <= 1.0
         train(scenario, ahead_s, "a", "b")
-        ask(scenario, "a", "b", step=regroup.at_step)
+        request_quorum(scenario, "a", "b", step=regroup.at_step)
         scenario.expect_quorum("a", "b", "c")
         assert len(regroups(scenario)) == 1, "all members reached the step, so one regroup is enough"
 
@@ -155,7 +155,7 @@ class TestJoiningReplicaRequests:
         scenario.trainer("a").step += 1
         scenario.advance(2.0)
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         assert regroups(scenario)[0].at_step == scenario.trainer("a").step + 1
 
     def test_a_pause_does_not_delay_the_regroup(self) -> None:
@@ -163,13 +163,13 @@ class TestJoiningReplicaRequests:
         train(scenario, 3.0)
         scenario.advance(600.0)
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         assert regroups(scenario)[0].at_step <= scenario.trainer("a").step + 1 + 2 / STEP_S
 
     def test_several_steps_in_one_heartbeat_do_not_inflate_the_step_rate(self) -> None:
         scenario = trained("a", "b")
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         scenario.trainer("a").step += 10
         scenario.send_heartbeat("a")
         scenario.repeat_request("c")
@@ -179,7 +179,7 @@ class TestJoiningReplicaRequests:
     def test_a_regroup_is_delayed_until_the_step_rate_is_known(self) -> None:
         scenario = trained("a", "b")
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         assert regroups(scenario) == []
         train(scenario, 1.5, "a", "b")
         assert len(regroups(scenario)) == 1
@@ -187,7 +187,7 @@ class TestJoiningReplicaRequests:
     def test_repeated_requests_of_a_joining_replica_do_not_delay_the_regroup(self) -> None:
         scenario = trained("a", "b")
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         for _ in range(20):
             train(scenario, 0.05, "a", "b", step_s=0.05)
             scenario.repeat_request("c")
@@ -197,7 +197,7 @@ class TestJoiningReplicaRequests:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         scenario.advance(LEASE_S + 1.0)
         assert regroups(scenario)[1:] == [regroups(scenario)[0]._replace(at_step=0)]
 
@@ -205,9 +205,9 @@ class TestJoiningReplicaRequests:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         (named,) = regroups(scenario)
-        ask(scenario, "a", step=named.at_step)
+        request_quorum(scenario, "a", step=named.at_step)
         assert len(regroups(scenario)) == 1, "b still has time to reach the step"
         scenario.advance(1.0)
         assert regroups(scenario)[1:] == [named._replace(is_over=True)]
@@ -216,27 +216,27 @@ class TestJoiningReplicaRequests:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         for _ in range(3):
             train(scenario, SETTINGS.join_timeout_s / 2, "a", "b")
             renew_lease(scenario, "a", "b")
-        ask(scenario, "a", step=scenario.trainer("a").step)
+        request_quorum(scenario, "a", step=scenario.trainer("a").step)
         scenario.expect_nothing("a", QuorumFormed)
-        ask(scenario, "b", step=scenario.trainer("a").step)
+        request_quorum(scenario, "b", step=scenario.trainer("a").step)
         scenario.expect_quorum("a", "b", "c")
 
     def test_a_joining_replica_does_not_interrupt_a_shrink_only_quorum(self) -> None:
         scenario = trained("a", "b", shrink_only=True)
         train(scenario, 3.0)
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         train(scenario, 3.0)
         assert regroups(scenario) == []
 
     def test_no_second_quorum_forms_alongside_a_standing_quorum(self) -> None:
         scenario = trained("a")
         scenario.join("b", "c", "d")
-        ask(scenario, "b", "c", "d", step=0)
+        request_quorum(scenario, "b", "c", "d", step=0)
         for _ in range(10):
             train(scenario, SETTINGS.join_timeout_s / 10, "a")
             renew_lease(scenario, "a")
@@ -251,9 +251,9 @@ class TestUnreachableMembers:
         scenario.advance(LEASE_S - 1.0)
         scenario.expect_no_notice()
         assert scenario.state("a") is MemberState.SUSPECT
-        scenario.come_back("a")
+        scenario.reconnect("a")
         scenario.advance(0.5)
-        scenario.come_back("b")
+        scenario.reconnect("b")
         scenario.advance(5.0)
         scenario.expect_no_notice()
         assert {scenario.state("a"), scenario.state("b")} == {MemberState.ALIVE}
@@ -276,7 +276,7 @@ class TestUnreachableMembers:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(3.0)
-        scenario.come_back("a")
+        scenario.reconnect("a")
         scenario.advance(3.5)
         scenario.expect_no_notice()
         scenario.advance(1.0)
@@ -287,7 +287,7 @@ class TestUnreachableMembers:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(10.0)
-        scenario.come_back("a", "b")
+        scenario.reconnect("a", "b")
         scenario.advance(1.0)
         scenario.silence("b")
         scenario.advance(1.5)
@@ -299,7 +299,7 @@ class TestUnreachableMembers:
         renew_lease(scenario, "a", "b")
         scenario.silence("a", "b")
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         scenario.advance(LEASE_S - 1.0)
         scenario.expect_nothing("c", QuorumFormed)
         scenario.advance(3.0)
@@ -312,7 +312,7 @@ class TestUnreachableMembers:
         scenario = trained("a")
         scenario.silence("a")
         scenario.join("b")
-        ask(scenario, "b", step=0)
+        request_quorum(scenario, "b", step=0)
         for _ in range(7 + 8):  # the lease, and the wait for the newer state
             scenario.advance(LEASE_S / 6)
             renew_lease(scenario, "b")
@@ -324,7 +324,7 @@ class TestUnreachableMembers:
         scenario.advance(5.0)
         scenario.kill("b", cause=EXITED)
         scenario.join("c")
-        ask(scenario, "c", step=scenario.trainer("a").step)  # from a checkpoint
+        request_quorum(scenario, "c", step=scenario.trainer("a").step)  # from a checkpoint
         scenario.advance(3.0)
         scenario.expect_quorum("c")
 
@@ -334,7 +334,7 @@ class TestUnreachableMembers:
         scenario.advance(2.0)
         scenario.expect_notice("a", CauseKind.STOPPED)
         scenario.join("b")
-        ask(scenario, "b", step=0)
+        request_quorum(scenario, "b", step=0)
         scenario.advance(5.0)
         scenario.expect_nothing("b", QuorumFormed)
         scenario.kill("a", cause=EXITED)
@@ -357,18 +357,18 @@ class TestAfterARestart:
         scenario.restart()
         train(scenario, 3.0)
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        request_quorum(scenario, "c", step=0)
         (regroup,) = regroups(scenario)
         assert regroup.quorum_id.epoch == EPOCH
-        ask(scenario, "a", "b", step=regroup.at_step)
+        request_quorum(scenario, "a", "b", step=regroup.at_step)
         scenario.expect_quorum("a", "b", "c")
 
     def test_a_claim_of_an_outdated_standing_quorum_is_invalidated(self) -> None:
         scenario = trained("a", "b")
         early = claimed(scenario)
-        ask(scenario, "a", "b", step=8)
+        request_quorum(scenario, "a", "b", step=8)
         scenario.join("c")
-        ask(scenario, "b", "c", step=9, commit_failures=1)
+        request_quorum(scenario, "b", "c", step=9, commit_failures=1)
         scenario.advance(SETTINGS.join_timeout_s + 1.0)
         scenario.expect("c", QuorumFormed)
         scenario.trainer("a").claimed = early
@@ -382,9 +382,9 @@ class TestAfterARestart:
         scenario.silence("a")
         scenario.start_lighthouse(EPOCH + 1)
         scenario.join("b")
-        ask(scenario, "b", step=0)
+        request_quorum(scenario, "b", step=0)
         scenario.expect_quorum("b")
-        scenario.come_back("a")
+        scenario.reconnect("a")
         (regroup,) = regroups(scenario)
         assert (regroup.quorum_id.epoch, regroup.at_step, regroup.is_over) == (EPOCH, 0, True)
 

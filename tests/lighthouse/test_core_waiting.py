@@ -20,7 +20,7 @@ def scenario_of(*names: str, **options: object) -> Scenario:
     """Return a scenario in which the named members have formed their first quorum."""
     scenario = Scenario(**options)
     scenario.join(*names)
-    scenario.ask(*names)
+    scenario.request_quorum(*names)
     scenario.expect_quorum(*names)
     return scenario
 
@@ -28,7 +28,7 @@ def scenario_of(*names: str, **options: object) -> Scenario:
 class TestJoinTimeout:
     def test_a_straggler_is_excluded_after_the_join_timeout(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_waiting("a", Reason.PREVIOUS_MEMBERS_MISSING, have=2, need=3)
         scenario.advance(59.4)
         scenario.expect_no_quorum()
@@ -39,12 +39,12 @@ class TestJoinTimeout:
 
     def test_an_excluded_member_may_be_in_the_next_quorum(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(60.1)
         scenario.expect_quorum("a", "b")
-        scenario.ask("c")
+        scenario.request_quorum("c")
         scenario.expect_no_quorum()
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b", "c")
 
     def test_excluding_a_member_without_a_listener_does_not_affect_the_quorum(self) -> None:
@@ -52,17 +52,17 @@ class TestJoinTimeout:
         mute = scenario.new_trainer("mute")
         scenario.join("a", "b")
         scenario.send(mute.trainer_peer, mute.hello())
-        scenario.ask("a", "b", mute)
+        scenario.request_quorum("a", "b", mute)
         scenario.trainers["mute"] = mute
         scenario.expect_quorum("a", "b", "mute")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(2.1)
         scenario.expect_quorum("a", "b")
 
     def test_a_member_without_a_request_delays_the_first_quorum_by_the_join_timeout(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_waiting("a", Reason.MEMBERS_MISSING, have=1, need=2)
         scenario.advance(60.1)
         scenario.expect_quorum("a")
@@ -70,11 +70,11 @@ class TestJoinTimeout:
 
     def test_each_wait_has_its_own_join_timeout(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(30.0)
-        scenario.ask("c")
+        scenario.request_quorum("c")
         scenario.expect_quorum("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(59.9)
         scenario.expect_no_quorum()
         scenario.advance(0.2)
@@ -84,7 +84,7 @@ class TestJoinTimeout:
         scenario = scenario_of("a", "b", "c")
         c = scenario.trainer("c")
         scenario.silence("c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         for _ in range(121):
             scenario.advance(0.5)
             scenario.send(b"connected anew", c.heartbeat())
@@ -95,11 +95,11 @@ class TestJoinTimeout:
 
     def test_the_join_timeout_runs_only_while_enough_members_ask(self) -> None:
         scenario = scenario_of("a", "b", "c", "d", "e")
-        scenario.ask("a", "b", "c")
+        scenario.request_quorum("a", "b", "c")
         scenario.advance(40.0)
         scenario.cut("c")
         assert scenario.job().waiting.reason is Reason.NO_MAJORITY
-        scenario.come_back("c")
+        scenario.reconnect("c")
         scenario.advance(59.9)
         scenario.expect_no_quorum()
         scenario.advance(0.2)
@@ -107,16 +107,16 @@ class TestJoinTimeout:
 
     def test_a_stall_of_the_loop_restarts_the_join_timeout(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.stall(100.0)
         scenario.end_turn()
         scenario.expect_no_quorum()
-        scenario.ask("c")
+        scenario.request_quorum("c")
         scenario.expect_quorum("a", "b", "c")
 
     def test_short_event_loop_stalls_do_not_extend_the_join_timeout_indefinitely(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         for _ in range(8):
             scenario.advance(9.0)
             scenario.stall(0.2)
@@ -125,7 +125,7 @@ class TestJoinTimeout:
 
     def test_a_straggler_that_fails_in_the_same_turn_is_not_excluded(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         for now, names in ((59.5, "abc"), (60.6, "ab")):
             scenario.now = now
             for name in names:
@@ -144,7 +144,7 @@ class TestJoinTimeout:
 class TestProgressBound:
     def test_half_of_the_members_are_not_a_majority_until_the_others_are_overdue(self) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=1, need=2)
         scenario.advance(59.0)
         scenario.expect_no_quorum()
@@ -158,9 +158,9 @@ class TestProgressBound:
     def test_a_member_is_overdue_after_ten_of_its_longest_steps(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.advance(20.0)
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.advance(199.0)
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=1, need=2)
         scenario.advance(1.5)
@@ -168,30 +168,30 @@ class TestProgressBound:
 
     def test_time_spent_waiting_is_not_part_of_a_step(self) -> None:
         scenario = scenario_of("a", "b")
-        scenario.ask("b", ttl_s=30.0)
+        scenario.request_quorum("b", ttl_s=30.0)
         scenario.advance(30.0)
-        scenario.ask("b", ttl_s=30.0)
+        scenario.request_quorum("b", ttl_s=30.0)
         scenario.advance(20.0)
         scenario.repeat_request("b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_quorum("a", "b")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.advance(60.5)
         scenario.expect_waiting("a", Reason.PREVIOUS_MEMBERS_MISSING, have=1, need=2)
 
     def test_a_member_whose_request_expired_blocks_the_quorum_only_until_it_is_overdue(self) -> None:
         scenario = scenario_of("a")
         scenario.join("n")
-        scenario.ask("n", ttl_s=1.0)
+        scenario.request_quorum("n", ttl_s=1.0)
         scenario.advance(2.0)
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=1, need=2)
         scenario.advance(60.0)
         scenario.expect_quorum("a")
 
     def test_a_hung_trainer_does_not_block_the_others_indefinitely(self) -> None:
         scenario = scenario_of("a", "b", "c", "d")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=2, need=3)
         scenario.advance(121.0)
         scenario.expect_quorum("a", "b")
@@ -202,24 +202,24 @@ class TestShrinkOnly:
         scenario = scenario_of("a", "b", "c")
         scenario.kill("c")
         scenario.join("c", "d", "e")
-        scenario.ask("c", "d", "e")
-        scenario.ask("a", shrink_only=True)
-        scenario.ask("b")
+        scenario.request_quorum("c", "d", "e")
+        scenario.request_quorum("a", shrink_only=True)
+        scenario.request_quorum("b")
         scenario.expect_quorum("a", "b")
         scenario.expect_waiting("c", Reason.PREVIOUS_MEMBERS_MISSING, have=0, need=2)
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b", "c", "d", "e")
 
 
 class TestWaiters:
     def test_waiting_members_receive_the_reason_with_each_beacon(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a")
+        scenario.request_quorum("a")
         scenario.expect_nothing("a", QuorumWaiting)
         for _ in range(3):
             scenario.expect_waiting("a", Reason.NO_MAJORITY, have=1, need=2)
         scenario.expect_nothing("b", QuorumWaiting)
-        scenario.ask("b", "c")
+        scenario.request_quorum("b", "c")
         scenario.expect_quorum("a", "b", "c")
         for name in "abc":
             scenario.trainer(name).inbox.clear()
@@ -228,13 +228,13 @@ class TestWaiters:
 
     def test_missing_members_are_named(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         scenario.advance(0.5)
         assert scenario.expect("b", QuorumWaiting).missing == ("c",)
 
     def test_the_snapshot_shows_the_reason(self) -> None:
         scenario = scenario_of("a", "b", "c")
-        scenario.ask("a", "b")
+        scenario.request_quorum("a", "b")
         assert scenario.job().waiting == (Reason.PREVIOUS_MEMBERS_MISSING, 2, 3, ("c",))
         assert [m.waiting for m in scenario.job().members] == [True, True, False]
         scenario.kill("c")
@@ -245,7 +245,7 @@ class TestWaiters:
 @pytest.mark.parametrize("join_timeout_s", [2.2, 60.0])
 def test_the_join_timeout_follows_the_settings(join_timeout_s: float) -> None:
     scenario = scenario_of("a", "b", "c", settings=SETTINGS._replace(join_timeout_s=join_timeout_s))
-    scenario.ask("a", "b")
+    scenario.request_quorum("a", "b")
     scenario.advance(join_timeout_s - 0.1)
     scenario.expect_no_quorum()
     scenario.advance(0.15)

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from tests.guard.conftest import heard, manager, nothing_left
+from tests.guard.conftest import heard, manager, no_leaked_processes
 
-__all__ = ["heard", "manager", "nothing_left"]
+__all__ = ["heard", "manager", "no_leaked_processes"]

@@ -18,7 +18,7 @@ import pytest
 
 from procguard.process.manager import ExitKind, ProcessManager, WorkerState
 from procguard.system import proc
-from tests.guard.processes import FOR_EVER, Heard, kill, lives, living_of, pids_in, until
+from tests.guard.processes import SLEEP_FOREVER, EventRecorder, kill, live_pids_of, lives, pids_in, until
 
 REPOSITORY = Path(__file__).parent.parent.parent
 GUARD = """
@@ -59,9 +59,9 @@ def killed_guard(state: Path, **workers: dict[str, Any]) -> list[int]:
 
 
 def test_running_workers_are_adopted_and_not_started_twice(
-    manager: ProcessManager, heard: Heard, tmp_path: Path
+    manager: ProcessManager, heard: EventRecorder, tmp_path: Path
 ) -> None:
-    config = {"command": FOR_EVER, "pid_file": str(tmp_path / "pid")}
+    config = {"command": SLEEP_FOREVER, "pid_file": str(tmp_path / "pid")}
     (pid,) = killed_guard(manager.state_dir, w0=config)
     assert lives(pid)
     manager.register_worker_config("w0", config)
@@ -98,9 +98,9 @@ def change_record(state: Path, **fields: Any) -> None:
 
 
 def test_worker_whose_pid_was_not_recorded_yet_is_adopted(manager: ProcessManager) -> None:
-    (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
+    (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
     change_record(manager.state_dir, pid=None, start_ticks=None)
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == ["w0"]
     assert manager.get_worker_status("w0").pid == pid
     record = json.loads((manager.state_dir / "processes" / "w0.json").read_text())
@@ -108,13 +108,13 @@ def test_worker_whose_pid_was_not_recorded_yet_is_adopted(manager: ProcessManage
 
 
 def test_start_intent_without_a_process_counts_as_an_unknown_exit(
-    manager: ProcessManager, heard: Heard
+    manager: ProcessManager, heard: EventRecorder
 ) -> None:
-    (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
+    (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
     change_record(manager.state_dir, pid=None, start_ticks=None)
     kill(pid)
     until(lambda: not lives(pid), "the worker exits")
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == []
     assert heard.end_of("w0").kind is ExitKind.UNKNOWN
     assert manager.start_worker("w0")
@@ -122,7 +122,7 @@ def test_start_intent_without_a_process_counts_as_an_unknown_exit(
 
 @pytest.mark.parametrize("harm", ["removed", "broken", "newer"])
 def test_worker_with_a_missing_or_invalid_record_is_adopted(manager: ProcessManager, harm: str) -> None:
-    (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
+    (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
     path = manager.state_dir / "processes" / "w0.json"
     if harm == "removed":
         path.unlink()
@@ -130,37 +130,39 @@ def test_worker_with_a_missing_or_invalid_record_is_adopted(manager: ProcessMana
         path.write_text('{"version": 1, "worker_id": ')
     else:
         change_record(manager.state_dir, version=99)
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == ["w0"]
     assert manager.get_worker_status("w0").pid == pid
 
 
-def test_process_that_reuses_a_recorded_pid_is_not_adopted(manager: ProcessManager, heard: Heard) -> None:
-    (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
+def test_process_that_reuses_a_recorded_pid_is_not_adopted(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
+    (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
     kill(pid)
     until(lambda: not lives(pid), "the worker exits")
     change_record(manager.state_dir, pid=os.getpid(), start_ticks=1)
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == []
     assert heard.end_of("w0").kind is ExitKind.UNKNOWN
     until(lambda: manager.get_worker_status("w0").state is WorkerState.FAILED, "the failed state")
 
 
 def test_record_from_an_earlier_boot_is_discarded(manager: ProcessManager) -> None:
-    (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
+    (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
     kill(pid)
     stat = proc.find_stat(os.getpid())
     assert stat is not None
     change_record(manager.state_dir, boot_id="another boot", pid=os.getpid(), start_ticks=stat.start_ticks)
     until(lambda: not lives(pid), "the worker exits")
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == []
     assert manager.get_worker_status("w0").state is WorkerState.STOPPED
     assert not list((manager.state_dir / "processes").iterdir())
 
 
 def test_orphans_of_a_worker_that_died_without_a_guard_are_killed(
-    manager: ProcessManager, heard: Heard, tmp_path: Path
+    manager: ProcessManager, heard: EventRecorder, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
     script = f"setsid sleep 1000 & echo $! >> {pids}; wait"
@@ -168,7 +170,7 @@ def test_orphans_of_a_worker_that_died_without_a_guard_are_killed(
     (child,) = pids_in(pids)
     kill(pid)
     until(lambda: not lives(pid), "the worker exits")
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.adopt() == []
     assert heard.end_of("w0").kind is ExitKind.UNKNOWN
     assert manager.start_worker("w0")
@@ -177,14 +179,14 @@ def test_orphans_of_a_worker_that_died_without_a_guard_are_killed(
 
 def test_close_can_leave_workers_to_the_next_guard(tmp_path: Path) -> None:
     with ProcessManager(tmp_path) as first:
-        first.register_worker_config("w0", {"command": FOR_EVER})
+        first.register_worker_config("w0", {"command": SLEEP_FOREVER})
         first.start_worker("w0")
         pid = first.get_worker_status("w0").pid
         assert pid is not None
         first.close(stop=False)
     assert lives(pid)
     with ProcessManager(tmp_path) as second:
-        second.register_worker_config("w0", {"command": FOR_EVER})
+        second.register_worker_config("w0", {"command": SLEEP_FOREVER})
         assert second.adopt() == ["w0"]
     assert not lives(pid)
     os.waitpid(pid, 0)  # The first manager started it as a child of this process.
@@ -198,12 +200,12 @@ def test_on_supervisor_death_kill_kills_the_worker_and_its_children(
     killed, kept = killed_guard(
         manager.state_dir,
         killed={"command": ["sh", "-c", script], "on_supervisor_death": "kill"},
-        kept={"command": FOR_EVER},
+        kept={"command": SLEEP_FOREVER},
     )
     (child,) = pids_in(pids)
     until(lambda: not lives(killed) and not lives(child), "the reaper kills the worker and its child")
     assert lives(kept)
-    manager.register_worker_config("kept", {"command": FOR_EVER})
+    manager.register_worker_config("kept", {"command": SLEEP_FOREVER})
     assert manager.adopt() == ["kept"]
 
 
@@ -214,7 +216,7 @@ def reapers() -> list[int]:
 
 
 def test_killed_reaper_is_restarted_and_exits_when_the_manager_closes(manager: ProcessManager) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER, "on_supervisor_death": "kill"})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER, "on_supervisor_death": "kill"})
     manager.start_worker("w0")
     (first,) = until(reapers, "the reaper")
     kill(first)
@@ -226,7 +228,7 @@ def test_killed_reaper_is_restarted_and_exits_when_the_manager_closes(manager: P
     manager.close(stop=False)
     assert not lives(second)
     with ProcessManager(manager.state_dir) as next_one:
-        next_one.register_worker_config("w0", {"command": FOR_EVER})
+        next_one.register_worker_config("w0", {"command": SLEEP_FOREVER})
         assert next_one.adopt() == ["w0"]
         pid = next_one.get_worker_status("w0").pid
         assert pid is not None
@@ -268,7 +270,7 @@ def test_killing_the_guard_at_any_moment_never_duplicates_a_worker(
         threading.Event().wait(random.Random(seed).uniform(0.0, 0.1))
         process.kill()
     for worker_id in ids:
-        manager.register_worker_config(worker_id, {"command": FOR_EVER})
+        manager.register_worker_config(worker_id, {"command": SLEEP_FOREVER})
     adopted = manager.adopt()
     for worker_id in ids:
         assert manager.start_worker(worker_id)
@@ -276,4 +278,6 @@ def test_killing_the_guard_at_any_moment_never_duplicates_a_worker(
     for worker_id, status in manager.statuses().items():
         # Poll, because a process has no visible token during exec. A duplicate would never exit.
         only = [status.pid]
-        until(lambda one=worker_id, pids=only: living_of(manager, one) == pids, f"one process of {worker_id}")
+        until(
+            lambda one=worker_id, pids=only: live_pids_of(manager, one) == pids, f"one process of {worker_id}"
+        )

@@ -22,7 +22,7 @@ from procguard.process.log_rotation import (
     next_check_s,
 )
 from procguard.process.manager import ProcessManager
-from tests.guard.processes import Heard, until
+from tests.guard.processes import EventRecorder, until
 
 SIZE_MAX = 64 << 10
 
@@ -91,7 +91,7 @@ def test_the_tail_reaches_into_the_backup_but_not_into_an_earlier_run(
 
 
 def test_rotation_of_a_fast_writing_worker_keeps_its_output(
-    manager: ProcessManager, heard: Heard, tmp_path: Path
+    manager: ProcessManager, heard: EventRecorder, tmp_path: Path
 ) -> None:
     lines = 300_000
     config = {"command": ["seq", str(lines)], "log_rotation": {"max_bytes": 200_000, "backups": 1000}}

@@ -29,7 +29,16 @@ from procguard.process.manager import (
 from procguard.process.spawn import MainProcess
 from procguard.system import proc
 from procguard.wire.guard_messages import LISTENER
-from tests.guard.processes import FOR_EVER, IGNORES_TERM, Heard, lives, living_of, pids_in, python, until
+from tests.guard.processes import (
+    IGNORES_TERM,
+    SLEEP_FOREVER,
+    EventRecorder,
+    live_pids_of,
+    lives,
+    pids_in,
+    python,
+    until,
+)
 
 
 def pid_of(manager: ProcessManager, worker_id: str = "w0") -> int:
@@ -45,7 +54,9 @@ def wait_for_output(manager: ProcessManager, text: str, worker_id: str = "w0") -
 # --- starts and exits ---
 
 
-def test_exit_includes_the_termination_message_of_its_own_run(manager: ProcessManager, heard: Heard) -> None:
+def test_exit_includes_the_termination_message_of_its_own_run(
+    manager: ProcessManager, heard: EventRecorder
+) -> None:
     program = python("import sys; raise ValueError(sys.argv[1]) if sys.argv[1:] else sys.exit(1)")
     manager.register_worker_config("w0", {"command": [*program, "x"]})
     manager.start_worker("w0")
@@ -56,7 +67,7 @@ def test_exit_includes_the_termination_message_of_its_own_run(manager: ProcessMa
 
 
 def test_killed_worker_is_detected_and_restarts_as_a_new_process(
-    manager: ProcessManager, heard: Heard
+    manager: ProcessManager, heard: EventRecorder
 ) -> None:
     manager.register_worker_config("w0", {"command": "sleep 1000"})
     assert manager.start_worker("w0")
@@ -78,7 +89,7 @@ def test_killed_worker_is_detected_and_restarts_as_a_new_process(
     [("true", ExitKind.CLEAN, WorkerState.FINISHED), ("sh -c 'exit 3'", ExitKind.ERROR, WorkerState.FAILED)],
 )
 def test_exit_code_determines_the_worker_state(
-    manager: ProcessManager, heard: Heard, command: str, kind: ExitKind, state: WorkerState
+    manager: ProcessManager, heard: EventRecorder, command: str, kind: ExitKind, state: WorkerState
 ) -> None:
     manager.register_worker_config("w0", {"command": command})
     manager.start_worker("w0")
@@ -87,8 +98,8 @@ def test_exit_code_determines_the_worker_state(
     assert manager.get_worker_status("w0").pid is None
 
 
-def test_stop_reason_is_recorded_in_the_exit(manager: ProcessManager, heard: Heard) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+def test_stop_reason_is_recorded_in_the_exit(manager: ProcessManager, heard: EventRecorder) -> None:
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     pid = pid_of(manager)
     assert manager.stop_worker("w0", reason=StopReason.WATCHDOG, because="no heartbeat for 10.0 s")
@@ -98,7 +109,7 @@ def test_stop_reason_is_recorded_in_the_exit(manager: ProcessManager, heard: Hea
     assert manager.stop_worker("w0")
 
 
-def test_worker_that_ignores_sigterm_is_killed(manager: ProcessManager, heard: Heard) -> None:
+def test_worker_that_ignores_sigterm_is_killed(manager: ProcessManager, heard: EventRecorder) -> None:
     manager.register_worker_config("w0", {"command": IGNORES_TERM, "stop_timeout": 0.2})
     manager.start_worker("w0")
     wait_for_output(manager, "deaf")
@@ -121,14 +132,14 @@ def test_forced_stop_does_not_wait_for_stop_timeout(manager: ProcessManager) -> 
 
 
 def test_suspended_process_handles_the_stop_signal(manager: ProcessManager) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER, "stop_timeout": 1000})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER, "stop_timeout": 1000})
     manager.start_worker("w0")
     assert manager.kill_worker("w0", "STOP")
     assert manager.stop_worker("w0")
 
 
-def test_kill_worker_is_reported_as_a_signal_exit(manager: ProcessManager, heard: Heard) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+def test_kill_worker_is_reported_as_a_signal_exit(manager: ProcessManager, heard: EventRecorder) -> None:
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert not manager.kill_worker("w0", 9)
     manager.start_worker("w0")
     assert manager.kill_worker("w0", "SIGUSR1")
@@ -140,7 +151,7 @@ def test_kill_worker_is_reported_as_a_signal_exit(manager: ProcessManager, heard
 def test_stop_all_workers_stops_forty_workers(manager: ProcessManager) -> None:
     ids = [f"w{number}" for number in range(40)]
     for worker_id in ids:
-        manager.register_worker_config(worker_id, {"command": FOR_EVER})
+        manager.register_worker_config(worker_id, {"command": SLEEP_FOREVER})
         assert manager.start_worker(worker_id)
     pids = [pid_of(manager, worker_id) for worker_id in ids]
     assert manager.stop_all_workers(reason=StopReason.RECOVERY) == dict.fromkeys(ids, True)
@@ -148,10 +159,10 @@ def test_stop_all_workers_stops_forty_workers(manager: ProcessManager) -> None:
 
 
 def test_restart_healthy_workers_skips_crashed_and_manually_stopped_workers(
-    manager: ProcessManager, heard: Heard
+    manager: ProcessManager, heard: EventRecorder
 ) -> None:
     for worker_id in ("runs", "crashed", "by_hand", "never", "failed"):
-        manager.register_worker_config(worker_id, {"command": FOR_EVER})
+        manager.register_worker_config(worker_id, {"command": SLEEP_FOREVER})
     for worker_id in ("runs", "crashed", "by_hand", "failed"):
         manager.start_worker(worker_id)
     manager.stop_worker("by_hand")
@@ -165,8 +176,8 @@ def test_restart_healthy_workers_skips_crashed_and_manually_stopped_workers(
     assert manager.restart_worker("never")
 
 
-def test_delayed_start_can_be_canceled(manager: ProcessManager, heard: Heard) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+def test_delayed_start_can_be_canceled(manager: ProcessManager, heard: EventRecorder) -> None:
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     assert manager.start_worker("w0", delay_s=1000)
     status = manager.get_worker_status("w0")
     assert status.state is WorkerState.WAITING
@@ -182,12 +193,12 @@ def test_delayed_start_can_be_canceled(manager: ProcessManager, heard: Heard) ->
 @pytest.mark.parametrize("seed", [1, 2])
 def test_concurrent_starts_and_stops_never_duplicate_a_worker(manager: ProcessManager, seed: int) -> None:
     print(f"seed {seed}")
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     seen: list[tuple[int, list[int]]] = []
 
     def look(event: WorkerEvent) -> None:
         if isinstance(event, WorkerStarted):
-            seen.append((event.pid, living_of(manager, "w0")))
+            seen.append((event.pid, live_pids_of(manager, "w0")))
 
     def ask(number: int) -> None:
         rng = random.Random(seed * 100 + number)
@@ -210,9 +221,9 @@ def test_concurrent_starts_and_stops_never_duplicate_a_worker(manager: ProcessMa
 
 
 def test_worker_that_survives_sigkill_is_reported_and_not_waited_for(
-    manager: ProcessManager, heard: Heard, monkeypatch: pytest.MonkeyPatch
+    manager: ProcessManager, heard: EventRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     with monkeypatch.context() as patch:  # Simulates an uninterruptible system call.
         patch.setattr(lifecycle, "KILL_WAIT_S", 0.05)
@@ -251,7 +262,7 @@ def test_exits_are_detected_when_sigchld_is_ignored() -> None:
 
 
 def test_forked_child_cannot_use_the_manager(manager: ProcessManager) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # Forking with threads is intended.
@@ -267,7 +278,7 @@ def test_forked_child_cannot_use_the_manager(manager: ProcessManager) -> None:
 
 
 def test_new_configuration_applies_at_the_next_start(manager: ProcessManager) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     before = manager.get_worker_status("w0")
     manager.register_worker_config(
@@ -284,7 +295,7 @@ def test_new_configuration_applies_at_the_next_start(manager: ProcessManager) ->
 
 
 def test_descendant_that_holds_stdout_open_does_not_delay_the_exit_event(
-    manager: ProcessManager, heard: Heard, tmp_path: Path
+    manager: ProcessManager, heard: EventRecorder, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
     command = ["sh", "-c", f"setsid sleep 1000 & echo $! > {pids}; echo bye; exit 3"]
@@ -307,7 +318,7 @@ ESCAPES = {
 
 @pytest.mark.parametrize("escape", ESCAPES)
 def test_escaped_descendants_are_killed(
-    manager: ProcessManager, heard: Heard, tmp_path: Path, escape: str
+    manager: ProcessManager, heard: EventRecorder, tmp_path: Path, escape: str
 ) -> None:
     pids = tmp_path / "pids"
     script = ESCAPES[escape].format(pids=pids) + "; echo ready; sleep 1000"
@@ -323,7 +334,11 @@ def test_escaped_descendants_are_killed(
 
 @pytest.mark.parametrize("crash", [False, True])
 def test_listener_outlives_its_trainer_and_close_waits_for_it(
-    manager: ProcessManager, heard: Heard, tmp_path: Path, caplog: pytest.LogCaptureFixture, crash: bool
+    manager: ProcessManager,
+    heard: EventRecorder,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    crash: bool,
 ) -> None:
     caplog.set_level("INFO")
     marker = tmp_path / "marker"
@@ -345,7 +360,7 @@ def test_listener_outlives_its_trainer_and_close_waits_for_it(
 
 
 def test_worker_that_daemonizes_causes_a_warning(
-    manager: ProcessManager, heard: Heard, caplog: pytest.LogCaptureFixture
+    manager: ProcessManager, heard: EventRecorder, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager.register_worker_config("w0", {"command": ["sh", "-c", "setsid sleep 1000 & exit 0"]})
     manager.start_worker("w0")
@@ -379,7 +394,7 @@ def test_child_that_ignores_the_stop_signal_is_killed_after_stop_timeout(
 
 
 def test_other_children_of_the_host_program_are_not_reaped_or_killed(
-    manager: ProcessManager, heard: Heard
+    manager: ProcessManager, heard: EventRecorder
 ) -> None:
     command = ["sh", "-c", "exit 7"]
     mine = [subprocess.Popen(command, start_new_session=own) for own in (False, True)]
@@ -416,7 +431,7 @@ def test_exited_orphan_is_reaped(manager: ProcessManager, tmp_path: Path) -> Non
 
 
 def test_worker_gets_its_merged_environment_working_directory_and_log_files(
-    manager: ProcessManager, heard: Heard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    manager: ProcessManager, heard: EventRecorder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", "the guard's own")
     monkeypatch.setenv("PROCGUARD_TOKEN", "the-guards-own-token")
@@ -444,7 +459,7 @@ def test_worker_gets_its_merged_environment_working_directory_and_log_files(
     assert status.error_file == str(tmp_path / "state/logs/w0.err")
 
 
-def test_worker_inherits_only_the_standard_streams(manager: ProcessManager, heard: Heard) -> None:
+def test_worker_inherits_only_the_standard_streams(manager: ProcessManager, heard: EventRecorder) -> None:
     read, write = os.pipe()
     os.set_inheritable(write, True)
     try:
@@ -463,7 +478,7 @@ def test_worker_inherits_only_the_standard_streams(manager: ProcessManager, hear
 
 def test_pid_file_exists_only_while_the_worker_runs(manager: ProcessManager, tmp_path: Path) -> None:
     pid_file = tmp_path / "w0.pid"
-    manager.register_worker_config("w0", {"command": FOR_EVER, "pid_file": str(pid_file)})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER, "pid_file": str(pid_file)})
     manager.start_worker("w0")
     assert pid_file.read_text() == f"{pid_of(manager)}\n"
     manager.stop_worker("w0")
@@ -471,7 +486,7 @@ def test_pid_file_exists_only_while_the_worker_runs(manager: ProcessManager, tmp
     assert list(tmp_path.glob("*.tmp")) == []
 
 
-def test_tail_returns_only_the_latest_run(manager: ProcessManager, heard: Heard) -> None:
+def test_tail_returns_only_the_latest_run(manager: ProcessManager, heard: EventRecorder) -> None:
     manager.register_worker_config("w0", {"command": ["sh", "-c", "echo $RUN >&2"]})
     for run in ("one", "two"):
         manager.start_worker("w0", environment={"RUN": run})
@@ -499,7 +514,7 @@ def test_tail_returns_only_the_latest_run(manager: ProcessManager, heard: Heard)
     ],
 )
 def test_failed_start_reports_its_cause(
-    manager: ProcessManager, heard: Heard, tmp_path: Path, config: dict[str, Any], message: str
+    manager: ProcessManager, heard: EventRecorder, tmp_path: Path, config: dict[str, Any], message: str
 ) -> None:
     (tmp_path / "plain").write_text("#!/bin/sh\n")
     for name, content in [("no_interpreter", "#!/no/such/thing\n"), ("nothing", "")]:
@@ -560,7 +575,7 @@ def test_unknown_worker_id_is_rejected(manager: ProcessManager) -> None:
 
 
 def test_running_worker_cannot_be_unregistered(manager: ProcessManager) -> None:
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     with pytest.raises(UsageError, match="stop it before"):
         manager.unregister_worker("w0")
@@ -569,7 +584,7 @@ def test_running_worker_cannot_be_unregistered(manager: ProcessManager) -> None:
     assert manager.statuses() == {}
 
 
-def test_blocking_call_from_a_subscriber_raises(manager: ProcessManager, heard: Heard) -> None:
+def test_blocking_call_from_a_subscriber_raises(manager: ProcessManager, heard: EventRecorder) -> None:
     message: list[str] = []
 
     def stop_from_callback(event: WorkerEvent) -> None:
@@ -599,7 +614,7 @@ def test_unusable_state_directory_is_rejected(tmp_path: Path) -> None:
 def test_close_stops_all_workers_and_is_idempotent() -> None:
     manager = ProcessManager()
     directory = manager.state_dir
-    manager.register_worker_config("w0", {"command": FOR_EVER})
+    manager.register_worker_config("w0", {"command": SLEEP_FOREVER})
     manager.start_worker("w0")
     pid = pid_of(manager)
     manager.close()

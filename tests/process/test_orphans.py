@@ -15,7 +15,7 @@ from procguard.process import orphans
 from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId, find_by_token, tokens_of
 from procguard.system import proc
 from procguard.wire.guard_messages import START_VARIABLE
-from tests.guard.processes import FOR_EVER, kill, lives, pids_in, process, until
+from tests.guard.processes import SLEEP_FOREVER, kill, lives, pids_in, process, until
 from tests.guard.programs import no_descriptor_left
 
 KEY = secrets.token_hex(8)  # Unique, so that parallel tests do not find each other's processes.
@@ -37,7 +37,7 @@ def process_id(pid: int) -> ProcessId:
 
 def test_tokens_are_read_from_the_environment() -> None:
     environment = {"PATH": os.environ["PATH"], "OTHER": f"{START_VARIABLE}=c"}
-    with process(FOR_EVER, "a:b", environment=environment) as child:
+    with process(SLEEP_FOREVER, "a:b", environment=environment) as child:
         assert tokens_of(child.pid) == ("a", "b")
     assert tokens_of(child.pid) == ()
 
@@ -51,9 +51,9 @@ def test_tokens_of_raises_when_out_of_descriptors() -> None:
 def test_process_is_found_by_one_of_several_nested_tokens(finder: OrphanFinder, adopted: bool) -> None:
     search = [OrphanSearch(KEY, pid=-1, start_ticks=0, adopted=adopted)]
     with (
-        process(FOR_EVER, f"above:{TOKEN}:below") as matching,
-        process(FOR_EVER, "f" * 32),
-        process(FOR_EVER),
+        process(SLEEP_FOREVER, f"above:{TOKEN}:below") as matching,
+        process(SLEEP_FOREVER, "f" * 32),
+        process(SLEEP_FOREVER),
     ):
         assert finder.find(search, excluded=[]) == {KEY: [process_id(matching.pid)]}
         assert finder.find(search, excluded=[matching.pid]) == {KEY: []}
@@ -96,7 +96,7 @@ def test_child_whose_parent_exits_during_the_search_is_found(
 
 
 def test_reused_session_id_does_not_match(finder: OrphanFinder) -> None:
-    with process(FOR_EVER) as other:
+    with process(SLEEP_FOREVER) as other:
         search = OrphanSearch(KEY, pid=other.pid, start_ticks=1, adopted=True)
         assert finder.find([search], []) == {KEY: []}
 

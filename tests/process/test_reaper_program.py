@@ -14,7 +14,7 @@ from procguard.process import records
 from procguard.process.reaper import PROGRAM
 from procguard.system import proc
 from procguard.wire.guard_messages import LISTENER, START_VARIABLE
-from tests.guard.processes import FOR_EVER, lives, process, until
+from tests.guard.processes import SLEEP_FOREVER, lives, process, until
 
 KEY = secrets.token_hex(8)  # Unique, so that parallel tests do not find each other's processes.
 TOKEN, NEWER = KEY + "a" * 16, KEY + "b" * 16
@@ -46,7 +46,7 @@ def test_reaper_and_guard_agree_on_constants_and_start_ticks() -> None:
 
 
 def test_reaper_kills_workers_if_the_guard_is_already_dead() -> None:
-    with process(FOR_EVER, TOKEN) as worker, running_reaper(os.getpid(), 1) as late:
+    with process(SLEEP_FOREVER, TOKEN) as worker, running_reaper(os.getpid(), 1) as late:
         assert late.stdin is not None
         late.stdin.write(f"{TOKEN}\n".encode())
         late.stdin.close()
@@ -59,7 +59,7 @@ def test_reaper_works_without_pythons_pidfd_functions() -> None:
         "import os, runpy, signal, sys; del os.pidfd_open, signal.pidfd_send_signal, sys.argv[0];"
         "runpy.run_path(sys.argv[0], run_name='__main__')"
     )
-    with process(FOR_EVER, TOKEN) as worker, process(FOR_EVER) as guard:
+    with process(SLEEP_FOREVER, TOKEN) as worker, process(SLEEP_FOREVER) as guard:
         command = [sys.executable, "-I", "-S", "-c", program, str(PROGRAM), str(guard.pid)]
         with subprocess.Popen([*command, str(ticks_of(guard.pid))], stdin=subprocess.PIPE) as running:
             assert running.stdin is not None
@@ -71,7 +71,7 @@ def test_reaper_works_without_pythons_pidfd_functions() -> None:
 
 
 def test_reaper_spares_replaced_tokens_and_kills_nothing_after_quit() -> None:
-    with process(FOR_EVER, TOKEN) as old, process(FOR_EVER) as guard:
+    with process(SLEEP_FOREVER, TOKEN) as old, process(SLEEP_FOREVER) as guard:
         with running_reaper(guard.pid, ticks_of(guard.pid)) as first:
             assert first.stdin is not None
             first.stdin.write(f"{TOKEN}\n{NEWER}\n".encode())
@@ -87,7 +87,7 @@ def test_reaper_spares_replaced_tokens_and_kills_nothing_after_quit() -> None:
 
 
 def test_reaper_ignores_sigterm() -> None:
-    with process(FOR_EVER, TOKEN) as worker, process(FOR_EVER) as guard:
+    with process(SLEEP_FOREVER, TOKEN) as worker, process(SLEEP_FOREVER) as guard:
         with running_reaper(guard.pid, ticks_of(guard.pid)) as running:
             assert running.stdin is not None
 

@@ -58,7 +58,7 @@ def test_guard_restarts_adopts_and_cleans_up(tmp_path):
         second = guard.until_running()
         assert guard.workers()["a"]["last_exit"]["kind"] == "signal"
         assert not lives(int(orphan))
-        assert guard.said.count("psutil") == 1
+        assert guard.printed.count("psutil") == 1
         guard.kill()
         guard.until(lambda: not lives(second["bound"]), "the bound worker exits with the guard")
         guard.start(at=blocking(PIDFD_SEND_SIGNAL))

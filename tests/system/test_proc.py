@@ -22,7 +22,7 @@ from procguard.system.proc import (
     read_stat,
     reaped_exit_status,
 )
-from tests.guard.processes import FOR_EVER, process, python, until
+from tests.guard.processes import SLEEP_FOREVER, process, python, until
 from tests.guard.programs import no_descriptor_left
 
 
@@ -204,7 +204,7 @@ def test_a_process_with_a_zombie_leader_and_live_threads_has_not_exited() -> Non
 
 
 def test_children_of_lists_child_processes() -> None:
-    with process(FOR_EVER) as child:
+    with process(SLEEP_FOREVER) as child:
         assert child.pid in (proc.children_of(os.getpid()) or [])
         assert proc.children_of(child.pid) == []
     assert proc.children_of(child.pid) == []

@@ -59,7 +59,7 @@ def fake_site(
     try:
         yield f"http://{config.host}:{server.port}", guard
     finally:
-        guard.go_on.set()
+        guard.release.set()
         server.close()
 
 

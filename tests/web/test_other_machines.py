@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.chaos.network import Network, why_not
+from tests.chaos.network import Network, unavailable_reason
 from tests.web.fake_site import fake_site
 
 TOKEN = "a-token-of-this-guard"
@@ -27,7 +27,7 @@ print(json.dumps(statuses))
 """
 
 
-@pytest.mark.skipif(bool(why_not()), reason=why_not() or "-")
+@pytest.mark.skipif(bool(unavailable_reason()), reason=unavailable_reason() or "-")
 def test_all_routes_except_health_probes_need_the_token() -> None:
     with Network("here", "there") as network:
         here = network.address("here")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from procguard.wire.divergence import MARK, StateSum, divergence_among, of_group, parted, with_sum
+from procguard.wire.divergence import MARK, StateSum, divergence_among, of_group, split_checksum, with_sum
 from procguard.wire.messages import Divergence, Participant
 from tests.client.fakes import participant
 from tests.job import Job
@@ -26,14 +26,14 @@ def found(*participants: Participant) -> Divergence | None:
 @given(st.binary(max_size=99), st.booleans(), st.lists(st.integers(0, (1 << 64) - 1), min_size=1))
 def test_a_checksum_round_trips_through_participant_data(text: bytes, heals: bool, sums: list[int]) -> None:
     state = StateSum(heals, tuple(sums))
-    assert parted(with_sum(text, state)) == (text, state)
+    assert split_checksum(with_sum(text, state)) == (text, state)
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"a model\nanother", MARK, MARK + b"heal", MARK + b"heal 12", MARK + b"tell " + b"G" * 16]
 )
 def test_data_without_a_valid_checksum_is_left_unchanged(data: bytes) -> None:
-    assert parted(data) == (data, None)
+    assert split_checksum(data) == (data, None)
 
 
 def test_the_minority_replica_is_named_and_heals_if_enabled() -> None:
@@ -79,15 +79,17 @@ def test_a_group_has_a_checksum_only_if_all_its_ranks_do() -> None:
 
 def test_real_trainers_find_one_wrong_bit_and_heal_it(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
-        trio = job.fill("a", "b", "c", PROCGUARD_CHECK_STATE_EVERY="5", ON_DIVERGENCE="heal")
-        job.trains(*trio)  # a replica that is still healing would overwrite the bit
-        trio[1].do("trainer.weights.view('i8')[3] ^= 1 << 40")  # the lowest bit may be rounded away
-        job.until(lambda: all(trainer.said("diverged") for trainer in trio), "all know of it")
-        job.trains(*trio)
+        trio = job.ensure_training("a", "b", "c", PROCGUARD_CHECK_STATE_EVERY="5", ON_DIVERGENCE="heal")
+        job.await_training(*trio)  # a replica that is still healing would overwrite the bit
+        trio[1].run_code("trainer.weights.view('i8')[3] ^= 1 << 40")  # the lowest bit may be rounded away
+        job.until(lambda: all(trainer.events_of("diverged") for trainer in trio), "all know of it")
+        job.await_training(*trio)
         for trainer in trio:
-            (told,) = trainer.said("diverged")
+            (told,) = trainer.events_of("diverged")
             assert told["text"].startswith("the state of b differs from that of a and c after step ")
-        assert len({trainer.said("step", step=trainer_step(trio))[-1]["weights"] for trainer in trio}) == 1
+        assert (
+            len({trainer.events_of("step", step=trainer_step(trio))[-1]["weights"] for trainer in trio}) == 1
+        )
         (view,) = job.snapshot().jobs
         assert view.divergence is not None and view.divergence.divergence.healing == ("b",)
         assert job.lighthouse.error_line("have diverged: the state of b differs")

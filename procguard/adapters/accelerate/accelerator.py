@@ -24,7 +24,7 @@ from procguard.adapters.torch.generator_order import generator_seed
 from procguard.adapters.torch.kept_gradients import KeptGradients
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.prepared import foreign_parameter
-from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter, Succession
+from procguard.adapters.torch.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter, WriterElection
 from procguard.adapters.torch.trainer_replica import loader_options, reject_accumulation
 from procguard.adapters.torch.whole_tensors import is_sharded, loading_whole, saving_whole
 from procguard.env import TrainerSettings
@@ -373,7 +373,7 @@ class Accelerator(accelerate.Accelerator):
     def _is_main_replica(self) -> bool:
         if self._writes or self._has_ended:
             return self._writes
-        return Succession(self.manager).is_first_alive()
+        return WriterElection(self.manager).is_first_alive()
 
     @property
     def is_main_process(self) -> bool:
@@ -398,7 +398,7 @@ class Accelerator(accelerate.Accelerator):
     def end_training(self) -> None:
         """Wait for the last checkpoint and leave the job."""
         if self._manager is not None and not self._has_ended:
-            self._writer.finish(self._options.get("timeout", PATIENCE))
+            self._writer.finish(self._options.get("timeout", DEFAULT_TIMEOUT))
             self._has_ended = True
             self.wait_for_everyone()  # the first rank to leave announces that the whole replica is done
             self._manager.shutdown()

@@ -79,7 +79,7 @@ class GroupQuorum:
                 check_capacity(len(self._tasks))
                 self._tasks[task] = None
                 return True
-        task.future.set_exception(fresh(error))
+        task.future.set_exception(without_traceback(error))
         return False
 
     def claim(self, task: Task) -> bool:
@@ -92,14 +92,14 @@ class GroupQuorum:
         with self._lock:
             if self.error is not None:
                 return
-            self.error = fresh(error)
+            self.error = without_traceback(error)
             pending, self._tasks = list(self._tasks), OrderedDict()
         self._fail(pending, error)
         self._on_end()
 
     def _fail(self, tasks: Sequence[Task], error: CollectiveError) -> None:
         for task in tasks:
-            task.future.set_exception(fresh(error))
+            task.future.set_exception(without_traceback(error))
 
 
 M = TypeVar("M")
@@ -246,7 +246,9 @@ class FencedGroup(ProcessGroup, Generic[Q]):
                 quorum.end(CollectiveTimeout(reason, quorum.place.quorum_id))
         error = future.exception()  # None if the result arrived just before the timeout took effect
         if isinstance(error, CollectiveError):
-            raise fresh(error)  # a copy, so that the future's error does not keep these frames alive
+            raise without_traceback(
+                error
+            )  # a copy, so that the future's error does not keep these frames alive
 
     def _is_inherited(self) -> bool:
         return os.getpid() != self._pid
@@ -256,7 +258,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
             raise UsageError("this process group belongs to the parent process; create one after the fork")
 
 
-def fresh(error: CollectiveError) -> CollectiveError:
+def without_traceback(error: CollectiveError) -> CollectiveError:
     """Copy an error without its traceback, whose frames would keep connections and gradients alive."""
     return type(error)(str(error), error.quorum_id)
 

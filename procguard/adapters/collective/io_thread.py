@@ -16,7 +16,7 @@ import socket
 import threading
 from collections.abc import Callable
 
-from procguard.adapters.collective.fenced_group import GroupQuorum, Task, fresh
+from procguard.adapters.collective.fenced_group import GroupQuorum, Task, without_traceback
 from procguard.adapters.collective.links import RingPlace
 from procguard.adapters.collective.rendezvous import Rendezvous
 from procguard.adapters.collective.ring import Announcement, Payload, Ring
@@ -132,7 +132,7 @@ class IoThread:
             buffers = payload.deliver()
         except Exception as error:  # for example, the caller has since made its array read-only
             failure = CollectiveError(f"cannot write the result: {error}", quorum.place.quorum_id)
-            task.future.set_exception(fresh(failure))
+            task.future.set_exception(without_traceback(failure))
             without_frames(error)
             raise failure from error
         task.future.set_result(buffers)

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from procguard.adapters.collective.fenced_group import BufferPool, fresh
+from procguard.adapters.collective.fenced_group import BufferPool, without_traceback
 from procguard.adapters.collective.links import Links, RingPlace, close_link
 from procguard.errors import CollectiveError, CollectiveMismatch, CollectiveTimeout, UsageError
 from procguard.system.wakeup import Wakeup
@@ -177,7 +177,7 @@ class Ring:
         self._incoming = [self._received, incoming.view(np.uint8).data]
         while True:
             if (error := self._error()) is not None:
-                raise fresh(error)  # a copy, so that the quorum's error gets no traceback
+                raise without_traceback(error)  # a copy, so that the quorum's error gets no traceback
             has_sent = bool(self._outgoing) and self._push()
             has_received = bool(self._incoming) and self._pull()
             if not self._outgoing and not self._incoming:

@@ -40,7 +40,7 @@ from procguard.system import proc
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
-from procguard.transport.zmq.key_files import find_person, read_member
+from procguard.transport.zmq.key_files import find_interactive_key, read_member
 from procguard.wire.codec import decode
 from procguard.wire.legacy import is_legacy, version_mismatch
 from procguard.wire.messages import (
@@ -256,7 +256,7 @@ class LighthouseAdapter(CommunicationAdapter):
 
     def _open_transport(self) -> MemberTransport:
         try:
-            keys = read_member(find_person(Path(self._keys))) if self._keys else None
+            keys = read_member(find_interactive_key(Path(self._keys))) if self._keys else None
             return ZmqMemberTransport(self._host, self._port, keys)
         except UsageError as error:
             raise UsageError(f"communication.adapter_config: {error}") from None

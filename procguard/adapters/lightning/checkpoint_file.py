@@ -16,7 +16,7 @@ from uuid import uuid4
 import torch
 from lightning.pytorch.plugins import TorchCheckpointIO
 
-from procguard.adapters.torch.trainer_manager import is_there
+from procguard.adapters.torch.trainer_manager import exists_uncached
 
 MANAGER_KEY = "procguard"
 """The checkpoint key of the Manager's state."""
@@ -40,7 +40,7 @@ class AtomicCheckpointIO(TorchCheckpointIO):
 
 def is_written(path: Any, state: dict[str, int]) -> bool:
     """Return whether the checkpoint at ``path`` was saved with this Manager state."""
-    return is_there(Path(path)) and _read_manager_state(str(path), os.stat(path).st_mtime_ns) == state
+    return exists_uncached(Path(path)) and _read_manager_state(str(path), os.stat(path).st_mtime_ns) == state
 
 
 @lru_cache(maxsize=16)

@@ -39,9 +39,9 @@ from procguard.adapters.torch.lone_membership import is_alone
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.trainer_manager import (
-    PATIENCE,
+    DEFAULT_TIMEOUT,
     CheckpointWriter,
-    Succession,
+    WriterElection,
     evaluation,
     resume,
     warn_of_nothing_saved,
@@ -371,7 +371,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Validate, and become the logging replica if all replicas ahead of this one have failed."""
-        if self._manager is not None and Succession(self._manager).is_first_alive():
+        if self._manager is not None and WriterElection(self._manager).is_first_alive():
             self._take_rank(0)
         return super().validation_step(*args, **kwargs)
 
@@ -468,7 +468,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def on_train_end(self) -> None:
         """Verify the final weights, and wait until the last checkpoint is written."""
         self.manager.verify_final_weights()
-        self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
+        self._writer.finish(self._replica.arguments.get("timeout", DEFAULT_TIMEOUT))
         self.checkpoint_io.teardown()  # finish background writes before peers learn that this replica left
         self._loops.end_training()
         self.manager.finish_checkpoints()

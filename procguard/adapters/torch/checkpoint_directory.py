@@ -12,7 +12,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from procguard.adapters.torch.elastic_loader import ElasticLoader
-from procguard.adapters.torch.trainer_manager import is_there, resume
+from procguard.adapters.torch.trainer_manager import exists_uncached, resume
 from procguard.client.manager import Manager
 
 MANAGER_FILE = "procguard_state.json"
@@ -50,7 +50,7 @@ def staged(
 def is_complete(manager: Manager, target: Path) -> bool:
     """Return whether a directory holds a checkpoint of the current step."""
     path = target / MANAGER_FILE
-    return is_there(target) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
+    return exists_uncached(target) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
 
 
 def resume_from(manager: Manager, loader: ElasticLoader, target: Path) -> bool:

@@ -26,7 +26,7 @@ class LoneMembership:
     """Stands in for ``Membership``. Every quorum forms immediately, and the ranks vote over Gloo."""
 
     incarnation = Incarnation(0, 1)
-    can_stand = can_observe = lighthouse_is_away = False
+    can_stand = can_observe = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
         self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size
@@ -36,7 +36,7 @@ class LoneMembership:
         self._number = 1
         self._wanted = self._agreed = StopScope.NONE
 
-    def quorum(self, request: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
+    def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Return a quorum of this replica. A stop enters it once all ranks know of it from a vote."""
         self._number += request.commit_failures > 0  # a failed step has aborted the process group
         stops = request.stops if self.group_world_size == 1 else self._agreed
@@ -62,7 +62,7 @@ class LoneMembership:
         timer.daemon = True
         timer.start()
 
-    def may_go_on(self) -> bool:
+    def is_lease_valid(self) -> bool:
         return False
 
     def _ignore(self, *arguments: object, **keywords: object) -> None:

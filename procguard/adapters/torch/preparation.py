@@ -33,7 +33,7 @@ from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, 
 from procguard.adapters.torch.prepared_step import PreparedStep
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.resumed_state import ResumedState
-from procguard.adapters.torch.trainer_manager import PATIENCE, join_for_trainer, process_group_for
+from procguard.adapters.torch.trainer_manager import DEFAULT_TIMEOUT, join_for_trainer, process_group_for
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.adapters.torch.worker_signals import surviving_sigterm
 from procguard.client.checkpoint.shards import is_dtensor, local
@@ -315,7 +315,9 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
         # restarts separately, so the count identifies the attempt only in a single-node replica.
         if os.environ.get("GROUP_WORLD_SIZE") == "1":
             store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
-        timeout = 3 * PATIENCE  # longer than the Manager's default, or a hung peer could kill this rank
+        timeout = (
+            3 * DEFAULT_TIMEOUT
+        )  # longer than the Manager's default, or a hung peer could kill this rank
         dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
     actual = dist.get_rank(), dist.get_world_size()
     if rank not in (None, actual[0]) or ranks not in (None, actual[1]):

@@ -22,7 +22,7 @@ from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.manager import Manager
 from procguard.wire.messages import STOP_DEADLINE_S
 
-PATIENCE = timedelta(minutes=10)
+DEFAULT_TIMEOUT = timedelta(minutes=10)
 """The default timeout. It is long because peers wait while a trainer evaluates or writes checkpoints.
 
 A crash is reported to the peers immediately, regardless of this timeout.
@@ -52,7 +52,7 @@ def join_for_trainer(
             logged losses. ``check_state_every`` ignores them.
         arguments: additional ``Manager`` arguments, which override the defaults set here.
     """
-    own: dict[str, Any] = {"timeout": PATIENCE, "use_async_quorum": False}
+    own: dict[str, Any] = {"timeout": DEFAULT_TIMEOUT, "use_async_quorum": False}
     manager = TrainingManager(
         pg=pg or process_group_for(device),
         load_state_dict=load_state_dict,
@@ -102,7 +102,7 @@ def evaluation(manager: Manager, device: torch.device) -> Iterator[None]:
             np.random.set_state(numpy)
 
 
-class Succession:
+class WriterElection:
     """Elects the replica that writes a step's output: the first member, or the next one if that exits.
 
     Create it when there is something to write. Until the next step commits, the writer may change but the
@@ -126,7 +126,7 @@ class Succession:
         """The number of replicas ahead of this one."""
         return len(self._before)
 
-    def is_ours(self) -> bool:
+    def must_write(self) -> bool:
         """Return whether this replica must write, because all replicas ahead of it exited without writing."""
         if not self._before:
             return True
@@ -148,7 +148,7 @@ class Succession:
             timeout = min(timeout, timedelta(seconds=STOP_DEADLINE_S))
         deadline = time.monotonic() + timeout.total_seconds()
         with self._manager.pause_progress("another replica writes the last checkpoint"):
-            while not (self.is_ours() or self._is_written()):
+            while not (self.must_write() or self._is_written()):
                 if not self._manager.hears_of_peers() or time.monotonic() > deadline:
                     return
                 time.sleep(POLL_S)
@@ -188,7 +188,7 @@ class CheckpointWriter:
         """Forget the previous step's checkpoints, after a commit."""
         self.requested: set[str] = set()
         self.pending: dict[Any, Callable[[], None]] = {}
-        self._election: Succession | None = None
+        self._election: WriterElection | None = None
 
     def healed(self) -> None:
         """Never write the pending checkpoints. They stay listed, because other ranks may not have healed."""
@@ -200,13 +200,13 @@ class CheckpointWriter:
 
     def elect(self) -> None:
         """Take this replica's rank in the current quorum."""
-        self._on_rank(Succession(self._manager).rank)
+        self._on_rank(WriterElection(self._manager).rank)
 
     def save(self, path: Any, write: Callable[[], None]) -> None:
         """Call ``write`` now, later or never, depending on the replicas ahead of this one."""
         if self._election is None:
             self.pending = {}
-            self._election = Succession(self._manager, lambda: all(map(self._is_written, self.pending)))
+            self._election = WriterElection(self._manager, lambda: all(map(self._is_written, self.pending)))
         self.requested.add(str(path))
         self.pending[path] = write
         self.flush()
@@ -217,7 +217,7 @@ class CheckpointWriter:
         Call before waiting for a quorum, and again before a commit, because a failure notification may arrive
         after the quorum that excludes the failed writer.
         """
-        if self.pending and self.agree(self._election is not None and self._election.is_ours()):
+        if self.pending and self.agree(self._election is not None and self._election.must_write()):
             assert self._election is not None
             self._on_rank(0)
             self._election.has_written = True
@@ -228,14 +228,14 @@ class CheckpointWriter:
 
     def finish(self, timeout: timedelta) -> None:
         """Wait for the last checkpoint, and choose the replica that saves files after training."""
-        election = self._election or Succession(self._manager)
+        election = self._election or WriterElection(self._manager)
         if self.pending and self._election is not None:
             election.await_writer(timeout)
         self.flush()
         self._on_rank(0 if self.agree(election.is_first_alive()) else election.rank)
 
 
-def is_there(path: Path) -> bool:
+def exists_uncached(path: Path) -> bool:
     """Return whether a path exists, even if another replica has just created it on NFS.
 
     Listing the directory bypasses NFS's cache, which may report the path as missing for up to a minute.

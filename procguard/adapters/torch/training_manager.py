@@ -39,7 +39,7 @@ from procguard.client.options import ManagerOptions
 from procguard.client.step.catch_up import peers_of
 from procguard.client.step.machine import Round
 from procguard.client.step.train_state import StateFns
-from procguard.client.uncaught import exit_by_error
+from procguard.client.uncaught import install_exit_hook
 from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError, UsageError
 from procguard.exit_codes import STOPPED
@@ -79,7 +79,7 @@ class TrainingManager(VerifyingManager):
     """
 
     def __init__(self, **arguments: Any) -> None:
-        exit_by_error()
+        install_exit_hook()
         self._checkpoint_options = CheckpointOptions.take(arguments)
         self._snapshots: Snapshotter | None = None
         self._saved: ManagerState | None = None
@@ -286,7 +286,7 @@ class TrainingManager(VerifyingManager):
     def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
         """Save when the lighthouse is lost, also while the training loop waits for a quorum."""
         if self._snapshots is not None and self._saved is not None:
-            is_unreachable = self._membership.lighthouse_is_away
+            is_unreachable = self._membership.is_lighthouse_unreachable
             if is_unreachable and not was_unreachable and self._leads:
                 self._snapshots.save_soon()
             self._call_later(WATCH_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable))

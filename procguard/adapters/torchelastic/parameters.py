@@ -51,7 +51,7 @@ KEYS: dict[str, tuple[Callable[[object], float], str, float | None]] = {
     "node_rank": (_count, "a non-negative integer", None),
 }
 """For each ``--rdzv-conf`` key: its parser, a description of the valid values, and its default."""
-OF_C10D = {
+IGNORED_C10D_KEYS = {
     *("close_timeout", "heartbeat_timeout", "is_host"),
     *("read_timeout", "store_type", "timeout", "use_libuv"),
 }
@@ -71,7 +71,7 @@ def parse_parameters(
     """
     values = {name: default for name, (_, _, default) in KEYS.items()}
     for name, value in conf.items():
-        if name in OF_C10D:
+        if name in IGNORED_C10D_KEYS:
             _log.info("--rdzv-conf: %s is ignored by the procguard backend", name)
             continue
         if name not in KEYS:

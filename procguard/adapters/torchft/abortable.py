@@ -25,7 +25,7 @@ import torch
 import torch.distributed as dist
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
-from procguard.adapters.collective.fenced_group import Place, Task, fresh
+from procguard.adapters.collective.fenced_group import Place, Task, without_traceback
 from procguard.adapters.torch.completion import release_when
 from procguard.adapters.torch.futures import ManagedFuture
 from procguard.adapters.torch.quorum import TorchQuorum
@@ -124,7 +124,7 @@ class AbortableGroup:
         if quorum_id <= self._ended:
             self.abort(quorum_id)
         if self._quorum.error is not None:
-            raise fresh(self._quorum.error)
+            raise without_traceback(self._quorum.error)
 
     def _allreduce(self, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
         """Count and start an all-reduce, the collective that torchft's Manager trains with."""
@@ -160,7 +160,7 @@ class AbortableGroup:
 
         try:
             if quorum.error is not None:
-                raise fresh(quorum.error)
+                raise without_traceback(quorum.error)
             inner = original(*private, *arguments[len(tensors) :], **kwargs)
             quorum.register(task)
             work = AbortableWork(task.future, tensors, inner)

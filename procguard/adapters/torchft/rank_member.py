@@ -133,7 +133,7 @@ class RankMember:
             if request.commit_failures or request.step != self._origin.step:
                 machine.state_replaced()
             terms = Terms(settings=request._replace(step=0, checkpoint_metadata=""))
-            is_valid = membership.may_go_on() and self._abort.goes_on(request.step)
+            is_valid = membership.is_lease_valid() and self._abort.can_reuse(request.step)
             current_round = machine.next_round(terms, timedelta(seconds=timeout_s), is_valid=is_valid)
             if current_round.quorum is not None:
                 self._rounds.for_quorum()
@@ -181,7 +181,7 @@ class RankMember:
             can_stand=membership.can_stand and is_quick,
         )
         quorum = membership.quorum(
-            participant, timeout_s, goes_on=current_round.reuses and not current_round.broken
+            participant, timeout_s, can_reuse=current_round.reuses and not current_round.broken
         )
         self._rounds.formed()
         if last is None or quorum is not last.quorum:

@@ -17,7 +17,7 @@ from transformers.trainer_utils import rotate_checkpoints
 
 from procguard.adapters.torch import ElasticLoader, TrainingManager
 from procguard.adapters.torch.checkpoint_directory import staged
-from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter
+from procguard.adapters.torch.trainer_manager import DEFAULT_TIMEOUT, CheckpointWriter
 from procguard.adapters.torch.trainer_replica import TrainerReplica
 from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
@@ -147,7 +147,7 @@ class BaseTrainer(Trainer):
         """
         if self._manager is not None:
             self._manager.verify_final_weights()
-        self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
+        self._writer.finish(self._replica.arguments.get("timeout", DEFAULT_TIMEOUT))
         if self._manager is not None:
             self._manager.finish_checkpoints()  # before the best model replaces the last one
         loss, steps = self.own_losses()

@@ -20,7 +20,7 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.trainer_manager import (
     CheckpointWriter,
-    Succession,
+    WriterElection,
     evaluation,
     resume,
     warn_of_nothing_saved,
@@ -309,7 +309,7 @@ class ProcGuardTrainer(BaseTrainer):
         """Log from the first live replica, so that logging continues as soon as the previous writer fails."""
         if self._manager is not None:
             self.state.is_world_process_zero = (
-                not self._replica.rank and Succession(self._manager).is_first_alive()
+                not self._replica.rank and WriterElection(self._manager).is_first_alive()
             )
         super().log(*args, **kwargs)
 

@@ -74,7 +74,7 @@ class Investigator:
             return
         if not self._steps.is_late and collector.withdraw():
             self._thread.call(collector.announce)
-        if (self._hook.diagnoses or self._steps.is_enforced) and (late := self._steps.look()):
+        if (self._hook.diagnoses or self._steps.is_enforced) and (late := self._steps.check()):
             self._examining = self._thread.submit(lambda: self._examine(collector, late, pids))
             self._examining.add_done_callback(Future.result)  # logs an internal error
 

@@ -90,7 +90,7 @@ class StopAgent:
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class Log:
     text: str
 
 
@@ -99,7 +99,7 @@ class Exit:
     code: int
 
 
-Effect = StartAgent | StopAgent | Say | Exit
+Effect = StartAgent | StopAgent | Log | Exit
 
 
 class _State(Enum):
@@ -216,7 +216,7 @@ class Supervision:
             has_succeeded = any(each.exit_code == DONE for each in view.departures)
             self.forbids_restarts = has_succeeded if view.outcome is JobOutcome.FINISHED else view.is_final
             if view.lost_steps > self._lost_shown:
-                yield Say(f"The job lost {view.lost_steps - self._lost_shown} steps: it {view.last_loss}")
+                yield Log(f"The job lost {view.lost_steps - self._lost_shown} steps: it {view.last_loss}")
                 self._lost_shown = view.lost_steps
             yield from self._log_late_groups(view, now)
         serial = self._serial
@@ -237,7 +237,7 @@ class Supervision:
         elif now >= self._log_late_at:
             self._log_late_at = inf
             if names := [name for name, group in self._groups.items() if group.state is _State.RUNNING]:
-                yield Say(
+                yield Log(
                     f"The job finished at step {view.step}. Waiting for replicas to exit: {', '.join(names)}"
                 )
 
@@ -273,10 +273,10 @@ class Supervision:
                 yield self._start(name, group)
         elif group.state is _State.RUNNING and status is not None and name in status.obsolete:
             group.state, group.kill_at = _State.STOPPING, now + self._settings.stop_timeout_s
-            yield Say(f"Stopping replica {name}: the job has ended without it")
+            yield Log(f"Stopping replica {name}: the job has ended without it")
             yield StopAgent(name)
         elif group.state is _State.PARKED and view is not None and _continues(view, group):
-            yield Say(f"Restarting replica {name}: the job has continued")
+            yield Log(f"Restarting replica {name}: the job has continued")
             yield self._start(name, group)
 
     def _handle_exit(self, name: str, group: _Group, view: OutcomeView | None) -> Iterator[Effect]:
@@ -290,14 +290,14 @@ class Supervision:
         if group.was_stopped or (view is not None and view.is_final) or self.forbids_restarts:
             self._settle(group, _State.PARKED)
         elif not self._has_result(group) and group.budget.take():
-            yield Say(f"Restarting the agent of replica {name}: {group.exit_text}")
+            yield Log(f"Restarting the agent of replica {name}: {group.exit_text}")
             yield self._start(name, group)
         else:
             self._settle(group, _State.DONE)
             departure = group.status.departure
             has_stopped = group.exit_code == STOPPED and departure is not None and departure.reason in STOPS
             how = "was stopped on request" if has_stopped else f"failed with exit code {group.exit_code}"
-            yield Say(f"Replica {name} {how}")
+            yield Log(f"Replica {name} {how}")
 
     def _has_result(self, group: _Group) -> bool:
         return group.status.has_result or group.exit_code in _RESULTS
@@ -360,22 +360,22 @@ class Supervision:
         if view.outcome is JobOutcome.FINISHED:
             failed = sum(group.exit_code != DONE for group in self._groups.values())
             if code != DONE and self._signal is None:
-                yield Say(
+                yield Log(
                     f"Training finished at step {view.step}, but no replica exited successfully afterward"
                 )
             elif failed and self._signal is None:
-                yield Say(
+                yield Log(
                     f"The job finished, but {failed} of the replicas on this node failed or were stopped"
                 )
         elif view.outcome is JobOutcome.RUNNING and self._signal is None:
-            yield Say(f"The job continues on other nodes, at step {view.step}")
+            yield Log(f"The job continues on other nodes, at step {view.step}")
         elif view.outcome is JobOutcome.RUNNING and self._settings.nodes > 1:
-            yield Say(f"This node was stopped on request at step {view.step}")
+            yield Log(f"This node was stopped on request at step {view.step}")
         elif view.step:
             how = "was stopped on request" if code == STOPPED or self._signal else "failed"
-            yield Say(f"The job {how} at step {view.step}, before it finished")
+            yield Log(f"The job {how} at step {view.step}, before it finished")
         if lost := view.lost_steps - self._lost_before:
-            yield Say(f"The job lost {lost} steps in total. The last time, it {view.last_loss}")
+            yield Log(f"The job lost {lost} steps in total. The last time, it {view.last_loss}")
         yield Exit(code)
 
 

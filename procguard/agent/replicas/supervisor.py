@@ -181,8 +181,8 @@ class Supervisor:
             else:
                 self._manager.kill_worker(name, number)
 
-    def _perform(self, effect: core.StartAgent | core.StopAgent | core.Say) -> None:
-        if isinstance(effect, core.Say):
+    def _perform(self, effect: core.StartAgent | core.StopAgent | core.Log) -> None:
+        if isinstance(effect, core.Log):
             _log.warning("%s", printable(effect.text))
         elif isinstance(effect, core.StartAgent):
             group = self._groups[effect.group]

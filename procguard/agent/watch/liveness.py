@@ -149,7 +149,7 @@ class Liveness:
     def _read_socket(self) -> None:
         for event in (event for datagram in self._socket.receive() for event in datagram.events):
             if isinstance(event, Reported):
-                self._steps.hear(replace(event.report, pid=event.pid))  # in this PID namespace
+                self._steps.on_report(replace(event.report, pid=event.pid))  # in this PID namespace
 
     def _read_pipe(self, fd: int) -> None:
         *lines, unread = (self._unread + os.read(fd, READ_BYTES)).split(b"\n")
@@ -157,7 +157,7 @@ class Liveness:
         for line in lines:
             try:
                 if b'"scope_id"' not in line and (report := parse(line)):
-                    self._steps.hear(report)
+                    self._steps.on_report(report)
                 elif (timer := self._timers.take(line)).expires_at >= 0:
                     self._steps.timer_set(timer.pid)
             except ProtocolError as error:

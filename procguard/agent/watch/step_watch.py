@@ -44,7 +44,7 @@ class StepWatch:
         follows_rollbacks: see ``Steps``.
 
     Attributes:
-        interval_s: how often to call ``poll`` and ``look``.
+        interval_s: how often to call ``poll`` and ``check``.
         is_hooked: returns whether a process still runs the worker hook.
     """
 
@@ -87,7 +87,7 @@ class StepWatch:
 
     @property
     def is_late(self) -> bool:
-        """Whether ``look`` has reported a stall that has not ended."""
+        """Whether ``check`` has reported a stall that has not ended."""
         return self._alert is not None
 
     @property
@@ -103,7 +103,7 @@ class StepWatch:
             idle_s = self._idle_s(self._now())
             return idle_s if self._count and idle_s > self._timeout_s() else 0.0
 
-    def hear(self, report: Report) -> None:
+    def on_report(self, report: Report) -> None:
         """Process a report."""
         with self._lock:
             now, pid = self._now(), report.pid
@@ -175,7 +175,7 @@ class StepWatch:
         with self._lock:
             self._other_nodes.step(Signal.PROGRESS, self._now() - idle_s)
 
-    def look(self) -> ProgressAlert | None:
+    def check(self) -> ProgressAlert | None:
         """Report each stall twice: shortly before the timeout, and when it expires."""
         with self._lock:
             now, alert = self._now(), self._alert

@@ -26,14 +26,14 @@ from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire.group_messages import (
     GROUP,
-    GroupForgoes,
+    CommitDecision,
     GroupFormed,
-    GroupGoesOn,
     GroupMessage,
+    GroupReusesQuorum,
     GroupWaiting,
-    RankAsks,
-    Stands,
-    Verdict,
+    GroupWithdrew,
+    RankRequest,
+    StandingId,
     Vote,
 )
 from procguard.wire.messages import Cause, CauseKind, Incarnation, Participant
@@ -56,7 +56,7 @@ BLOCKED_S = 2.0
 BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
 """After this time plus this many steps, the group restarts: its ranks are stuck in a skipped collective."""
 
-A = TypeVar("A", GroupFormed, Verdict)
+A = TypeVar("A", GroupFormed, CommitDecision)
 
 
 class VotesMissing(ReplicaGroupLost):
@@ -143,7 +143,7 @@ class GroupClient:
         self._lock = threading.Lock()
         self._address: tuple[str, int] | None = None
         self._transport: MemberTransport | None = None
-        self._last: Verdict | None = None
+        self._last: CommitDecision | None = None
         self._formed: GroupFormed | None = None
         """The last quorum."""
         self._waiting: GroupWaiting | None = None
@@ -159,13 +159,13 @@ class GroupClient:
         timeout_s: float,
         waited_s: float = 0.0,
         *,
-        goes_on: bool = False,
+        can_reuse: bool = False,
     ) -> GroupFormed:
         """Request the next quorum, or the reuse of the last one, together with the other ranks.
 
         Args:
             waited_s: the time that the caller has already waited, for the error message.
-            goes_on: this rank can reuse the last quorum.
+            can_reuse: this rank can reuse the last quorum.
 
         Raises:
             QuorumTimeout: no quorum formed in time. The message names what was missing.
@@ -177,15 +177,15 @@ class GroupClient:
             self._waiting, self._step = None, participant.step
             if self._member is not None:
                 self._member.begin_round(participant.round)
-            known = self._formed if goes_on else None
-            stands = Stands(known.quorum.quorum_id, known.quorum.formation) if known else None
+            known = self._formed if can_reuse else None
+            stands = StandingId(known.quorum.quorum_id, known.quorum.formation) if known else None
 
-            def request() -> RankAsks:
+            def request() -> RankRequest:
                 ttl_s = max(0.0, timeout_s - wait.elapsed_s())
                 if self._member is None or self._member.incarnation == participant.incarnation:
-                    return RankAsks(self._group_rank, ttl_s, epoch, participant, self._last, stands)
+                    return RankRequest(self._group_rank, ttl_s, epoch, participant, self._last, stands)
                 rejoined = participant._replace(incarnation=self._member.incarnation)
-                return RankAsks(self._group_rank, ttl_s, epoch, rejoined, self._last, None)
+                return RankRequest(self._group_rank, ttl_s, epoch, rejoined, self._last, None)
 
             def left_s() -> float:
                 if self._departure is not None:
@@ -195,12 +195,15 @@ class GroupClient:
                 return timeout_s - wait.elapsed_s()
 
             def match_reply(message: GroupMessage) -> GroupFormed | None:
-                if isinstance(message, GroupForgoes) and message.round == participant.round:
+                if isinstance(message, GroupWithdrew) and message.round == participant.round:
                     text = f"stop requested while waiting for a quorum: {self._describe_wait()}"
                     raise QuorumForgone(text, message.stops, message.reason)
-                if not isinstance(message, GroupFormed | GroupGoesOn) or message.round != participant.round:
+                if (
+                    not isinstance(message, GroupFormed | GroupReusesQuorum)
+                    or message.round != participant.round
+                ):
                     return None
-                if isinstance(message, GroupGoesOn):
+                if isinstance(message, GroupReusesQuorum):
                     return known
                 return message if message.epoch >= epoch else None
 
@@ -245,8 +248,8 @@ class GroupClient:
                 self._group_rank, self._member.incarnation if self._member else incarnation, round, commits
             )
 
-        def match_reply(message: GroupMessage) -> Verdict | None:
-            return message if isinstance(message, Verdict) and message.round == round else None
+        def match_reply(message: GroupMessage) -> CommitDecision | None:
+            return message if isinstance(message, CommitDecision) and message.round == round else None
 
         def left_s() -> float:
             if self._departure is not None and self._clock() > self._departed_at + DECISION_GRACE_S:

@@ -5,8 +5,8 @@ server starts at another address with no state. The ranks find it by retrying, a
 - *Quorum.* A rank that already has the quorum no longer requests it, so the server cannot wait for all ranks.
   It asks the lighthouse to resend its answer (``AnswerWanted``).
 - *Vote.* Votes are repeated until there is a decision. A rank that has the decision includes it in its next
-  request (``RankAsks.last``), so all ranks get the same one. A rank that requests the next round without one
-  never voted, so no rank can have committed, and the step fails.
+  request (``RankRequest.last``), so all ranks get the same one. A rank that requests the next round without
+  one never voted, so no rank can have committed, and the step fails.
 
 If all ranks can reuse the same standing quorum, they do so without contacting the lighthouse. A new server
 can decide that too, because the requests name the quorum.
@@ -28,16 +28,16 @@ from typing import NamedTuple
 
 from procguard.client.membership.requests import RETRY_LAST_S, WITHDRAWAL_TIMEOUT_S
 from procguard.client.membership.session import RetryTimer
-from procguard.wire.divergence import of_group, parted, with_sum
+from procguard.wire.divergence import of_group, split_checksum, with_sum
 from procguard.wire.group_messages import (
+    CommitDecision,
     FromRank,
     FromServer,
-    GroupForgoes,
     GroupFormed,
-    GroupGoesOn,
+    GroupReusesQuorum,
     GroupWaiting,
-    RankAsks,
-    Verdict,
+    GroupWithdrew,
+    RankRequest,
     Vote,
 )
 from procguard.wire.messages import (
@@ -68,12 +68,12 @@ class Request(NamedTuple):
 
 
 Effect = Answer | Request
-_Decision = GroupFormed | GroupGoesOn | GroupForgoes
+_Decision = GroupFormed | GroupReusesQuorum | GroupWithdrew
 
 
 class _PendingRequest(NamedTuple):
     peer: bytes
-    request: RankAsks
+    request: RankRequest
     expires_at: float
 
 
@@ -94,7 +94,7 @@ class GroupCore:
         """The last answer."""
         self._votes: dict[int, tuple[bytes, bool]] = {}
         self._vote_round = 0
-        self._verdict: Verdict | None = None
+        self._verdict: CommitDecision | None = None
         self._waiting: QuorumWaiting | None = None
         self._drain = StopScope.NONE, ""
         """The stop that an operator requested while the ranks were waiting."""
@@ -145,7 +145,7 @@ class GroupCore:
 
     # --- quorum
 
-    def _handle_request(self, peer: bytes, request: RankAsks, now: float) -> None:
+    def _handle_request(self, peer: bytes, request: RankRequest, now: float) -> None:
         round_number = request.participant.round
         self._adopt_decision(request.last)
         self._fail_undecided_round(round_number)
@@ -184,7 +184,7 @@ class GroupCore:
         if self._is_complete():
             last_quorums = {entry.request.goes_on for entry in waiting.values()}
             if len(last_quorums) == 1 and None not in last_quorums:
-                self._answer(GroupGoesOn(self._round_of(waiting)), waiting)
+                self._answer(GroupReusesQuorum(self._round_of(waiting)), waiting)
                 return
             ttl_s = max(entry.expires_at for entry in waiting.values()) - now
             ranks = [waiting[rank].request.participant for rank in sorted(waiting)]
@@ -194,7 +194,7 @@ class GroupCore:
             if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
                 self._withdraw_at = min(self._withdraw_at, merged.stop_deadline(now))
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
-                self._answer(GroupForgoes(merged.round, stops, reason), waiting)
+                self._answer(GroupWithdrew(merged.round, stops, reason), waiting)
                 return
             if now >= self._withdraw_at:  # a quorum that has already formed still counts
                 ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
@@ -267,7 +267,7 @@ class GroupCore:
         if len(self._votes) == self._size:
             self._decide(all(commits for _, commits in self._votes.values()))
 
-    def _adopt_decision(self, known: Verdict | None) -> None:
+    def _adopt_decision(self, known: CommitDecision | None) -> None:
         """Adopt a previous server's commit decision, as reported by a rank."""
         if known is None:
             return
@@ -283,7 +283,7 @@ class GroupCore:
             self._decide(False)
 
     def _decide(self, commits: bool) -> None:
-        self._verdict = Verdict(self._incarnation, self._vote_round, commits)
+        self._verdict = CommitDecision(self._incarnation, self._vote_round, commits)
         self._effects.append(Answer(tuple([peer for peer, _ in self._votes.values()]), self._verdict))
         self._votes.clear()
 
@@ -304,7 +304,7 @@ def merge_requests(ranks: list[Participant]) -> Participant:
         world_size=len(ranks),
         shrink_only=any(rank.shrink_only for rank in ranks),
         commit_failures=max(rank.commit_failures for rank in ranks),
-        data=with_sum(parted(first.data)[0], of_group(ranks)),
+        data=with_sum(split_checksum(first.data)[0], of_group(ranks)),
         ranks=tuple([rank.ranks[0] for rank in ranks]),
         can_stand=all(rank.can_stand for rank in ranks),
         stops=stops,

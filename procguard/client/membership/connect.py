@@ -12,7 +12,7 @@ from procguard.client.membership.membership import Identity, Membership
 from procguard.client.membership.process_watch import WatchedProcess
 from procguard.env import Address
 from procguard.system.promptness import run_promptly
-from procguard.transport.zmq.endpoints import ZmqMemberTransport, heard_over_ipv6
+from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.rank_server import ZmqRankServer
 
@@ -55,7 +55,7 @@ def become_member(
     secret = keys.to_text().encode() if keys else b""
 
     def start_process(watched_process: WatchedProcess) -> Listener:
-        family = {None: "", False: "4", True: "6"}[heard_over_ipv6.get((host, port))]
+        family = {None: "", False: "4", True: "6"}[answered_over_ipv6.get((host, port))]
         return ListenerProcess(listener.PROGRAM, [host, str(port), family], watched_process, secret)
 
     return Membership(

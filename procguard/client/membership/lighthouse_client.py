@@ -40,7 +40,7 @@ from procguard.system.deadlines import Suspensions
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire import codec
-from procguard.wire.listener_messages import IncarnationOver
+from procguard.wire.listener_messages import IncarnationEnded
 from procguard.wire.messages import (
     Blocked,
     Hello,
@@ -145,7 +145,7 @@ class LighthouseClient:
         self,
         participant: Participant,
         timeout_s: float,
-        get_end: Callable[[], IncarnationOver | None] = lambda: None,
+        get_end: Callable[[], IncarnationEnded | None] = lambda: None,
         waited_s: float = 0.0,
         stops: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> Quorum:
@@ -184,7 +184,7 @@ class LighthouseClient:
             assert requests.quorum is not None
             return requests.quorum
 
-    def lookup(self, timeout_s: float, get_end: Callable[[], IncarnationOver | None] = lambda: None) -> str:
+    def lookup(self, timeout_s: float, get_end: Callable[[], IncarnationEnded | None] = lambda: None) -> str:
         """Return the address of the group's server, or "" on a timeout. Rejoins first after an eviction.
 
         Raises:
@@ -192,7 +192,7 @@ class LighthouseClient:
         """
         requests = self._requests
 
-        def eviction() -> IncarnationOver | None:
+        def eviction() -> IncarnationEnded | None:
             end = get_end()
             return end if end is not None and end.cause.is_suspicion else None
 
@@ -230,7 +230,7 @@ class LighthouseClient:
         self,
         effects: tuple[Effect, ...],
         timeout_s: float,
-        get_end: Callable[[], IncarnationOver | None] = lambda: None,
+        get_end: Callable[[], IncarnationEnded | None] = lambda: None,
         stops: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> bool:
         """Run a request to completion. Return False on a timeout or a permanent rejection."""
@@ -283,7 +283,7 @@ class LighthouseClient:
             reason = requests.drain.reason if requests.drain else ""
             raise QuorumForgone(text, stops, reason, all_wait=all_wait)
 
-    def _check_incarnation_end(self, get_end: Callable[[], IncarnationOver | None]) -> None:
+    def _check_incarnation_end(self, get_end: Callable[[], IncarnationEnded | None]) -> None:
         """Check whether the listener reported the incarnation's end, so that no request claims it."""
         end = get_end()
         if end is not None:

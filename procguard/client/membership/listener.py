@@ -30,14 +30,14 @@ from procguard.client.membership.spawn import NO_FD, inherited_fds
 from procguard.system.kernel_calls import pidfd_from_parent
 from procguard.system.promptness import run_promptly, stay_in_memory
 from procguard.system.signals import SENT_TO_ALL
-from procguard.transport.zmq.endpoints import ZmqMemberTransport, heard_over_ipv6
+from procguard.transport.zmq.endpoints import ZmqMemberTransport, answered_over_ipv6
 from procguard.transport.zmq.keys import MemberKeys
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire.codec import WIRE
 from procguard.wire.listener_messages import LogLine
 from procguard.wire.messages import Cause, CauseKind, NoticeBatch, Phase, StopScope
 
-PARTING_PAUSE_S = 0.05
+EXIT_DELAY_S = 0.05
 """The delay between the last message and the exit, which takes 2 ms of CPU time that survivors need."""
 _PHASES = {int(phase): phase for phase in Phase}
 
@@ -118,7 +118,7 @@ def main(host: str, port: int, topic: bytes) -> None:
     try:
         session = Session(threaded=False, topic=topic)
         ListenerLoop(session, transport, link, watch, group_service).run()
-        time.sleep(PARTING_PAUSE_S)
+        time.sleep(EXIT_DELAY_S)
     finally:
         group_service.close()
         transport.close()
@@ -130,6 +130,6 @@ def run() -> None:
     gc.freeze()  # scanning the imported objects could delay a notification by 2 ms
     host, port, family, topic = sys.argv[2:]
     if family:
-        heard_over_ipv6[host, int(port)] = family == "6"
+        answered_over_ipv6[host, int(port)] = family == "6"
     main(host, int(port), bytes.fromhex(topic))
     os._exit(0)  # no cleanup remains, and interpreter shutdown takes 5 ms

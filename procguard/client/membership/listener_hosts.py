@@ -1,7 +1,7 @@
 """Starts and stops listeners, either in a separate process or in a thread of the trainer.
 
 Both kinds have a ``Link`` to the trainer and stop the same way, so ``listener_supervisor`` treats them
-identically. Constructors, ``close`` and ``ended_with`` may block briefly.
+identically. Constructors, ``close`` and ``describe_exit`` may block briefly.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from procguard.client.membership.spawn import spawn_python
 from procguard.env import Variable
 from procguard.transport.base import MemberTransport, RankServer
 from procguard.wire.guard_messages import LISTENER, START_VARIABLE
-from procguard.wire.listener_messages import LINK, PeerNotices, Stop
+from procguard.wire.listener_messages import LINK, PeerNotices, StopListener
 from procguard.wire.messages import Cause, Phase, StopScope, listener_topic
 
 NONCE_BYTES = 16
@@ -52,7 +52,7 @@ class Listener(Protocol):
         """Stop the listener. May block briefly."""
         ...
 
-    def ended_with(self) -> str:
+    def describe_exit(self) -> str:
         """Clean up a listener whose link or process has ended, and describe its exit. May block briefly."""
         ...
 
@@ -101,13 +101,13 @@ class ListenerProcess:
         return self._process.end_fd
 
     def close(self) -> None:
-        self.link.send(Stop())
+        self.link.send(StopListener())
         self.link.close()
         threading.Thread(
             target=self._end, args=(EXIT_TIMEOUT_S,), name="procguard-reaper", daemon=True
         ).start()
 
-    def ended_with(self) -> str:
+    def describe_exit(self) -> str:
         if not self._end(EXIT_STATUS_TIMEOUT_S):
             return "it stopped reading from its connection"
         status = self._process.status
@@ -151,10 +151,10 @@ class ListenerThread:
         threading.Thread(target=self._run, name="procguard-session", daemon=True).start()
 
     def close(self) -> None:
-        self.link.send(Stop())
+        self.link.send(StopListener())
         self.link.close()
 
-    def ended_with(self) -> str:
+    def describe_exit(self) -> str:
         return "its thread exited"
 
     def _run(self) -> None:

@@ -29,12 +29,12 @@ from procguard.wire.diagnosis_messages import Abort, Diagnose
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
     FromTrainer,
-    IncarnationOver,
+    IncarnationEnded,
     InQuorum,
     Joined,
     Joining,
-    LighthouseAway,
-    LighthouseHeard,
+    LighthouseContact,
+    LighthouseUnavailable,
     LinkMessage,
     LogLine,
     PeerNotices,
@@ -57,9 +57,9 @@ CLOSE_TIMEOUT_S = 5.0
 class FailureObserver(Protocol):
     """Receives failure notifications on the failure thread. ``epoch`` is the lighthouse's."""
 
-    def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None: ...
+    def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None: ...
 
-    def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None: ...
+    def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None: ...
 
     def excluded(self, quorum_id: QuorumId) -> None: ...
 
@@ -107,7 +107,7 @@ def _exits_last(ready: tuple[selectors.SelectorKey, int]) -> bool:
     return ready[0].data is not None and ready[0].data.is_end
 
 
-class ListenerKeeper:
+class ListenerSupervisor:
     """Starts, watches and restarts the listeners of one trainer.
 
     Args:
@@ -139,10 +139,10 @@ class ListenerKeeper:
         self._first_message: Joining | Joined | None = None
         """The first message to a new listener."""
         self._in_quorum: InQuorum | None = None
-        self._incarnation_over: IncarnationOver | None = None
+        self._incarnation_end: IncarnationEnded | None = None
         self._heard_at = -inf
         """Everything that the lighthouse published before this time has been received."""
-        self.lighthouse_is_away = False
+        self.is_lighthouse_unreachable = False
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
         self.abort: Callable[[Abort], None] = lambda abort: None
         """``diagnose`` and ``abort`` run on the failure thread, only for members that send step reports."""
@@ -166,7 +166,7 @@ class ListenerKeeper:
     def joined(self, joined: Joined) -> None:
         """Make the listeners send heartbeats for a new incarnation."""
         with self._lock:
-            self._first_message, self._in_quorum, self._incarnation_over = joined, None, None
+            self._first_message, self._in_quorum, self._incarnation_end = joined, None, None
         self.send(joined)
 
     def start(self) -> None:
@@ -185,7 +185,7 @@ class ListenerKeeper:
             self._heard_at = max(self._heard_at, asked_at)
         self.send(message)
 
-    def may_go_on(self) -> bool:
+    def is_lease_valid(self) -> bool:
         """Return whether the last quorum's lease still holds, so that a standing quorum can be reused."""
         last = self._in_quorum
         return last is not None and self._clock() < self._heard_at + last.quorum.lease_s
@@ -220,9 +220,9 @@ class ListenerKeeper:
         return self._clock() - began
 
     @property
-    def incarnation_over(self) -> IncarnationOver | None:
+    def incarnation_end(self) -> IncarnationEnded | None:
         """The end of the current incarnation, if a listener has reported one."""
-        return self._incarnation_over
+        return self._incarnation_end
 
     @property
     def listening_pids(self) -> list[int]:
@@ -352,10 +352,10 @@ class ListenerKeeper:
 
     def _receive(self, slot: ListenerSlot, message: LinkMessage) -> None:
         if isinstance(message, PeerNotices):
-            self._observer.peers_over(message.epoch, message.notices)
-        elif isinstance(message, IncarnationOver):
-            self._incarnation_over = message
-            self._observer.incarnation_over(message.epoch, message.incarnation, message.cause)
+            self._observer.on_peers_failed(message.epoch, message.notices)
+        elif isinstance(message, IncarnationEnded):
+            self._incarnation_end = message
+            self._observer.on_evicted(message.epoch, message.incarnation, message.cause)
         elif isinstance(message, ExcludedFromQuorum):
             self._observer.excluded(message.quorum_id)
         elif isinstance(message, RegroupPublished):
@@ -364,9 +364,9 @@ class ListenerKeeper:
             self.abort(message)
         elif isinstance(message, Diagnose):
             self.diagnose(message)
-        elif isinstance(message, LighthouseAway):
-            self.lighthouse_is_away = message.is_away
-        elif isinstance(message, LighthouseHeard):
+        elif isinstance(message, LighthouseUnavailable):
+            self.is_lighthouse_unreachable = message.is_away
+        elif isinstance(message, LighthouseContact):
             self._heard_at = max(self._heard_at, message.at)
         elif isinstance(message, LogLine):
             _log.log(message.level, "%s", message.text)
@@ -411,4 +411,4 @@ class ListenerKeeper:
 
 def _report_end(description: str, listener: Listener) -> None:
     listener.link.close()
-    _log.warning("The %s exited (%s); restarting it", description, listener.ended_with())
+    _log.warning("The %s exited (%s); restarting it", description, listener.describe_exit())

@@ -29,7 +29,7 @@ from procguard.client.group.client import GroupClient, VoteWait
 from procguard.client.membership.diagnosis import Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_hosts import Listener, ListenerThread, new_topic
-from procguard.client.membership.listener_supervisor import FailureObserver, ListenerKeeper
+from procguard.client.membership.listener_supervisor import FailureObserver, ListenerSupervisor
 from procguard.client.membership.process_watch import WatchedProcess
 from procguard.errors import ReplicaGroupLost
 from procguard.system.proc import boot_id, pid_namespace, read_stat
@@ -59,7 +59,7 @@ _log = logging.getLogger(__name__)
 
 TOKEN_BYTES = 16
 LEAVE_TIMEOUT_S = 2.0
-LISTENER_PATIENCE_S = 5.0
+LISTENER_TIMEOUT_S = 5.0
 """How long the first quorum waits for the listener process, which takes 0.5 s on a loaded machine."""
 ERROR_CHARACTERS_MAX = 300
 
@@ -146,19 +146,19 @@ class Membership:
         start = partial(start_process, self._watched) if start_process else None
         with ExitStack() as on_failure:
             on_failure.callback(self._watched.close)
-            self._keeper = ListenerKeeper(
+            self._supervisor = ListenerSupervisor(
                 self._start_thread, start, self, JobThread("procguard-listeners"), run_promptly=run_promptly
             )
-            on_failure.callback(self._keeper.close)
+            on_failure.callback(self._supervisor.close)
             self._client = LighthouseClient(
                 connect(),
                 self._hello,
                 where,
                 self._new_incarnation,
-                on_heartbeats_lost=self._keeper.replace_listener,
+                on_heartbeats_lost=self._supervisor.replace_listener,
             )
             on_failure.callback(self._client.close)
-            self._keeper.start_listeners(Joining(self._hello))
+            self._supervisor.start_listeners(Joining(self._hello))
             self._client.join(connect_timeout_s, self._topic)
             on_failure.pop_all()
         if self.group_world_size > 1:
@@ -168,10 +168,10 @@ class Membership:
             self._group.left_behind_s = identity.progress_timeout_s if identity.has_auto_timeout else 0.0
         self.training_thread: int | None = None
         """The thread whose stack is reported during a stall."""
-        diagnostics = Diagnostics(self._hello.token, self._keeper.send)
-        self._keeper.diagnose = lambda request: diagnostics.receive(request, self.training_thread)
-        self._keeper.abort = getattr(observer, "aborted", self._keeper.abort)
-        self._keeper.start()
+        diagnostics = Diagnostics(self._hello.token, self._supervisor.send)
+        self._supervisor.diagnose = lambda request: diagnostics.receive(request, self.training_thread)
+        self._supervisor.abort = getattr(observer, "aborted", self._supervisor.abort)
+        self._supervisor.start()
         _register(self)
 
     @property
@@ -187,13 +187,13 @@ class Membership:
     @property
     def listening_pids(self) -> list[int]:
         """The PIDs of the listener processes."""
-        return self._keeper.listening_pids
+        return self._supervisor.listening_pids
 
     def await_listener(self, timeout_s: float) -> None:
         """Wait until the listener process is ready. From then on, a crash is reported immediately."""
-        self._keeper.await_listener(timeout_s)
+        self._supervisor.await_listener(timeout_s)
 
-    def quorum(self, participant: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
+    def quorum(self, participant: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Join the next quorum with all ranks of the group, or reuse the last one if all of them can.
 
         It first waits for the listener process. Otherwise early crashes, which are the most likely, would be
@@ -206,21 +206,25 @@ class Membership:
         """
         asked_at = time.monotonic()
         observes = self._group is None and participant.report is not None and participant.report.observes
-        waited_s = 0.0 if observes else self._keeper.await_listener(min(LISTENER_PATIENCE_S, timeout_s / 2))
+        waited_s = (
+            0.0 if observes else self._supervisor.await_listener(min(LISTENER_TIMEOUT_S, timeout_s / 2))
+        )
         timeout_s -= waited_s
         if self._group is not None:
-            formed = self._group.quorum(participant, self._client.epoch, timeout_s, waited_s, goes_on=goes_on)
+            formed = self._group.quorum(
+                participant, self._client.epoch, timeout_s, waited_s, can_reuse=can_reuse
+            )
             quorum, epoch = formed.quorum, formed.epoch
         else:
-            keeper = self._keeper
+            supervisor = self._supervisor
             quorum = self._client.quorum(
-                participant, timeout_s, lambda: keeper.incarnation_over, waited_s, self._wanted_stop
+                participant, timeout_s, lambda: supervisor.incarnation_end, waited_s, self._wanted_stop
             )
             epoch = self._client.epoch
         if quorum.directive is not None and quorum.directive.is_late and not quorum.directive.loss:
             self._departure.record_peer_finished(quorum.directive.lost_step)
         if not quorum.is_trial:
-            self._keeper.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
+            self._supervisor.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
         return quorum
 
     @property
@@ -233,14 +237,14 @@ class Membership:
         """Whether the lighthouse supports observers, which fetch the job's state without training."""
         return self._client.welcome.settings.observer_wait_s > 0
 
-    def may_go_on(self) -> bool:
+    def is_lease_valid(self) -> bool:
         """Return whether the last quorum's lease still holds, so that a standing quorum can be reused."""
-        return self._keeper.may_go_on()
+        return self._supervisor.is_lease_valid()
 
     @property
-    def lighthouse_is_away(self) -> bool:
+    def is_lighthouse_unreachable(self) -> bool:
         """Whether the listener has received nothing from the lighthouse for seconds."""
-        return self._keeper.lighthouse_is_away
+        return self._supervisor.is_lighthouse_unreachable
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
         """Submit this rank's vote on a round, and return the group's commit decision.
@@ -259,7 +263,7 @@ class Membership:
 
     def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
         """Schedule a call on the failure thread."""
-        self._keeper.call_later(delay_s, call)
+        self._supervisor.call_later(delay_s, call)
 
     def update_status(
         self,
@@ -281,7 +285,7 @@ class Membership:
         """Send an uncaught exception to the listener. With ``exit_code``, it reports the exit now."""
         text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         text = text.encode(errors="replace").decode()  # file names may contain invalid UTF-8
-        self._keeper.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
+        self._supervisor.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
 
     def announce(self, reason: LeaveReason, step: int) -> None:
         """Record for the launcher why this replica is going to leave."""
@@ -296,7 +300,7 @@ class Membership:
         if not self._client.leave(step, LEAVE_TIMEOUT_S, reason):
             _log.warning("The lighthouse did not acknowledge the departure of %s", self.replica_id)
         _log.info("Replica %s is leaving at step %d; stopping its listener", self.replica_id, step)
-        self._keeper.close()
+        self._supervisor.close()
         self._client.close()
         self._watched.close()
 
@@ -306,11 +310,11 @@ class Membership:
 
     # --- FailureObserver, on the failure thread -----------------------------------------------------
 
-    def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
+    def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         """Forward failures and departures of peers to the observer."""
-        self._observer.peers_over(epoch, notices)
+        self._observer.on_peers_failed(epoch, notices)
 
-    def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
+    def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the end of this replica's incarnation. It rejoins in place, unless another rank is gone.
 
         If that rank left gracefully, the last step may be complete, and this rank may still have to save it.
@@ -326,7 +330,7 @@ class Membership:
                 return
             self._group_loss = loss
             self._group.lost(loss)
-        self._observer.incarnation_over(epoch, incarnation, cause)
+        self._observer.on_evicted(epoch, incarnation, cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
         """Notify the observer that a quorum formed without this replica."""
@@ -343,7 +347,7 @@ class Membership:
 
     def _new_incarnation(self, welcome: Welcome) -> None:
         _log.info("Replica %s joined as incarnation %s", self.replica_id, welcome.incarnation)
-        self._keeper.joined(self._joined_as(welcome))
+        self._supervisor.joined(self._joined_as(welcome))
 
     def _joined_as(self, welcome: Welcome) -> Joined:
         hello = self._hello._replace(claim=Claim(welcome.incarnation, None), epoch=welcome.epoch)
@@ -353,7 +357,9 @@ class Membership:
 
     def _find_group(self, timeout_s: float) -> tuple[str, int] | None:
         """Return the host and port of the group's server, or None if it was not found."""
-        host, _, port = self._client.lookup(timeout_s, lambda: self._keeper.incarnation_over).rpartition(":")
+        host, _, port = self._client.lookup(timeout_s, lambda: self._supervisor.incarnation_end).rpartition(
+            ":"
+        )
         return (host.strip("[]"), int(port)) if host and port.isdecimal() else None
 
     def _start_thread(self) -> Listener:

@@ -25,18 +25,18 @@ from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, SavedS
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
     FromTrainer,
-    IncarnationOver,
+    IncarnationEnded,
     InQuorum,
     Joined,
     Joining,
-    LighthouseAway,
-    LighthouseHeard,
+    LighthouseContact,
+    LighthouseUnavailable,
     LinkMessage,
     LogLine,
     PeerNotices,
     Ready,
     RegroupPublished,
-    Stop,
+    StopListener,
     UncaughtError,
 )
 from procguard.wire.messages import (
@@ -216,7 +216,7 @@ class ConnectionMonitor:
     def on_message(self, now: float, *, is_broadcast: bool) -> Effects:
         if self._timeout_s > SILENCE_FIRST_S:
             yield _log(logging.INFO, "The lighthouse is reachable again")
-            yield ToTrainer(LighthouseAway(is_away=False))
+            yield ToTrainer(LighthouseUnavailable(is_away=False))
         self._received_at, self._timeout_s = now, SILENCE_FIRST_S
         if is_broadcast:
             self._published_at = now
@@ -225,7 +225,7 @@ class ConnectionMonitor:
         """Reconnect. ``lease_s`` is how long training can continue without the lighthouse, for the log."""
         yield Reconnect()
         if now >= self._received_at + self._timeout_s:
-            yield ToTrainer(LighthouseAway(is_away=True))
+            yield ToTrainer(LighthouseUnavailable(is_away=True))
             text = f"No response from the lighthouse for {self._timeout_s:g} s, reconnecting; " + (
                 f"training continues without it for up to {lease_s:g} s"
                 if lease_s
@@ -325,7 +325,7 @@ class Session:
                 notices.seq = max(notices.seq, message.seq)
                 yield from self._forward_notices(message)
                 if message.asked_at:
-                    yield ToTrainer(LighthouseHeard(message.asked_at))
+                    yield ToTrainer(LighthouseContact(message.asked_at))
             case Welcome() if message.incarnation == self._claim.incarnation:
                 if self.state is SessionState.REGISTERING and message.epoch >= notices.epoch:
                     self.state, self._retry.due_at = SessionState.ACTIVE, inf
@@ -394,7 +394,7 @@ class Session:
                     self._report_until = inf  # the trainer would replace a listener that exits before it
             case Diagnosis():
                 yield ToLighthouse(message)
-            case Stop():
+            case StopListener():
                 self.state = SessionState.DONE
 
     @_event
@@ -474,7 +474,7 @@ class Session:
         self._heartbeats.due_at = self._retry.due_at = inf
         is_only_rank = self._hello is None or self._hello.group_world_size == 1
         if cause.kind is not CauseKind.LEFT or cause.signal is not None or not is_only_rank:
-            yield ToTrainer(IncarnationOver(self._notices.epoch, self._claim.incarnation, cause))
+            yield ToTrainer(IncarnationEnded(self._notices.epoch, self._claim.incarnation, cause))
 
     def _register(self, now: float) -> Effect:
         """Send Hello with the claim until it is answered. Heartbeats continue meanwhile."""

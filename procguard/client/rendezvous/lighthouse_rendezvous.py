@@ -1,6 +1,6 @@
 """``LighthouseRendezvous``: the blocking rendezvous calls of an agent.
 
-They update the node's session and wait for the ``Conversation`` thread to receive the replies. The node's
+They update the node's session and wait for the ``SessionThread`` thread to receive the replies. The node's
 ``Membership`` sends its heartbeats and its exit report.
 """
 
@@ -15,9 +15,9 @@ from typing import NamedTuple
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
-from procguard.client.rendezvous.conversation import Conversation, EvictionObserver
 from procguard.client.rendezvous.rounds import Node, Round, unreachable_master
 from procguard.client.rendezvous.session import SILENCE_FIRST_S, NodeSession, describe_wait
+from procguard.client.rendezvous.session_thread import EvictionObserver, SessionThread
 from procguard.errors import (
     LighthouseRejected,
     LighthouseUnreachable,
@@ -112,8 +112,8 @@ class LighthouseRendezvous:
         self._membership = become_member(self._observer)
         membership = self._membership
         self._session = NodeSession(options.name, membership.token, membership.incarnation, time.monotonic())
-        self._session_thread = Conversation(self._session, connect())
-        self._changed = self._session_thread.news
+        self._session_thread = SessionThread(self._session, connect())
+        self._changed = self._session_thread.changed
         self._is_ready = True
 
     # --- rounds
@@ -126,7 +126,7 @@ class LighthouseRendezvous:
             self._renew_membership()
             self._membership.await_listener(LISTENER_TIMEOUT_S)
             with self._changed:
-                self._session.ask_place(offer, time.monotonic())
+                self._session.request_round(offer, time.monotonic())
                 self._session.heard_at = time.monotonic()
                 self._session_thread.wake()
                 while self._session.place is None and self._session.gone is None:
@@ -181,7 +181,7 @@ class LighthouseRendezvous:
             while not self._session.has_succeeded:
                 now = time.monotonic()
                 silent_s = now - self._session.heard_at
-                is_over = self._has_left or self._session.waits_in_vain
+                is_over = self._has_left or self._session.should_stop_waiting
                 if is_over or now >= deadline:
                     return False
                 if silent_s > self._options.connect_timeout_s:
@@ -256,7 +256,7 @@ class LighthouseRendezvous:
     def attend(self) -> None:
         """Register with the run without joining a round, in order to call ``share``."""
         with self._changed:
-            self._session.ask_place(None, time.monotonic())
+            self._session.request_round(None, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)
 
     # --- shutdown
@@ -321,7 +321,7 @@ class LighthouseRendezvous:
         self._membership.leave(step=0)
         self._membership = self._become_member(self._observer)
         with self._changed:
-            self._session.is_member_again(self._membership.token, self._membership.incarnation)
+            self._session.rejoined(self._membership.token, self._membership.incarnation)
         if self._has_left:  # another thread left during the rejoin
             self._membership.leave(step=0)
 
@@ -345,7 +345,7 @@ class LighthouseRendezvous:
             raise LighthouseUnreachable(explain_unreachable(self._where, silent_s))
         if now - began_at > options.join_timeout_s and session.is_answered:
             why = self.waits_for()
-            session.ask_place(None, now)
+            session.request_round(None, now)
             raise RendezvousTimeout(
                 f"rendezvous {self.run_id!r} timed out after {now - began_at:.0f} s: {why}"
             )
@@ -361,7 +361,7 @@ class LighthouseRendezvous:
             self._changed.wait(wait_s)
 
 
-def _round_for_node(name: str, formed: rendezvous_messages.Round) -> Round:
+def _round_for_node(name: str, formed: rendezvous_messages.RoundAssignment) -> Round:
     nodes = tuple(
         [Node(n.name, n.offer.address, n.offer.local_world_size, n.offer.node_rank) for n in formed.nodes]
     )

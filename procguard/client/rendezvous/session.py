@@ -17,7 +17,7 @@ from procguard.wire.rendezvous_messages import (
     Finish,
     NodeOffer,
     NodeReport,
-    Round,
+    RoundAssignment,
     RoundFormed,
     RoundReason,
     RoundWaiting,
@@ -44,7 +44,7 @@ class NodeSession:
 
     def __init__(self, name: str, token: bytes, incarnation: Incarnation, now: float) -> None:
         self.name = name
-        self.round: Round | None = None
+        self.round: RoundAssignment | None = None
         """The last round that this node was in."""
         self.status: RunStatus | None = None
         self.refusal: Rejected | None = None
@@ -66,7 +66,7 @@ class NodeSession:
 
     # --- updates from the node
 
-    def is_member_again(self, token: bytes, incarnation: Incarnation) -> None:
+    def rejoined(self, token: bytes, incarnation: Incarnation) -> None:
         """Record that the node has rejoined after an eviction."""
         self.gone = None
         self.round = None
@@ -78,7 +78,7 @@ class NodeSession:
             self.gone = cause
             self._report_timer.due_at = self._silent_at = inf
 
-    def ask_place(self, offer: NodeOffer | None, now: float) -> None:
+    def request_round(self, offer: NodeOffer | None, now: float) -> None:
         """Request a place in the next round, or withdraw the request if ``offer`` is None."""
         self._change(now, offer=offer, finish=Finish.NOT_YET, failure="")
 
@@ -124,7 +124,7 @@ class NodeSession:
         return self.status is not None and self.status.answers >= self._report.serial
 
     @property
-    def place(self) -> Round | None:
+    def place(self) -> RoundAssignment | None:
         """The node's round, or None while it is requesting a place in a new one."""
         return self.round if self._report.offer is None else None
 
@@ -148,7 +148,7 @@ class NodeSession:
         return self.end is RunEnd.SUCCEEDED
 
     @property
-    def waits_in_vain(self) -> bool:
+    def should_stop_waiting(self) -> bool:
         """Whether to stop waiting for the other nodes: a restart, an eviction or a failed run intervened."""
         runs_again = bool(self.called_off) and self._report.finish is not Finish.FOR_GOOD
         return runs_again or self.gone is not None or self.end is RunEnd.FAILED

@@ -83,10 +83,10 @@ class FencedAbort:
             self._was_left_out = False
             return self._fence.install(quorum, self._own_step())
 
-    def goes_on(self, step: int) -> bool:
+    def can_reuse(self, step: int) -> bool:
         """Return whether the current quorum is a standing quorum that is still valid for this step."""
         with self._lock:
-            return self._fence.goes_on(step)
+            return self._fence.can_reuse(step)
 
     def expects_healing(self, min_size: int) -> bool:
         """Return whether the next quorum is likely to admit a replica, which may be this one."""
@@ -118,7 +118,7 @@ class FencedAbort:
 
     # --- FailureObserver, on the failure thread -----------------------------------------------------
 
-    def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
+    def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         """Handle failures and departures of peers.
 
         Callbacks run before the abort, because the threads that it unblocks would delay them. Only a step
@@ -136,7 +136,7 @@ class FencedAbort:
             if outcome.news:
                 _log.warning("%s received: %s (incarnation %s)", kind, reason, notice.incarnation)
 
-    def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
+    def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the eviction of this replica.
 
         Rejoining is left to the training loop's next step, because a hung loop may be the cause.

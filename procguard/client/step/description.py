@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from procguard.wire.divergence import parted
+from procguard.wire.divergence import split_checksum
 from procguard.wire.messages import Participant, Quorum
 
 _NONCE = b"\n" * 32 + b"\x02"
@@ -36,7 +36,7 @@ class Description(NamedTuple):
 
     @classmethod
     def of(cls, participant: Participant) -> Description:
-        text = parted(participant.data)[0]
+        text = split_checksum(participant.data)[0]
         lines, _, nonce = text.removesuffix(_CHECKS_STEPS).partition(_NONCE)
         checks_steps = text.endswith(_CHECKS_STEPS)
         named = lines.removesuffix(_ABSTAINS).decode(errors="replace").split("\n")

@@ -206,7 +206,7 @@ class StepDriver:
             # The optimizer has state by now. Reject a state that cannot be sent before a peer needs it.
             check({"user": self._state.parts()})
         state_sum = self._state_sum(step)
-        is_valid = self._membership.may_go_on() and self._abort.goes_on(step)
+        is_valid = self._membership.is_lease_valid() and self._abort.can_reuse(step)
         current = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
         current.blocks = current.blocks or holds
         current.may_read_state = current.blocks or self._state.is_guarded
@@ -218,7 +218,7 @@ class StepDriver:
         if not current.standing:
             current.formed = self._request(current)
         machine.begin(current, self._clock())
-        if current.standing and not self._abort.goes_on(step):  # invalidated before this round was current
+        if current.standing and not self._abort.can_reuse(step):  # invalidated before this round was current
             self._reopen()
         self._phases.expect_steps(True)
         self._phases.progressed()
@@ -566,7 +566,7 @@ class StepDriver:
         return is_last
 
     def _is_alone(self) -> bool:
-        return self._membership.group_world_size == 1 and self._membership.lighthouse_is_away
+        return self._membership.group_world_size == 1 and self._membership.is_lighthouse_unreachable
 
     def _is_inherited(self) -> bool:
         """Return whether this is a forked child, which must not use its parent's locks or status."""

@@ -6,7 +6,7 @@ from the start of a round until its quorum is installed). A notification about a
 that quorum, and a quorum with a member that has already failed or left is not installed. Late notifications
 have no other effect.
 
-A standing quorum is reused for many steps. ``goes_on`` returns False after a notification about one of its
+A standing quorum is reused for many steps. ``can_reuse`` returns False after a notification about one of its
 members, and from the step at which the lighthouse requires new requests.
 
 An ended incarnation can return: a restarted lighthouse does not know its predecessor's notifications, and
@@ -88,7 +88,7 @@ class Fence:
         is_abandoned = regroup.is_over and self.current is not None and _ends(regroup, self.current, own_step)
         return self.current if is_abandoned else None
 
-    def goes_on(self, step: int) -> bool:
+    def can_reuse(self, step: int) -> bool:
         """Return whether the current quorum is standing and valid for the step after ``step``."""
         current = self.current
         if current is None or not current.formation or self._is_invalidated:

@@ -215,13 +215,13 @@ class Formation:
         self._rounds += 1
         current.number = self._rounds
         self._nonce = secrets.token_hex(16) if self._authenticates else ""
-        timeout_s, goes_on = current.timeout.total_seconds(), current.reuses and not current.broken
+        timeout_s, can_reuse = current.timeout.total_seconds(), current.reuses and not current.broken
         for _ in range(self._options.quorum_retries):
             try:
-                return self._membership.quorum(self._participant(current), timeout_s, goes_on=goes_on)
+                return self._membership.quorum(self._participant(current), timeout_s, can_reuse=can_reuse)
             except QuorumTimeout as error:
                 _log.warning("%s; retrying", error)
-        return self._membership.quorum(self._participant(current), timeout_s, goes_on=goes_on)
+        return self._membership.quorum(self._participant(current), timeout_s, can_reuse=can_reuse)
 
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested

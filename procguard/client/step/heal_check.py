@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from procguard.client.step.heal_plan import RecoveryPlan
-from procguard.wire.divergence import parted
+from procguard.wire.divergence import split_checksum
 from procguard.wire.messages import Quorum
 
 STEPS = 2
@@ -65,7 +65,7 @@ class HealCheck:
     def observe(self, quorum: Quorum, plan: RecoveryPlan, *, has_healed: bool) -> None:
         """Record a new quorum, after this replica has healed in it if it had to."""
         self._is_loaded = False
-        digests = [parted(each.data)[1] for each in quorum.participants]
+        digests = [split_checksum(each.data)[1] for each in quorum.participants]
         if plan.step and (plan.has_healers or any(each and each.healed_at == plan.step for each in digests)):
             self._due = range(plan.step + 1, plan.step + 1 + STEPS)
             self._awaited_epoch = None if self._epoch is None else self._epoch()

@@ -351,7 +351,7 @@ class Replica(StepDriver):
 
     def hears_of_peers(self) -> bool:
         """Return whether proactive recovery is on and the lighthouse is reachable."""
-        return self._membership.can_stand and not self._membership.lighthouse_is_away
+        return self._membership.can_stand and not self._membership.is_lighthouse_unreachable
 
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
         """Call ``callback`` on a background thread whenever a peer fails or leaves.

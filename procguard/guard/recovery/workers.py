@@ -33,7 +33,7 @@ from procguard.process.tasks_file import tasks_environment
 
 _log = logging.getLogger(__name__)
 
-FOLDER_SUFFIX = ".d"
+DIRECTORY_SUFFIX = ".d"
 """Appended to the state file's name to form the guard's directory."""
 POLL_S = 0.02
 """Polling interval while waiting for a dependency."""
@@ -254,7 +254,7 @@ class Workers:
 
 def tasks_path(state_path: Path, worker_id: str) -> Path:
     """Return a worker's task file. It is in the guard's directory, as guards may share the parent."""
-    directory = state_path.with_name(state_path.name + FOLDER_SUFFIX)
+    directory = state_path.with_name(state_path.name + DIRECTORY_SUFFIX)
     return directory / "tasks" / f"{quote(worker_id, safe='')}.json"
 
 

@@ -15,7 +15,7 @@ from procguard.lighthouse.events import Outbox, SendMessage
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
-from procguard.wire.divergence import parted
+from procguard.wire.divergence import split_checksum
 from procguard.wire.messages import (
     Ack,
     Directive,
@@ -137,7 +137,9 @@ class Observers:
     ) -> None:
         requesting = sources | {member: record.waiting.pop(member).participant for member in observers}
         participants = [
-            each._replace(data=parted(each.data)[0], stops=StopScope.NONE, stop_reason="", report=None)
+            each._replace(
+                data=split_checksum(each.data)[0], stops=StopScope.NONE, stop_reason="", report=None
+            )
             for each in sorted([*requesting.values(), *busy], key=lambda each: each.replica_id)
         ]
         directive = Directive(observers=tuple([member.replica_id for member in observers]))

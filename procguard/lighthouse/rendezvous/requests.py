@@ -21,7 +21,7 @@ from procguard.wire.messages import Cause, Settings
 from procguard.wire.rendezvous_messages import (
     HostedReplica,
     NodeReport,
-    Round,
+    RoundAssignment,
     RoundFormed,
     RunEnd,
     RunStatus,
@@ -201,7 +201,7 @@ class RendezvousRequests:
         self._tolerate_stalls(job, run, now)
         is_open = run.exceeds_restart_limit and not run.is_failure_confirmed
         self._timers.run_while(is_open, Timer.RESTART_LIMIT, run, now, self._settings.disconnect_grace_s)
-        if isinstance(outcome, Round):
+        if isinstance(outcome, RoundAssignment):
             peers = [run.nodes[node.name].peer for node in outcome.nodes]
             self._outbox.effects.append(SendMessage(tuple(peers), RoundFormed(self._ids.epoch, outcome)))
         self._broadcast_status(run)
@@ -273,7 +273,7 @@ def _change_messages(run: Run, before: RunStatus) -> list[str]:
     return texts
 
 
-def _ended(job: Job, present: Round | None) -> dict[str, Cause]:
+def _ended(job: Job, present: RoundAssignment | None) -> dict[str, Cause]:
     """Return the known causes for the nodes of a round that have failed or left."""
     return {
         node.name: job.cause_of_end(node.name, node.incarnation)

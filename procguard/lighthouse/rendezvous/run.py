@@ -22,7 +22,7 @@ from procguard.wire.rendezvous_messages import (
     Finish,
     NodeOffer,
     NodeReport,
-    Round,
+    RoundAssignment,
     RoundId,
     RoundNode,
     RoundReason,
@@ -68,7 +68,7 @@ class Run:
         self.limits: RunLimits | None = None
         self.keep_alive_s = 0.0
         """The longest keep-alive timeout that any node has requested."""
-        self.round: Round | None = None
+        self.round: RoundAssignment | None = None
         self.claimed_at = -inf
         """When a node last claimed a round from before the lighthouse restarted."""
         self.called_off = ""
@@ -157,7 +157,7 @@ class Run:
         is_in_round = self._rank_of(name, node) is not None
         return is_in_round and self.round is not None and report.round == self.round.id.number
 
-    def _learn(self, claim: Round) -> None:
+    def _learn(self, claim: RoundAssignment) -> None:
         """Restore the current round from a node's claim after a lighthouse restart."""
         if self.round is None or claim.id > self.round.id:
             self._begin(claim)
@@ -165,7 +165,7 @@ class Run:
             self.restart_count = max(self.restart_count, claim.restart_count)
             self.limits = claim.nodes[0].offer.limits if claim.nodes else None
 
-    def _begin(self, round: Round) -> None:
+    def _begin(self, round: RoundAssignment) -> None:
         self.round, self.called_off, self.failure, self.is_failure_confirmed = round, "", "", False
         self.finished.clear()
         self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
@@ -242,7 +242,9 @@ class Run:
         nodes = self.round.nodes if self.round else ()
         return any(not _is_alive(node, live.get(node.name)) and node.name not in ended for node in nodes)
 
-    def form(self, live: Mapping[str, LiveNode], epoch: int, *, settling: bool) -> Round | RoundWaiting:
+    def form(
+        self, live: Mapping[str, LiveNode], epoch: int, *, settling: bool
+    ) -> RoundAssignment | RoundWaiting:
         """Form the next round if possible, or return what it waits for."""
         self.waiting = NOT_WAITING
         wait_expired, self.wait_expired = self.wait_expired, False
@@ -267,7 +269,7 @@ class Run:
             [RoundNode(n, self.nodes[n].incarnation, self.nodes[n].serial, requesting[n]) for n in outcome]
         )
         self.restart_count += bool(self.failure)
-        formed = Round(RoundId(epoch, self._last_number + 1), self.restart_count, nodes)
+        formed = RoundAssignment(RoundId(epoch, self._last_number + 1), self.restart_count, nodes)
         self._begin(formed)
         for name in outcome:
             self.nodes[name].offer = None
@@ -296,7 +298,7 @@ class Run:
             self.waiting,
         )
 
-    def round_for_report(self, name: str, serial: int) -> Round | None:
+    def round_for_report(self, name: str, serial: int) -> RoundAssignment | None:
         """Return the current round if it was formed in response to this report of the node."""
         nodes = self.round.nodes if self.round else ()
         return self.round if any((node.name, node.serial) == (name, serial) for node in nodes) else None

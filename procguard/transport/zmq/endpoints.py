@@ -88,7 +88,7 @@ _EVENTS = int(zmq.EVENTS)
 _POLLIN = int(zmq.POLLIN)
 
 
-heard_over_ipv6: dict[tuple[str, int], bool] = {}
+answered_over_ipv6: dict[tuple[str, int], bool] = {}
 """For each host and port that has responded to this process, whether it did so over IPv6."""
 
 
@@ -351,7 +351,7 @@ class ZmqMemberTransport:
         self._host = host.strip("[]")
         self._port = port
         self._keys = keys
-        self._ipv6 = ":" in self._host or heard_over_ipv6.get((self._host, port), False)
+        self._ipv6 = ":" in self._host or answered_over_ipv6.get((self._host, port), False)
         self._sent: bytes | None = None
         """The last frame sent, used to detect a self-connection."""
         self._sub: Socket | None = None
@@ -399,7 +399,7 @@ class ZmqMemberTransport:
         self._topics = wanted
 
     def reconnect(self) -> None:
-        is_known = ":" in self._host or (self._host, self._port) in heard_over_ipv6
+        is_known = ":" in self._host or (self._host, self._port) in answered_over_ipv6
         self._replace_sockets(ipv6=self._ipv6 if is_known else not self._ipv6)
 
     def _replace_sockets(self, *, ipv6: bool) -> None:
@@ -430,7 +430,7 @@ class ZmqMemberTransport:
             self._replace_sockets(ipv6=self._ipv6)
             return []
         if frames:
-            heard_over_ipv6[self._host, self._port] = self._ipv6
+            answered_over_ipv6[self._host, self._port] = self._ipv6
         return frames
 
     def notices(self, count_max: int) -> list[bytes]:

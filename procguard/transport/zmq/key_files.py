@@ -43,7 +43,7 @@ from procguard.transport.zmq.keys import (
 
 LIGHTHOUSE_FILE = "lighthouse.key"
 ALLOWED_FILE = "allowed"
-FOLDERS = {MEMBER: "members", OPERATOR: "operators"}
+ROLE_DIRECTORIES = {MEMBER: "members", OPERATOR: "operators"}
 SUFFIX = ".key"
 KEY_FILE_BYTES_MAX = 1 << 12
 ALLOWED_BYTES_MAX = 1 << 22
@@ -79,7 +79,7 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
     with _as_config_error(directory):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)
-        for subdirectory in FOLDERS.values():
+        for subdirectory in ROLE_DIRECTORIES.values():
             (directory / subdirectory).mkdir(mode=0o700)
         _write_new(
             directory / LIGHTHOUSE_FILE,
@@ -108,7 +108,7 @@ def add_key(directory: Path, listed: Listed) -> Path:
     server = _read_lighthouse(directory)["public"]
     with _locked(directory):
         known = read_allowed(directory / ALLOWED_FILE)
-        path = directory / FOLDERS[listed.role] / f"{listed.name}{SUFFIX}"
+        path = directory / ROLE_DIRECTORIES[listed.role] / f"{listed.name}{SUFFIX}"
         if any(other.name == listed.name for other in known.values()) or path.exists():
             raise UsageError(
                 f"{listed.name}: already has a key; to replace it, first run `procguard keys revoke "
@@ -133,7 +133,7 @@ def revoke_key(directory: Path, name: str) -> None:
         if len(kept) == len(known):
             raise UsageError(f"{name}: no such key; run `procguard keys list {directory}` to list the keys")
         _write_allowed(directory, kept)
-        for subdirectory in FOLDERS.values():
+        for subdirectory in ROLE_DIRECTORIES.values():
             (directory / subdirectory / f"{name}{SUFFIX}").unlink(missing_ok=True)
 
 
@@ -206,28 +206,28 @@ def read_member(path: Path) -> MemberKeys:
 
 def find_member(path: Path, name: str) -> Path:
     """Return the named member's key file if ``path`` is a key directory, or else ``path`` itself."""
-    found = path / FOLDERS[MEMBER] / f"{name}{SUFFIX}"
+    found = path / ROLE_DIRECTORIES[MEMBER] / f"{name}{SUFFIX}"
     with _as_config_error(path):
         if not path.is_dir():
             return path
         if _NAME.fullmatch(name) and found.exists():
             return found
     named = [f"{path}: has no key for replica_id {name!r}"]
-    names = _names_in(path / FOLDERS[MEMBER])
+    names = _names_in(path / ROLE_DIRECTORIES[MEMBER])
     named.append(
         f"available keys: {', '.join(names)}" if names else "it was not created by `procguard keys new`"
     )
     raise ConfigError(f"{'; '.join(named)}. {VARIABLE} can also point to a single key file")
 
 
-def find_person(path: Path) -> Path:
+def find_interactive_key(path: Path) -> Path:
     """Return the key file for an interactive command.
 
     A file is returned as is. In a directory, use the only operator key, or any member key if there is none.
     """
     if not os.path.isdir(path):  # also if inaccessible; reading it reports the error
         return path
-    for role, subdirectory in ((OPERATOR, FOLDERS[OPERATOR]), (MEMBER, FOLDERS[MEMBER])):
+    for role, subdirectory in ((OPERATOR, ROLE_DIRECTORIES[OPERATOR]), (MEMBER, ROLE_DIRECTORIES[MEMBER])):
         names = _names_in(path / subdirectory)
         if len(names) == 1 or (names and role == MEMBER):
             return path / subdirectory / f"{names[0]}{SUFFIX}"
@@ -312,7 +312,7 @@ def read_allowed(path: Path) -> dict[str, Listed]:
         words = line.split()
         if (
             len(words) != 3
-            or words[0] not in FOLDERS
+            or words[0] not in ROLE_DIRECTORIES
             or not _NAME.fullmatch(words[1])
             or not is_key(words[2])
         ):

@@ -21,7 +21,7 @@ from procguard.adapters.collective import fenced_group as process_group
 from procguard.adapters.collective.ring import Payload, Ring
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from tests.adapters.ranks import DEADLINE_S, LONG, assert_works, until
-from tests.adapters.ring_ranks import Ranks, call_port, error_of, port_of, sockets
+from tests.adapters.ring_ranks import Ranks, connect_to, error_of, port_of, sockets
 
 
 @pytest.fixture
@@ -297,7 +297,7 @@ def test_no_sockets_or_threads_leak(ranks: Ranks) -> None:
     for quorum_id in range(1, 6):
         pool.configure(groups, quorum_id)
         groups[0].abort(quorum_id)
-        with call_port(groups[1].handle(), b"GET /"), pytest.raises(CollectiveError):
+        with connect_to(groups[1].handle(), b"GET /"), pytest.raises(CollectiveError):
             groups[1].allreduce([np.ones(1)]).wait()
     early = [pool.start(groups[0].configure, [g.handle() for g in groups], 0, 9, LONG)]
     for group in groups:

@@ -17,7 +17,7 @@ from procguard.adapters.collective import rendezvous as collective_rendezvous
 from procguard.adapters.collective.links import Kind, Place, greet
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from tests.adapters.ranks import DEADLINE_S, LONG, assert_works
-from tests.adapters.ring_ranks import Ranks, call_port, error_of, is_closed_by_peer, port_of
+from tests.adapters.ring_ranks import Ranks, connect_to, error_of, is_closed_by_peer, port_of
 
 
 @pytest.fixture
@@ -99,14 +99,14 @@ def test_unknown_clients_on_the_port_do_not_disturb_the_ring(ranks: Ranks) -> No
     place = Place(2, 1, tuple(group.handle() for group in groups))
     silent, noisy = [], []
     for group in groups:
-        call_port(group.handle()).close()
-        silent += [call_port(group.handle()) for _ in range(5)]
-        silent += [call_port(group.handle(), b"PGRING\r\n\0")]  # a valid prefix, then no more data
-        noisy += [call_port(group.handle(), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)]
-        noisy += [call_port(group.handle(), os.urandom(4096))]
-        noisy += [call_port(group.handle(), b"PGRING\r\n" + bytes(20))]
+        connect_to(group.handle()).close()
+        silent += [connect_to(group.handle()) for _ in range(5)]
+        silent += [connect_to(group.handle(), b"PGRING\r\n\0")]  # a valid prefix, then no more data
+        noisy += [connect_to(group.handle(), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)]
+        noisy += [connect_to(group.handle(), os.urandom(4096))]
+        noisy += [connect_to(group.handle(), b"PGRING\r\n" + bytes(20))]
     for group in groups[:2]:  # rank 1 is only expected to connect to rank 2
-        noisy.append(call_port(group.handle()))
+        noisy.append(connect_to(group.handle()))
         greet(noisy[-1], Kind.HELLO, place)
     ranks.configure(groups, 2)
     assert_works(ranks, groups)
@@ -120,7 +120,7 @@ def test_idle_connections_do_not_block_configure(ranks: Ranks, monkeypatch: pyte
     monkeypatch.setattr(collective_rendezvous, "GREETING_TIMEOUT_S", DEADLINE_S * 10)
     groups = ranks.connected(2)
     handle = groups[0].handle()
-    silent = [call_port(handle) for _ in range(collective_rendezvous.CONNECTION_COUNT_MAX + 20)]
+    silent = [connect_to(handle) for _ in range(collective_rendezvous.CONNECTION_COUNT_MAX + 20)]
     ranks.configure(groups, 2)
     assert is_closed_by_peer(silent[0])  # the oldest connection was dropped
     assert_works(ranks, groups)
@@ -131,7 +131,7 @@ def test_idle_connections_do_not_block_configure(ranks: Ranks, monkeypatch: pyte
 def test_connections_without_a_greeting_are_closed(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collective_rendezvous, "GREETING_TIMEOUT_S", 0.02)
     (group,) = ranks.add(1)
-    with call_port(group.handle(), b"PGRING") as silent, call_port(group.handle(), b"GET /") as browser:
+    with connect_to(group.handle(), b"PGRING") as silent, connect_to(group.handle(), b"GET /") as browser:
         assert is_closed_by_peer(browser)
         assert is_closed_by_peer(silent)
 

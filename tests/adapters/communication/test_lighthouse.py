@@ -491,10 +491,10 @@ def test_the_adapter_reports_readiness_heartbeats_and_a_suspension_of_real_train
             for worker_id in ("a", "b"):
                 adapter.register_worker(worker_id)
             assert adapter.wait_ready(["a", "b"], 0.2) is False
-            first, second = training.fill("a", "b")
+            first, second = training.ensure_training("a", "b")
             assert adapter.wait_ready(["a", "b"], 20.0) is True
             assert eventually(lambda: heartbeats == {"a", "b"})
-            second.strike(signal.SIGSTOP)
+            second.inject_signal(signal.SIGSTOP)
             assert eventually(lambda: failures)
             [failure] = failures
             assert (failure.worker_id, failure.pid) == ("b", second.pid)
@@ -502,7 +502,7 @@ def test_the_adapter_reports_readiness_heartbeats_and_a_suspension_of_real_train
             assert adapter.wait_ready(["a", "b"], 0.2) is False
             second.process.kill()
             second.exit_code()
-            training.fill("a", "b")
+            training.ensure_training("a", "b")
             assert adapter.wait_ready(["a", "b"], 20.0) is True
             assert len(failures) == 1
-            assert first.lives
+            assert first.is_running

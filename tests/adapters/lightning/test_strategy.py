@@ -16,7 +16,7 @@ import pytest
 
 from procguard.errors import UsageError
 from procguard.wire.messages import Cause
-from tests.adapters.first_replica import HASTE, KILLED, LEFT, FirstReplica
+from tests.adapters.first_replica import FAST_TIME, KILLED, LEFT, FirstReplica
 from tests.lighthouse.running import Lighthouse
 
 if importlib.util.find_spec("lightning") is None:  # importing it takes seconds
@@ -219,7 +219,7 @@ def test_a_trainer_that_is_not_the_writer_can_fit_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     FirstReplica(monkeypatch)
-    monkeypatch.setattr(trainer_manager, "time", HASTE)
+    monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
     training = trainer(tmp_path, max_steps=1)
     training.fit(LinearModel(), batches())
     training.fit_loop.epoch_loop.max_steps = 2

@@ -12,7 +12,7 @@ from procguard.adapters.torch import ProcessGroupGloo, ddp, prepare
 from tests.adapters.torch import programs
 from tests.adapters.torch.programs import replica, weights, whole_mesh
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
-from tests.nursery import serve
+from tests.forkserver import serve
 
 WIDTH = 128
 

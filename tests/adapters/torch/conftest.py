@@ -9,37 +9,37 @@ import pytest
 
 from benchmarks.fleet import lighthouse
 from tests.adapters.torch.jobs import Job
-from tests.nursery import Nursery
+from tests.forkserver import ForkServer
 
 
 @cache
-def shared_nursery():
-    return Nursery("tests.adapters.torch.programs", environ={"OMP_NUM_THREADS": "1"})
+def shared_forkserver():
+    return ForkServer("tests.adapters.torch.programs", environ={"OMP_NUM_THREADS": "1"})
 
 
-def close_nursery():
-    if shared_nursery.cache_info().currsize:
-        shared_nursery().close()
-        shared_nursery.cache_clear()
+def close_forkserver():
+    if shared_forkserver.cache_info().currsize:
+        shared_forkserver().close()
+        shared_forkserver.cache_clear()
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(nextitem):
-    """Keep the nursery for this directory only, because other tests inspect their child processes."""
+    """Keep the forkserver for this directory only, because other tests inspect their child processes."""
     if nextitem is None or nextitem.path.parent != Path(__file__).parent:
-        close_nursery()
+        close_forkserver()
 
 
 def pytest_unconfigure():
-    close_nursery()  # after an interrupted run
+    close_forkserver()  # after an interrupted run
 
 
 @pytest.fixture(scope="module")
 def cluster():
     long_timeouts = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
-    nursery = shared_nursery()
+    forkserver = shared_forkserver()
     with lighthouse(*long_timeouts) as address:
-        yield nursery, address
+        yield forkserver, address
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.nursery import Child
+from tests.forkserver import Child
 
 DEADLINE_S = 150
 
@@ -22,9 +22,9 @@ def require_fsdp2():
 
 
 class Job:
-    def __init__(self, nursery, lighthouse, directory):
+    def __init__(self, forkserver, lighthouse, directory):
         self.directory = directory
-        self._nursery = nursery
+        self._forkserver = forkserver
         self._environ = {"PROCGUARD_LIGHTHOUSE": lighthouse, "PROCGUARD_JOB_ID": uuid.uuid4().hex}
         self._children = []
 
@@ -43,7 +43,7 @@ class Job:
                 "TORCHELASTIC_RESTART_COUNT": restart_count,
             }
             environ = self._environ | {name: str(value) for name, value in place.items()}
-            self._nursery.start(child, [program, json.dumps(arguments), str(child.log)], environ)
+            self._forkserver.start(child, [program, json.dumps(arguments), str(child.log)], environ)
             started.append(child)
         self._children += started
         return started

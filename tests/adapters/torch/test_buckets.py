@@ -13,18 +13,18 @@ from procguard.adapters.torch.launch_order import LaunchOrder  # noqa: E402
 from tests.adapters.torch import reference  # noqa: E402
 from tests.adapters.torch.bucket_programs import Shuffled  # noqa: E402
 from tests.adapters.torch.jobs import Job  # noqa: E402
-from tests.nursery import Nursery  # noqa: E402
+from tests.forkserver import ForkServer  # noqa: E402
 
 
 @pytest.fixture(scope="module")
-def nursery():
-    with closing(Nursery("tests.adapters.torch.bucket_programs", environ={})) as nursery:
-        yield nursery
+def forkserver():
+    with closing(ForkServer("tests.adapters.torch.bucket_programs", environ={})) as forkserver:
+        yield forkserver
 
 
 @pytest.fixture
-def job(cluster, nursery, tmp_path):
-    job = Job(nursery, cluster[1], tmp_path)
+def job(cluster, forkserver, tmp_path):
+    job = Job(forkserver, cluster[1], tmp_path)
     yield job
     job.kill()
 

@@ -57,7 +57,7 @@ def test_gradients_are_the_average_in_one_bucket_or_in_many(world: World, bucket
         assert replica.should_commit()
 
     world.gather()
-    world.all_do(step)
+    world.run_on_all(step)
     for model in models:
         assert_gradients(model, expected_gradients())
 
@@ -74,7 +74,7 @@ def train(world: World, loop: Callable[[Any, Optimizer, Any], None], steps: int 
     ]
     for _ in range(steps):
         world.gather()
-        world.all_do(lambda rank, replica: loop(parallels[rank], optimizers[rank], images(rank)))
+        world.run_on_all(lambda rank, replica: loop(parallels[rank], optimizers[rank], images(rank)))
     assert [replica.current_step() for replica in world.replicas] == [steps] * 2
     return models
 
@@ -162,7 +162,7 @@ def test_skipping_the_synchronizing_backward_raises_and_does_not_block_peers(wor
             return str(error)
 
     world.gather()
-    committed, error = world.all_do(step)
+    committed, error = world.run_on_all(step)
     assert committed is False
     assert "call reduce_gradients()" in error
 
@@ -181,7 +181,7 @@ def test_batch_norm_statistics_are_averaged_across_replicas(world: World) -> Non
         assert optimizer.step()
 
     world.gather()
-    world.all_do(step)
+    world.run_on_all(step)
     for model in models:
         torch.testing.assert_close(model[0].running_mean, torch.full((4,), 0.15))  # mean of 0.1 and 0.2
         assert torch.equal(model[1].running_mean, torch.full((4,), 0.1))
@@ -199,7 +199,7 @@ def test_two_wrapped_models_may_share_an_optimizer(world: World) -> None:
         assert optimizer.step()
 
     world.gather()
-    world.all_do(step)
+    world.run_on_all(step)
     for model in sum(models, []):  # noqa: RUF017  # only two lists
         torch.testing.assert_close(model.running_mean, torch.full((4,), 0.15))
 
@@ -224,7 +224,7 @@ def test_a_replica_that_heals_later_trains_unfrozen_layers() -> None:
         before = models[0][0].weight.clone()
         for _ in range(2):
             world.gather()
-            assert world.all_do(step) == [True, True]
+            assert world.run_on_all(step) == [True, True]
     assert not torch.equal(models[0][0].weight, before)
     for one, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(one, other)
@@ -240,7 +240,7 @@ def test_asynchronous_healing_leaves_frozen_layers_unchanged() -> None:
             if present:
                 assert step(0, world.replicas[0])
             else:
-                assert world.all_do(step) == [True, True]
+                assert world.run_on_all(step) == [True, True]
     for one, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(one, other)
 
@@ -254,7 +254,7 @@ def test_a_healing_replica_updates_layers_that_peers_have_unfrozen() -> None:
         models[1][0].requires_grad_(False)
         for _ in range(2):
             world.gather()
-            assert world.all_do(step) == [True, True]
+            assert world.run_on_all(step) == [True, True]
     assert models[1][0].weight.requires_grad
     for one, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(one, other)
@@ -269,7 +269,7 @@ def test_a_replica_joining_after_layers_were_refrozen_has_the_same_buckets() -> 
             world.gather(0)
             assert step(0, world.replicas[0])
         world.gather()
-        assert world.all_do(step) == [True, True]
+        assert world.run_on_all(step) == [True, True]
     for one, other in zip(*(model.parameters() for model in models), strict=True):
         assert torch.equal(one, other)
 
@@ -281,11 +281,11 @@ def test_a_replica_resuming_at_the_peers_step_trains_the_same_layers() -> None:
         for model in models:
             model.requires_grad_(True)
         world.gather()
-        assert world.all_do(step) == [True, True]
+        assert world.run_on_all(step) == [True, True]
         models[1][0].requires_grad_(False)  # as a restarted callback would
         resume(world.replicas[1], world.replicas[1].state_dict())
         world.gather()
-        assert world.all_do(step) == [True, True]
+        assert world.run_on_all(step) == [True, True]
     assert models[1][0].weight.requires_grad
 
 
@@ -297,7 +297,7 @@ def test_a_replica_that_cannot_heal_does_not_reduce_mismatched_layers(
     assert step(0, healing_first.replicas[0])
     models[0].requires_grad_(True)
     healing_first.gather()
-    assert healing_first.all_do(step) == [False, False]
+    assert healing_first.run_on_all(step) == [False, False]
 
 
 def training_the_last_layers(
@@ -384,7 +384,7 @@ def test_gradients_of_compiled_modules_are_averaged(world: World, inside: bool) 
             losses[rank].backward()
             assert replica.should_commit()
 
-        world.all_do(step)
+        world.run_on_all(step)
         for model in models:
             assert_gradients(model, expected_gradients())
 
@@ -403,7 +403,7 @@ def test_a_replica_with_a_different_model_fails_and_peers_lose_one_step(world: W
         return replica.should_commit()
 
     world.gather()
-    committed, error = world.all_do(step)
+    committed, error = world.run_on_all(step)
     assert not committed
     assert (
         "replica b trains 2 parameters of 25 elements" in error

@@ -244,6 +244,6 @@ def test_two_real_replicas_share_an_epoch(world: World) -> None:
         return seen
 
     world.gather(steps=2)
-    first, second = world.all_do(train)
+    first, second = world.run_on_all(train)
     assert len(first) == len(second) == 12
     assert sorted(first + second) == [*range(24)]

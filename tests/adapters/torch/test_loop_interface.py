@@ -42,7 +42,7 @@ def test_allreduce_returns_torch_futures(world: World) -> None:
         return gathered.value().tolist(), mine.tolist(), replica.should_commit()
 
     world.gather()
-    assert world.all_do(step) == [([1.0, 1.0], [0.5, 0.5], True)] * 2
+    assert world.run_on_all(step) == [([1.0, 1.0], [0.5, 0.5], True)] * 2
 
 
 def test_allreduce_accepts_torch_reduce_ops_and_parameters(world: World) -> None:
@@ -55,12 +55,12 @@ def test_allreduce_accepts_torch_reduce_ops_and_parameters(world: World) -> None
         return weight.detach().tolist(), counts.tolist(), replica.should_commit()
 
     world.gather()
-    assert world.all_do(step) == [([1.0, 1.0], [1, 20], True)] * 2
+    assert world.run_on_all(step) == [([1.0, 1.0], [1, 20], True)] * 2
 
 
 def test_a_failed_allreduce_is_reported_and_leaves_the_tensor_unchanged(world: World) -> None:
     world.gather()
-    world.all_do(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
+    world.run_on_all(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
     survivor = world.replicas[0]
     mine = torch.ones(2)
     work = survivor.allreduce(mine)
@@ -74,7 +74,7 @@ def test_a_failed_allreduce_is_reported_and_leaves_the_tensor_unchanged(world: W
 
 def test_wrap_future_accepts_torch_and_concurrent_futures(world: World) -> None:
     world.gather()
-    world.all_do(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
+    world.run_on_all(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
     replica = world.replicas[0]
     good: Any = torch.futures.Future()
     wrapped = replica.wrap_future(good, torch.zeros(1))

@@ -65,7 +65,7 @@ def test_collectives_of_different_steps_are_not_combined(group, ones, count, ext
 
     with replicas(count, group) as world:
         world.gather(steps=2)
-        errors = [str(error) for error in world.all_do(loop) if isinstance(error, CollectiveMismatch)]
+        errors = [str(error) for error in world.run_on_all(loop) if isinstance(error, CollectiveMismatch)]
     assert "training step 0" in errors[0] and "training step 1" in errors[0]
 
 
@@ -79,10 +79,10 @@ def test_repeated_mismatches_raise(group, ones):
     with replicas(group=group) as world:
         for _ in range(2):
             world.gather()
-            assert world.all_do(step) == [False, False]
+            assert world.run_on_all(step) == [False, False]
         world.gather()
         with pytest.raises(UsageError, match="different collectives"):
-            world.all_do(step)
+            world.run_on_all(step)
 
 
 @BACKENDS
@@ -95,7 +95,7 @@ def test_a_peer_without_step_checks_can_join(group, ones):
     with replicas(group=group) as world:
         world.groups[1].checks_steps = False
         world.gather()
-        assert world.all_do(step) == [(True, [2.0])] * 2
+        assert world.run_on_all(step) == [(True, [2.0])] * 2
 
 
 @pytest.mark.parametrize("layers", [([0, 1], [1]), ([0, 0, 1], [0, 1])], ids=["dropped", "shared"])
@@ -117,7 +117,7 @@ def test_reentrant_checkpoints_reduce_once_per_step(layers):
         wrapped = [*map(wrap, world.replicas, nets)]
         for _ in range(2):  # a shared layer costs the first step
             world.gather()
-            outcome = world.all_do(step)
+            outcome = world.run_on_all(step)
     assert outcome == [(1, True)] * 2
     for net in nets:
         torch.testing.assert_close(*[[p.grad for p in each.blocks.parameters()] for each in (net, expected)])
@@ -147,7 +147,7 @@ def test_a_learning_rate_computed_from_the_step_survives_healing(when):
             step(0, world.replicas[0])
         for _ in range(3):
             world.gather()
-            world.all_do(step)
+            world.run_on_all(step)
     assert len(steps) == 5 and steps[-1] == [0, 1]
     for net in nets:
         torch.testing.assert_close(net.state_dict(), alone(steps, rate))
@@ -168,7 +168,7 @@ def test_state_is_read_before_the_step_and_may_differ_values_are_kept():
             computing[rank].set()
             world.memberships[rank].wait_until_asked(1)
         world.gather()
-        world.all_do(lambda rank, replica: replica.allreduce(torch.ones(1)).wait())
+        world.run_on_all(lambda rank, replica: replica.allreduce(torch.ones(1)).wait())
         for event in computing:
             event.clear()
         assert all(replica.should_commit() for replica in world.replicas)
@@ -199,4 +199,4 @@ def test_gradients_computed_before_healing_do_not_commit():
     nets = [Net(0), Net(1)]
     with replicas(init_sync=True, use_async_quorum=False) as world:
         world.gather()
-        assert world.all_do(step) == [False, False]
+        assert world.run_on_all(step) == [False, False]

@@ -119,7 +119,7 @@ def test_all_ranks_name_the_missing_rank(ranks: torch_ranks.Ranks, monkeypatch: 
 def test_unknown_clients_on_the_port_are_harmless(ranks: torch_ranks.Ranks) -> None:
     groups = ranks.add(2)
     clients = [
-        ring_ranks.call_port(group.handle(), text)
+        ring_ranks.connect_to(group.handle(), text)
         for group in groups
         for text in (b"", b"GET / HTTP/1.1\r\n\r\n", b"PGRING\r\n")
     ]

@@ -18,9 +18,9 @@ import numpy as np
 import torch
 
 from procguard.adapters.torch import trainer_manager
-from procguard.adapters.torch.trainer_manager import Succession, evaluation
+from procguard.adapters.torch.trainer_manager import WriterElection, evaluation
 from procguard.wire.messages import Notice
-from tests.client.fakes import KILLED, LEFT, TOLD_TO_END, notice, participant
+from tests.client.fakes import KILLED, LEFT, TERMINATED, notice, participant
 
 MINUTE = timedelta(seconds=60)
 
@@ -107,25 +107,25 @@ def test_evaluation_uses_a_common_seed_and_restores_the_random_state() -> None:
 
 def test_the_first_surviving_replica_is_the_writer() -> None:
     member = FakeManager()
-    election = Succession(member)  # type: ignore[arg-type]
+    election = WriterElection(member)  # type: ignore[arg-type]
     member.notifications.append(notice("a", cause=KILLED))
-    assert not election.is_ours(), "b is still alive"
-    member.notifications.append(notice("b", cause=TOLD_TO_END))
-    assert election.is_ours()
+    assert not election.must_write(), "b is still alive"
+    member.notifications.append(notice("b", cause=TERMINATED))
+    assert election.must_write()
 
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_a_writer_that_left_gracefully_may_not_have_written(is_written: bool) -> None:
     """Its disk may have been full, or it was asked to stop while another replica was writing."""
     member = FakeManager()
-    election = Succession(member, lambda: is_written)  # type: ignore[arg-type]
+    election = WriterElection(member, lambda: is_written)  # type: ignore[arg-type]
     member.notifications += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
-    assert election.is_ours() is not is_written
+    assert election.must_write() is not is_written
 
 
 def test_saving_after_training_is_left_to_the_first_replica_that_finished() -> None:
     member = FakeManager()
-    election = Succession(member)  # type: ignore[arg-type]
+    election = WriterElection(member)  # type: ignore[arg-type]
     member.notifications += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
     assert not election.is_first_alive()
     election.has_written = True
@@ -134,38 +134,38 @@ def test_saving_after_training_is_left_to_the_first_replica_that_finished() -> N
 
 def test_a_restarted_replica_is_not_the_writer_of_earlier_checkpoints() -> None:
     member = FakeManager()
-    election = Succession(member)  # type: ignore[arg-type]
+    election = WriterElection(member)  # type: ignore[arg-type]
     member.notifications += [notice("a", cause=KILLED), notice("b", cause=KILLED)]
     member.present = [participant("a", 2), participant("c")]
-    assert election.is_ours()
-    assert not Succession(member).is_ours(), "the restarted replica a writes later checkpoints"  # type: ignore[arg-type]
+    assert election.must_write()
+    assert not WriterElection(member).must_write(), "the restarted replica a writes later checkpoints"  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("is_notified", [True, False])
 def test_a_writer_missing_from_the_quorum_is_replaced_only_without_notifications(is_notified: bool) -> None:
     member = FakeManager()
-    election = Succession(member)  # type: ignore[arg-type]
+    election = WriterElection(member)  # type: ignore[arg-type]
     member.is_notified = is_notified
-    assert not election.is_ours()
+    assert not election.must_write()
     member.present = [participant("c")]
-    assert election.is_ours() is not is_notified
+    assert election.must_write() is not is_notified
 
 
 @pytest.mark.parametrize(
-    ("notices", "is_ours", "waits_s"),
+    ("notices", "must_write", "waits_s"),
     [
         ([notice("a", cause=KILLED), notice("b", cause=LEFT)], True, 0.1),
         ([], False, 60),
     ],
 )
 def test_a_replica_waits_until_the_writers_ahead_of_it_exit_or_time_out(
-    notices: list[Notice], is_ours: bool, waits_s: float, monkeypatch: pytest.MonkeyPatch
+    notices: list[Notice], must_write: bool, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member = FakeManager()
     monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member, *notices))
-    election = Succession(member)  # type: ignore[arg-type]
+    election = WriterElection(member)  # type: ignore[arg-type]
     election.await_writer(MINUTE)
-    assert election.is_ours() is is_ours
+    assert election.must_write() is must_write
     assert time.now == pytest.approx(waits_s, abs=0.06)
 
 
@@ -177,5 +177,5 @@ def test_the_wait_for_the_writer_ends_early_when_it_cannot_help(
     member = FakeManager()
     member.stops, member.is_notified = why == "stops", why != "not notified"
     monkeypatch.setattr(trainer_manager, "time", time := FakeTime(member))
-    Succession(member, lambda: why == "written").await_writer(MINUTE)  # type: ignore[arg-type]
+    WriterElection(member, lambda: why == "written").await_writer(MINUTE)  # type: ignore[arg-type]
     assert time.now == pytest.approx(waits_s, abs=0.06)

@@ -15,6 +15,7 @@ import pytest
 
 from procguard.adapters.torchft import LighthouseClient, LighthouseServer, Quorum, QuorumMember, Timestamp
 from procguard.adapters.torchft import lighthouse_server as server_module
+from tests.lighthouse.running import closed_port
 
 SHORT = timedelta(milliseconds=50)
 """The timeout for calls that are expected to time out."""
@@ -148,8 +149,10 @@ def test_clients_with_the_same_replica_id_are_one_member(lighthouse: LighthouseS
 
 
 def test_an_unreachable_or_invalid_address_is_rejected() -> None:
-    with pytest.raises(RuntimeError, match=r"no lighthouse answered at 127.+ within 0\.05 s: .* port 1 "):
-        LighthouseClient("http://127.0.0.1:1", connect_timeout=SHORT)
+    with closed_port() as port:
+        message = rf"no lighthouse answered at 127.+ within 0\.05 s: .* port {port} "
+        with pytest.raises(RuntimeError, match=message):
+            LighthouseClient(f"http://127.0.0.1:{port}", connect_timeout=SHORT)
     with pytest.raises(RuntimeError, match="'garbage::' is not an address"):
         LighthouseClient("garbage::", connect_timeout=SHORT)
 

@@ -20,7 +20,7 @@ from procguard.adapters.torchft import LighthouseServer, ManagerClient, ManagerS
 from procguard.adapters.torchft.rank_member import last_known_member
 from procguard.client.membership import membership
 from tests.keys import Keys
-from tests.lighthouse.running import Lighthouse
+from tests.lighthouse.running import Lighthouse, closed_port
 
 SHORT = timedelta(milliseconds=50)
 """The timeout for calls that are expected to time out."""
@@ -265,12 +265,16 @@ def test_at_equal_steps_a_group_heals_from_the_one_with_the_later_commit(groups:
         ({"bind": "nonsense"}, "bind is 'nonsense'"),
         ({"world_size": 0}, "world_size is 0"),
         ({"replica_id": ""}, "is not a valid name"),
-        ({"lighthouse_addr": "http://127.0.0.1:1", "connect_timeout": SHORT}, "no lighthouse answered"),
     ],
 )
 def test_invalid_manager_arguments_are_rejected(groups: Groups, wrong: dict[str, Any], message: str) -> None:
     with pytest.raises(RuntimeError, match=message):
         groups.start("a", **wrong)
+
+
+def test_an_unreachable_lighthouse_is_reported(groups: Groups) -> None:
+    with closed_port() as port, pytest.raises(RuntimeError, match="no lighthouse answered"):
+        groups.start("a", lighthouse_addr=f"http://127.0.0.1:{port}", connect_timeout=SHORT)
 
 
 @pytest.mark.parametrize(

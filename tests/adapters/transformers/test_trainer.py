@@ -18,7 +18,7 @@ from procguard.client.checkpoint.state_checksum import state_sum
 from procguard.client.step.replica import Replica
 from procguard.errors import UsageError
 from procguard.wire.messages import Cause
-from tests.adapters.first_replica import HASTE, KILLED, LEFT, FirstReplica
+from tests.adapters.first_replica import FAST_TIME, KILLED, LEFT, FirstReplica
 from tests.lighthouse.running import Lighthouse
 from tests.replicas import LONG, World
 
@@ -187,7 +187,7 @@ def test_a_stopping_replica_leaves_the_checkpoint_to_an_absent_writer(
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             trainer.manager.request_stop()
 
-    monkeypatch.setattr(trainer_manager, "time", HASTE)
+    monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
     trainer = Trainer(tmp_path, callbacks=[Preempted()], max_steps=20)
     trainer.train()
     trainer.save_model(str(tmp_path / "final"))
@@ -198,7 +198,7 @@ def test_a_stopping_replica_leaves_the_checkpoint_to_an_absent_writer(
 def test_a_trainer_that_is_not_the_writer_can_train_again(
     tmp_path: Path, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trainer_manager, "time", HASTE)
+    monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
     trainer = Trainer(tmp_path, max_steps=1)
     for _ in range(2):
         trainer.train()
@@ -214,7 +214,7 @@ def test_a_non_writer_does_not_touch_the_writers_files(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """This covers the cleanup at the end of a two-step run."""
-    monkeypatch.setattr(trainer_manager, "time", HASTE)
+    monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
     for step in (1, 2):
         (tmp_path / f"checkpoint-{step}").mkdir()
     weights = tmp_path / "checkpoint-2" / "model.safetensors"
@@ -243,7 +243,7 @@ def test_token_counts_are_averaged_across_replicas(tmp_path: Path) -> None:
 
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)])) as world:
         world.gather()
-        assert world.all_do(count) == [4.0, 4.0]
+        assert world.run_on_all(count) == [4.0, 4.0]
 
 
 class Tokens:

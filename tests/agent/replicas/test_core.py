@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.agent.replicas.core import AgentStatus, Exit, Say, Settings, StartAgent, StopAgent, Supervision
+from procguard.agent.replicas.core import AgentStatus, Exit, Log, Settings, StartAgent, StopAgent, Supervision
 from procguard.lighthouse.events import SendMessage
 from procguard.wire.messages import LeaveReason
 from procguard.wire.outcome_messages import Departure, LaunchStatus
@@ -38,7 +38,7 @@ class Launcher:
 
     @property
     def console(self):
-        return "\n".join(effect.text for effect in self.effects if isinstance(effect, Say))
+        return "\n".join(effect.text for effect in self.effects if isinstance(effect, Log))
 
 
 def run(*launchers, seconds=1.0):
@@ -194,7 +194,7 @@ def test_a_restarted_lighthouse_learns_from_the_launcher_that_the_job_has_finish
     job.restart()
     launcher.step()
     job.start("b", attempt=1)
-    job.ask("b")
+    job.request_quorum("b")
     job.advance(3.0)
     assert job.answer("b").directive.is_late
 
@@ -272,7 +272,7 @@ def test_a_replica_that_rolled_back_is_stopped_if_an_evicted_one_finishes(job, l
     job.silence("a")
     job.kill("b")
     job.start("b", attempt=1)
-    job.ask("b")
+    job.request_quorum("b")
     run(launcher, seconds=70)
     assert job.outcome.lost_steps == 40
     job.finish("a")

@@ -11,7 +11,7 @@ import pytest
 from procguard.client.group.client import DECISION_GRACE_S, GroupClient, VoteWait
 from procguard.client.group.core import Answer, Effect, GroupCore
 from procguard.errors import QuorumTimeout, ReplicaGroupLost, UsageError
-from procguard.wire.group_messages import GROUP, RankAsks, Stands, Verdict, Vote
+from procguard.wire.group_messages import GROUP, CommitDecision, RankRequest, StandingId, Vote
 from procguard.wire.messages import (
     Cause,
     CauseKind,
@@ -23,9 +23,9 @@ from procguard.wire.messages import (
     Rank,
     Reason,
 )
-from tests.client.fakes import DEADLINE_S, EPOCH, TOKEN, Clock, FakeTransport, life, participant
+from tests.client.fakes import DEADLINE_S, EPOCH, TOKEN, Clock, FakeTransport, incarnation_id, participant
 
-INCARNATION = life(1)
+INCARNATION = incarnation_id(1)
 
 
 class Harness:
@@ -104,11 +104,11 @@ def test_a_standing_quorum_is_reused_without_being_resent(harness: Harness) -> N
     harness.lighthouse = QuorumFormed(EPOCH, quorum)
     harness.ask()
     harness.lighthouse = None
-    stands = Stands(quorum.quorum_id, 3)
+    stands = StandingId(quorum.quorum_id, 3)
     harness.rank_0 = lambda group: group.receive_from_rank(
-        b"rank 0", RankAsks(0, 9.0, EPOCH, asks(2), None, stands), 0.0
+        b"rank 0", RankRequest(0, 9.0, EPOCH, asks(2), None, stands), 0.0
     )
-    assert harness.client.quorum(asks(2), EPOCH + 1, 10.0, goes_on=True).quorum == quorum
+    assert harness.client.quorum(asks(2), EPOCH + 1, 10.0, can_reuse=True).quorum == quorum
 
 
 @pytest.mark.parametrize("commits", [True, False])
@@ -125,7 +125,7 @@ def test_the_last_commit_decision_is_sent_with_the_next_request(harness: Harness
     harness.client.vote(INCARNATION, 1, True, 10.0)
     with pytest.raises(QuorumTimeout):
         harness.client.quorum(asks(2), EPOCH, 0.1)
-    assert harness.wires[-1].sent[-1].last == Verdict(INCARNATION, 1, True)
+    assert harness.wires[-1].sent[-1].last == CommitDecision(INCARNATION, 1, True)
 
 
 def test_the_client_finds_a_server_that_moved_to_another_port(harness: Harness) -> None:
@@ -159,7 +159,7 @@ def test_a_quorum_timeout_names_what_was_missing(harness: Harness) -> None:
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
     harness.lighthouse = waiting
     harness.rank_0 = lambda group: group.receive_from_rank(
-        b"rank 0", RankAsks(0, 9.0, EPOCH, asks(1), None, None), harness.clock.now
+        b"rank 0", RankRequest(0, 9.0, EPOCH, asks(1), None, None), harness.clock.now
     )
     with pytest.raises(QuorumTimeout, match="too few replicas are ready, 1 of 2"):
         harness.ask(1.0)

@@ -10,13 +10,13 @@ import pytest
 from procguard.client.group.core import Answer, Effect, GroupCore, Request
 from procguard.wire.divergence import StateSum, with_sum
 from procguard.wire.group_messages import (
-    GroupForgoes,
+    CommitDecision,
     GroupFormed,
-    GroupGoesOn,
+    GroupReusesQuorum,
     GroupWaiting,
-    RankAsks,
-    Stands,
-    Verdict,
+    GroupWithdrew,
+    RankRequest,
+    StandingId,
     Vote,
 )
 from procguard.wire.messages import (
@@ -35,10 +35,10 @@ from procguard.wire.messages import (
     StopScope,
 )
 from procguard.wire.protocol import Message
-from tests.client.fakes import EPOCH, TOKEN, life, participant
+from tests.client.fakes import EPOCH, TOKEN, incarnation_id, participant
 
-INCARNATION = life(1)
-STANDING_QUORUM = Stands(QuorumId(EPOCH, 7), 1)
+INCARNATION = incarnation_id(1)
+STANDING_QUORUM = StandingId(QuorumId(EPOCH, 7), 1)
 
 
 class Ranks:
@@ -54,7 +54,7 @@ class Ranks:
         self.now = 0.0
         self.received: dict[int, list[Any]] = {rank: [] for rank in range(size)}
         self.requests: list[Message] = []
-        self.last: dict[int, Verdict] = {}
+        self.last: dict[int, CommitDecision] = {}
         self.replace_server()
 
     def replace_server(self) -> None:
@@ -68,17 +68,17 @@ class Ranks:
         *,
         epoch: int = EPOCH,
         ttl_s: float = 60.0,
-        goes_on: Stands | None = None,
+        goes_on: StandingId | None = None,
         **asks: Any,
     ) -> None:
         entry = (Rank(f"handle {rank}", f"metadata {rank}"),)
         request = participant("a", round=round, ranks=entry)._replace(**asks)
-        self.from_rank(rank, RankAsks(rank, ttl_s, epoch, request, self.last.get(rank), goes_on))
+        self.from_rank(rank, RankRequest(rank, ttl_s, epoch, request, self.last.get(rank), goes_on))
 
     def vote(self, rank: int, commits: bool = True, round: int = 1) -> None:
         self.from_rank(rank, Vote(rank, INCARNATION, round, commits))
 
-    def from_rank(self, rank: int, message: RankAsks | Vote) -> None:
+    def from_rank(self, rank: int, message: RankRequest | Vote) -> None:
         self.perform(self.group.receive_from_rank(f"peer {rank}".encode(), message, self.now))
 
     def from_lighthouse(self, message: Message) -> None:
@@ -108,7 +108,7 @@ class Ranks:
             for peer in effect.peers:
                 rank = int(peer.split()[1])
                 self.received[rank].append(effect.message)
-                if isinstance(effect.message, Verdict):
+                if isinstance(effect.message, CommitDecision):
                     self.last[rank] = effect.message
 
     def answers(self, rank: int, kind: type) -> list[Any]:
@@ -195,27 +195,27 @@ class TestQuorum:
 
     def test_the_vote_continues_across_an_eviction(self, ranks: Ranks) -> None:
         ranks.vote(0)
-        ranks.group.rejoined(life(2))
-        ranks.from_rank(1, Vote(1, life(2), 1, True))
+        ranks.group.rejoined(incarnation_id(2))
+        ranks.from_rank(1, Vote(1, incarnation_id(2), 1, True))
         assert [ranks.last[rank].commits for rank in (0, 1)] == [True, True]
 
     def test_the_next_quorum_is_requested_once_all_ranks_have_rejoined(self, ranks: Ranks) -> None:
-        ranks.group.rejoined(life(2))
-        ranks.ask(0, incarnation=life(2))
+        ranks.group.rejoined(incarnation_id(2))
+        ranks.ask(0, incarnation=incarnation_id(2))
         ranks.ask(1)
         ranks.advance(1.0)
         assert not any(isinstance(each, QuorumRequest) for each in ranks.requests)
         assert (ranks.received[0][-1].ranks, ranks.received[1]) == ((1,), [])
-        ranks.ask(1, incarnation=life(2))
-        assert ranks.requests[-1].participant.incarnation == life(2)
+        ranks.ask(1, incarnation=incarnation_id(2))
+        assert ranks.requests[-1].participant.incarnation == incarnation_id(2)
 
     def test_a_rank_of_an_earlier_run_or_outside_the_group_is_ignored(self, ranks: Ranks) -> None:
-        ranks.ask(0, incarnation=life(0))
-        ranks.ask(1, incarnation=life(0))
+        ranks.ask(0, incarnation=incarnation_id(0))
+        ranks.ask(1, incarnation=incarnation_id(0))
         request = participant("a", ranks=(Rank("", ""),))
-        ranks.from_rank(0, RankAsks(2, 60.0, EPOCH, request, None, None))
-        ranks.from_rank(0, RankAsks(0, 60.0, EPOCH, request._replace(ranks=()), None, None))
-        ranks.from_rank(0, Vote(0, life(0), 1, True))
+        ranks.from_rank(0, RankRequest(2, 60.0, EPOCH, request, None, None))
+        ranks.from_rank(0, RankRequest(0, 60.0, EPOCH, request._replace(ranks=()), None, None))
+        ranks.from_rank(0, Vote(0, incarnation_id(0), 1, True))
         ranks.advance(1.0)
         assert not ranks.requests
         assert ranks.received == {0: [], 1: []}
@@ -233,8 +233,8 @@ class TestCommit:
         assert not ranks.received[0]
         ranks.vote(1, votes[1])
         assert ranks.received == {
-            0: [Verdict(INCARNATION, 1, commits)],
-            1: [Verdict(INCARNATION, 1, commits)],
+            0: [CommitDecision(INCARNATION, 1, commits)],
+            1: [CommitDecision(INCARNATION, 1, commits)],
         }
 
     def test_a_repeated_vote_counts_once_and_gets_the_decision_again(self, ranks: Ranks) -> None:
@@ -243,19 +243,19 @@ class TestCommit:
         assert not ranks.received[0]
         ranks.vote(1)
         ranks.vote(0)
-        assert len(ranks.answers(0, Verdict)) == 2
+        assert len(ranks.answers(0, CommitDecision)) == 2
 
     def test_a_rank_that_skips_the_vote_counts_as_voting_no(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.ask(1, round=2)
-        assert ranks.answers(0, Verdict) == [Verdict(INCARNATION, 1, False)]
+        assert ranks.answers(0, CommitDecision) == [CommitDecision(INCARNATION, 1, False)]
 
     def test_a_vote_on_an_older_round_is_ignored(self, ranks: Ranks) -> None:
         for round in (1, 2):
             ranks.vote(0, round=round)
             ranks.vote(1, round=round)
         ranks.vote(0, False, round=1)
-        assert ranks.answers(0, Verdict)[-1].round == 2
+        assert ranks.answers(0, CommitDecision)[-1].round == 2
 
 
 class TestServerReplacement:
@@ -300,7 +300,7 @@ class TestServerReplacement:
         ranks.vote(1)
         assert not ranks.received[1]
         ranks.vote(0)
-        assert ranks.received[0] == ranks.received[1] == [Verdict(INCARNATION, 1, True)]
+        assert ranks.received[0] == ranks.received[1] == [CommitDecision(INCARNATION, 1, True)]
 
     @pytest.mark.parametrize("commits", [True, False])
     def test_a_new_server_repeats_the_decision_that_one_rank_received(
@@ -312,7 +312,7 @@ class TestServerReplacement:
         ranks.replace_server()
         ranks.vote(1)
         ranks.ask(0, round=2)
-        assert ranks.answers(1, Verdict) == [Verdict(INCARNATION, 1, commits)]
+        assert ranks.answers(1, CommitDecision) == [CommitDecision(INCARNATION, 1, commits)]
         ranks.ask(1, round=2)
         assert [merged.round for merged in ranks.merged_requests()] == [2]
 
@@ -323,7 +323,7 @@ class TestServerReplacement:
         ranks.replace_server()
         ranks.ask(0, round=2)
         ranks.vote(1)
-        assert ranks.answers(1, Verdict) == [Verdict(INCARNATION, 1, True)]
+        assert ranks.answers(1, CommitDecision) == [CommitDecision(INCARNATION, 1, True)]
 
 
 # --- standing quorums -----------------------------------------------------------------------------------
@@ -346,16 +346,16 @@ def test_a_standing_quorum_is_reused_if_all_ranks_may_reuse_it(trained: Ranks) -
     for round in (2, 3):
         for rank in range(2):
             trained.ask(rank, round, goes_on=STANDING_QUORUM)
-        assert [trained.received[rank][-1] for rank in range(2)] == [GroupGoesOn(round)] * 2
+        assert [trained.received[rank][-1] for rank in range(2)] == [GroupReusesQuorum(round)] * 2
     trained.ask(0, 3, goes_on=STANDING_QUORUM, epoch=EPOCH + 1)
-    assert trained.received[0][-2:] == [GroupGoesOn(3)] * 2, "a later epoch does not change the answer"
+    assert trained.received[0][-2:] == [GroupReusesQuorum(3)] * 2, "a later epoch does not change the answer"
     assert trained.requests == []
 
 
 @pytest.mark.parametrize("other", [None, STANDING_QUORUM._replace(formation=2)])
 @pytest.mark.parametrize("rank_with_lease", [0, 1])
 def test_a_new_quorum_is_requested_if_one_rank_may_not_reuse_the_last(
-    trained: Ranks, rank_with_lease: int, other: Stands | None
+    trained: Ranks, rank_with_lease: int, other: StandingId | None
 ) -> None:
     for rank in range(2):
         trained.ask(rank, 2, goes_on=STANDING_QUORUM if rank == rank_with_lease else other)
@@ -366,7 +366,7 @@ def test_a_new_server_also_reuses_the_standing_quorum(trained: Ranks) -> None:
     trained.replace_server()
     for rank in range(2):
         trained.ask(rank, 2, goes_on=STANDING_QUORUM)
-    assert [trained.received[rank][-1] for rank in range(2)] == [GroupGoesOn(2)] * 2
+    assert [trained.received[rank][-1] for rank in range(2)] == [GroupReusesQuorum(2)] * 2
 
 
 def test_a_group_supports_standing_quorums_only_if_all_its_ranks_do() -> None:
@@ -412,8 +412,8 @@ def test_a_stopping_group_withdraws_its_request_and_notifies_all_ranks(trained, 
     trained.advance(2.0)
     withdrawal = trained.requests[-1]
     assert (withdrawal.ttl_s, withdrawal.participant.stops) == (0.0, StopScope.GROUP)
-    forgoes = GroupForgoes(2, StopScope.GROUP, "new disk")
-    assert [trained.answers(rank, GroupForgoes) for rank in range(2)] == [[forgoes]] * 2
+    forgoes = GroupWithdrew(2, StopScope.GROUP, "new disk")
+    assert [trained.answers(rank, GroupWithdrew) for rank in range(2)] == [[forgoes]] * 2
     trained.form(2)
     trained.ask(0, 2)
     assert trained.received[0][-2:] == [forgoes] * 2, "the decision is final"
@@ -434,4 +434,4 @@ def test_a_group_without_a_consistent_state_keeps_waiting(trained, other):
     if other:
         trained.ask(1, 2, **other)
     trained.advance(4 * STOP_DEADLINE_S)
-    assert trained.answers(0, GroupForgoes) == []
+    assert trained.answers(0, GroupWithdrew) == []

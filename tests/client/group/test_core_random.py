@@ -16,7 +16,15 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from procguard.client.group.core import Answer, Effect, GroupCore, Request
 from procguard.wire import codec
-from procguard.wire.group_messages import GROUP, GroupFormed, GroupGoesOn, RankAsks, Stands, Verdict, Vote
+from procguard.wire.group_messages import (
+    GROUP,
+    CommitDecision,
+    GroupFormed,
+    GroupReusesQuorum,
+    RankRequest,
+    StandingId,
+    Vote,
+)
 from procguard.wire.messages import (
     Quorum,
     QuorumFormed,
@@ -27,13 +35,13 @@ from procguard.wire.messages import (
     Reason,
 )
 from procguard.wire.protocol import KINDS, Message
-from tests.client.fakes import EPOCH, TOKEN, life, participant
+from tests.client.fakes import EPOCH, TOKEN, incarnation_id, participant
 from tests.wire.test_codec import built
 
 SIZE_MAX = 3
-INCARNATION = life(1)
+INCARNATION = incarnation_id(1)
 TTL_S = 60.0
-STANDING_QUORUM = Stands(QuorumId(EPOCH, 1), 1)
+STANDING_QUORUM = StandingId(QuorumId(EPOCH, 1), 1)
 EFFECTS_MAX = 8
 ROUNDS_TO_END = 10
 """The retries allowed for the final commit decision: one for each message that may have been lost."""
@@ -45,9 +53,9 @@ class OneRank:
     def __init__(self, number: int) -> None:
         self.number = number
         self.round = 0
-        self.formed: GroupFormed | GroupGoesOn | None = None
+        self.formed: GroupFormed | GroupReusesQuorum | None = None
         self.vote: bool | None = None
-        self.last: Verdict | None = None
+        self.last: CommitDecision | None = None
 
     @property
     def peer(self) -> bytes:
@@ -58,7 +66,7 @@ class OneRank:
         """Whether the rank has no round in progress."""
         return self.round == 0 or (self.last is not None and self.last.round == self.round)
 
-    def pending_message(self) -> RankAsks | Vote | None:
+    def pending_message(self) -> RankRequest | Vote | None:
         """Return the message that the rank repeats until it is answered."""
         if self.is_idle:
             return None
@@ -66,17 +74,17 @@ class OneRank:
             entry = (Rank(f"handle {self.number}", ""),)
             asks = participant("a", round=self.round, ranks=entry)
             goes_on = STANDING_QUORUM if self.last is not None and self.last.commits else None
-            return RankAsks(self.number, TTL_S, EPOCH, asks, self.last, goes_on)
+            return RankRequest(self.number, TTL_S, EPOCH, asks, self.last, goes_on)
         return Vote(self.number, INCARNATION, self.round, self.vote) if self.vote is not None else None
 
     def receive(self, message: Any) -> None:
         if (
-            isinstance(message, GroupFormed | GroupGoesOn)
+            isinstance(message, GroupFormed | GroupReusesQuorum)
             and message.round == self.round
             and self.formed is None
         ):
             self.formed = message
-        elif isinstance(message, Verdict) and message.round == self.round and self.vote is not None:
+        elif isinstance(message, CommitDecision) and message.round == self.round and self.vote is not None:
             self.last = message
 
     def next_round(self) -> None:
@@ -256,7 +264,9 @@ class ArbitraryRanks(RuleBasedStateMachine):
         ttl_s=st.sampled_from([0.0, 0.3, 60.0, 1e308]),
         ranks=st.integers(0, 2),
         last=st.none()
-        | st.builds(Verdict, st.builds(life, st.integers(1, 2)), st.integers(0, 4), st.booleans()),
+        | st.builds(
+            CommitDecision, st.builds(incarnation_id, st.integers(1, 2)), st.integers(0, 4), st.booleans()
+        ),
         epoch=st.integers(EPOCH - 1, EPOCH + 1),
     )
     def asks(self, peer: bytes, rank: int, number: int, round: int, ttl_s: float, **fields: Any) -> None:
@@ -264,7 +274,7 @@ class ArbitraryRanks(RuleBasedStateMachine):
         asks = participant("a", number, round=round, ranks=entries)
         self.perform(
             self.group.receive_from_rank(
-                peer, RankAsks(rank, ttl_s, fields["epoch"], asks, fields["last"], None), self.now
+                peer, RankRequest(rank, ttl_s, fields["epoch"], asks, fields["last"], None), self.now
             )
         )
 
@@ -273,7 +283,7 @@ class ArbitraryRanks(RuleBasedStateMachine):
         vote=st.builds(
             Vote,
             st.integers(0, SIZE_MAX + 1),
-            st.builds(life, st.integers(1, 2)),
+            st.builds(incarnation_id, st.integers(1, 2)),
             st.integers(0, 4),
             st.booleans(),
         ),
@@ -281,8 +291,8 @@ class ArbitraryRanks(RuleBasedStateMachine):
     def votes(self, peer: bytes, vote: Vote) -> None:
         self.perform(self.group.receive_from_rank(peer, vote, self.now))
 
-    @rule(message=st.one_of(built(RankAsks), built(Vote)))
-    def rank_sends_any_message(self, message: RankAsks | Vote) -> None:
+    @rule(message=st.one_of(built(RankRequest), built(Vote)))
+    def rank_sends_any_message(self, message: RankRequest | Vote) -> None:
         self.perform(self.group.receive_from_rank(b"peer", message, self.now))
 
     @rule(

@@ -6,9 +6,9 @@ from math import inf
 
 from procguard.client.group.service import GroupService
 from procguard.transport.base import Frame
-from procguard.wire.group_messages import GROUP, GroupWaiting, RankAsks, Verdict, Vote
+from procguard.wire.group_messages import GROUP, CommitDecision, GroupWaiting, RankRequest, Vote
 from procguard.wire.messages import AnswerWanted, QuorumWaiting, Rank, Reason
-from tests.client.fakes import EPOCH, TOKEN, joined, life, participant
+from tests.client.fakes import EPOCH, TOKEN, incarnation_id, joined, participant
 
 
 class FakeServer:
@@ -55,7 +55,7 @@ class Harness:
         return self.opened[-1]
 
 
-ASKS = RankAsks(1, 60.0, EPOCH, participant("a", round=1, ranks=(Rank("", ""),)), None, None)
+ASKS = RankRequest(1, 60.0, EPOCH, participant("a", round=1, ranks=(Rank("", ""),)), None, None)
 
 
 def test_a_group_of_one_rank_opens_no_server() -> None:
@@ -73,7 +73,7 @@ def test_requests_go_to_the_lighthouse_and_answers_to_the_ranks() -> None:
     assert harness.service.fds() == (99,)
     server.arrived.append(Frame(b"one", GROUP.encode(ASKS)))
     assert harness.service.next_deadline() == 0.0
-    assert harness.service.run_once(1.0) == [AnswerWanted(TOKEN, life(1), 1)]
+    assert harness.service.run_once(1.0) == [AnswerWanted(TOKEN, incarnation_id(1), 1)]
     assert 1.0 < harness.service.next_deadline() < 2.0
     harness.service.run_once(2.0)
     assert server.answers == [(b"one", GroupWaiting(1, (0,), None))]
@@ -84,11 +84,11 @@ def test_requests_go_to_the_lighthouse_and_answers_to_the_ranks() -> None:
 def test_frames_that_are_not_rank_messages_are_dropped() -> None:
     harness = Harness()
     server = harness.serve()
-    votes = [GROUP.encode(Vote(rank, life(1), 1, True)) for rank in (0, 1)]
-    noise = [b"garbage", GROUP.encode(Verdict(life(1), 1, True))]
+    votes = [GROUP.encode(Vote(rank, incarnation_id(1), 1, True)) for rank in (0, 1)]
+    noise = [b"garbage", GROUP.encode(CommitDecision(incarnation_id(1), 1, True))]
     server.arrived += [Frame(b"one", frame) for frame in (*noise, votes[0], *noise, votes[1])]
     assert harness.service.run_once(1.0) == []
-    assert [answer for _, answer in server.answers] == [Verdict(life(1), 1, True)] * 2
+    assert [answer for _, answer in server.answers] == [CommitDecision(incarnation_id(1), 1, True)] * 2
 
 
 def test_rejoining_reuses_the_open_server() -> None:

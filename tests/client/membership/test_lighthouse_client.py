@@ -22,7 +22,7 @@ from procguard.errors import (
     UsageError,
 )
 from procguard.wire import codec
-from procguard.wire.listener_messages import IncarnationOver
+from procguard.wire.listener_messages import IncarnationEnded
 from procguard.wire.messages import (
     Ack,
     Drain,
@@ -49,7 +49,7 @@ from tests.client.fakes import (
     Clock,
     FakeTransport,
     hello,
-    life,
+    incarnation_id,
     participant,
     quorum,
     welcome,
@@ -182,7 +182,7 @@ def test_a_stopping_replica_withdraws_its_quorum_request(harness: Harness, answe
 def test_a_drain_request_ends_the_wait_for_a_quorum(harness: Harness) -> None:
     harness.joined()
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
-    drain = Drain("train", "a", life(1), StopScope.GROUP, "ann: new disk")
+    drain = Drain("train", "a", incarnation_id(1), StopScope.GROUP, "ann: new disk")
     harness.replies[QuorumRequest] = lambda message: [waiting, drain]
     with pytest.raises(QuorumForgone) as forgone:
         harness.ask()
@@ -231,10 +231,10 @@ def test_an_evicted_replica_rejoins_while_requesting_a_quorum(harness: Harness) 
     harness.replies[Hello] = lambda message: [welcome(5)]
     harness.replies[QuorumRequest] = lambda message: [
         formed(message)
-        if message.participant.incarnation == life(5)
+        if message.participant.incarnation == incarnation_id(5)
         else Rejoin(TOKEN, message.participant.incarnation, STOPPED)
     ]
-    assert harness.ask().participants[0].incarnation == life(5)
+    assert harness.ask().participants[0].incarnation == incarnation_id(5)
     assert harness.new_incarnations == [welcome(1), welcome(5)]
 
 
@@ -247,9 +247,9 @@ def test_an_incarnation_known_to_be_evicted_is_not_claimed_after_a_lighthouse_re
     harness.replies[QuorumRequest] = lambda message: [
         QuorumFormed(EPOCH + 1, quorum(1, message.participant, epoch=EPOCH + 1))
     ]
-    assert harness.ask(get_end=lambda: IncarnationOver(EPOCH, life(1), STOPPED)).participants[
+    assert harness.ask(get_end=lambda: IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)).participants[
         0
-    ].incarnation == life(5)
+    ].incarnation == incarnation_id(5)
     assert [message.claim for message in harness.sent(Hello)] == [None, None]
 
 
@@ -257,15 +257,15 @@ def test_an_incarnation_evicted_during_a_request_is_not_claimed_from_the_next_li
     harness: Harness,
 ) -> None:
     harness.joined()
-    reported_ends: list[IncarnationOver] = []
+    reported_ends: list[IncarnationEnded] = []
     harness.replies[QuorumRequest] = lambda message: (
-        reported_ends.append(IncarnationOver(EPOCH, life(1), STOPPED)) or [HelloWanted(EPOCH + 1)]
-        if message.participant.incarnation == life(1)
+        reported_ends.append(IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)) or [HelloWanted(EPOCH + 1)]
+        if message.participant.incarnation == incarnation_id(1)
         else [QuorumFormed(EPOCH + 1, quorum(1, message.participant, epoch=EPOCH + 1))]
     )
     harness.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
     formed = harness.ask(get_end=lambda: reported_ends[-1] if reported_ends else None)
-    assert formed.participants[0].incarnation == life(5)
+    assert formed.participants[0].incarnation == incarnation_id(5)
     assert {message.claim for message in harness.sent(Hello)} == {None}
 
 
@@ -277,7 +277,7 @@ def test_the_hello_to_a_restarted_lighthouse_claims_the_last_quorum(harness: Har
     with pytest.raises(QuorumTimeout):
         harness.ask(asked=2)
     claim = harness.sent(Hello)[-1].claim
-    assert claim.incarnation == life(1)
+    assert claim.incarnation == incarnation_id(1)
     assert [name for name, _ in claim.quorum.members] == ["a", "b"]
 
 
@@ -287,7 +287,7 @@ def test_the_hello_to_a_restarted_lighthouse_claims_the_last_quorum(harness: Har
 def test_leaving_waits_for_the_acknowledgment(harness: Harness) -> None:
     harness.joined()
     assert harness.client.leave(7, 2.0)
-    assert harness.sent(Leave) == [Leave(TOKEN, life(1), 7)]
+    assert harness.sent(Leave) == [Leave(TOKEN, incarnation_id(1), 7)]
 
 
 def test_leave_times_out_without_an_acknowledgment(harness: Harness) -> None:
@@ -326,7 +326,7 @@ def test_leave_interrupts_a_quorum_request_in_another_thread(harness: Harness) -
     assert harness.client.leave(7, 2.0)
     asking.join(DEADLINE_S)
     assert "shut down" in str(errors[0])
-    assert harness.sent(Leave) == [Leave(TOKEN, life(1), 7)]
+    assert harness.sent(Leave) == [Leave(TOKEN, incarnation_id(1), 7)]
 
 
 # --- diagnostics --------------------------------------------------------------------------------------

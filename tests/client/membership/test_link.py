@@ -19,7 +19,7 @@ from procguard.wire.listener_messages import (
     LinkMessage,
     PeerNotices,
     Ready,
-    Stop,
+    StopListener,
     UncaughtError,
 )
 from tests.client.fakes import DEADLINE_S, EPOCH, notice
@@ -58,7 +58,7 @@ def receive_messages(link: Link, count_max: int) -> list[LinkMessage]:
 def test_messages_arrive_in_order() -> None:
     local, remote = link_pair()
     near, far = Link(local), Link(remote)
-    sent: list[LinkMessage] = [Ready(), PeerNotices(EPOCH, (notice("b"),)), Stop()]
+    sent: list[LinkMessage] = [Ready(), PeerNotices(EPOCH, (notice("b"),)), StopListener()]
     for message in sent:
         assert near.send(message)
     assert far.receive() == sent

@@ -107,7 +107,7 @@ def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
     assert isinstance(receive(host.link), LogLine)
     assert host.end_fd is not None
     host._process.kill()
-    assert host.ended_with() == "signal 9"
+    assert host.describe_exit() == "signal 9"
 
 
 def test_a_secret_is_passed_through_a_pipe_and_not_in_arguments_or_the_environment() -> None:
@@ -127,7 +127,7 @@ Link(socket.socket(fileno=link), 30.0).send(LogLine(20, f"{found} {found in ' '.
     host.link._end.settimeout(DEADLINE_S)
     assert receive(host.link) == LogLine(20, "hush False")
     assert host._process.wait(DEADLINE_S)
-    assert host.ended_with() == "exit code 0"
+    assert host.describe_exit() == "exit code 0"
     host.link.close()
     assert set(os.listdir("/proc/self/fd")) == before
     watched.close()
@@ -155,13 +155,13 @@ def test_ended_with_reports_the_exit_code_or_signal(start: Start) -> None:
     receive(host.link)
     host.link.send(UncaughtError("exit"))
     assert host.link.receive() is None
-    assert host.ended_with() == "exit code 3"
+    assert host.describe_exit() == "exit code 3"
     killed = start()
     receive(killed.link)
     assert killed.pid is not None
     os.kill(killed.pid, signal.SIGKILL)
     assert killed.link.receive() is None
-    assert killed.ended_with() == "signal 9"
+    assert killed.describe_exit() == "signal 9"
 
 
 def test_a_listener_that_closed_its_link_is_killed(start: Start) -> None:
@@ -169,7 +169,7 @@ def test_a_listener_that_closed_its_link_is_killed(start: Start) -> None:
     receive(host.link)
     host.link.send(UncaughtError("hang up"))
     assert host.link.receive() is None
-    assert host.ended_with() == "it stopped reading from its connection"
+    assert host.describe_exit() == "it stopped reading from its connection"
     assert host._process.status == signal.SIGKILL
 
 
@@ -245,7 +245,7 @@ def test_a_listener_thread_registers_and_sends_threaded_heartbeats(pass_notices:
     host.link.send(joined())
     assert receive(host.link) == Ready()
     host.close()
-    assert host.ended_with() == "its thread exited"
+    assert host.describe_exit() == "its thread exited"
     assert wire.closed.wait(DEADLINE_S)
     beat = next(message for message in wire.sent if isinstance(message, Heartbeat))
     assert (beat.threaded, beat.phase, beat.progress, beat.step) == (True, Phase.HEAL, 4, 7)

@@ -12,7 +12,7 @@ from procguard.client.membership.link import Link, link_pair
 from procguard.client.membership.listener_loop import EXIT_CONFIRMATION_TIMEOUT_S, YIELD_CPU_S, ListenerLoop
 from procguard.client.membership.session import Session, SessionState, TrainerStatus
 from procguard.wire import codec
-from procguard.wire.listener_messages import LinkMessage, PeerNotices, Ready, Stop, UncaughtError
+from procguard.wire.listener_messages import LinkMessage, PeerNotices, Ready, StopListener, UncaughtError
 from procguard.wire.messages import (
     Ack,
     Cause,
@@ -222,7 +222,7 @@ def test_an_uncaught_error_is_read_before_a_simultaneous_exit(harness: Harness, 
 
 def test_a_stop_message_takes_precedence_over_a_simultaneous_exit(harness: Harness, watch: FakeWatch) -> None:
     harness.registered()
-    harness.trainer.send(Stop())
+    harness.trainer.send(StopListener())
     watch.cause = Cause(CauseKind.PROCESS_EXIT, exit_code=0)
     harness.run_once("watch", "link")
     assert harness.session.state is SessionState.DONE

@@ -18,25 +18,25 @@ from procguard.client.membership.listener_supervisor import (
     RESPAWN_LAST_S,
     RESPAWN_NEXT_S,
     STABLE_S,
-    ListenerKeeper,
+    ListenerSupervisor,
 )
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
-    IncarnationOver,
+    IncarnationEnded,
     InQuorum,
     Joining,
-    LighthouseHeard,
+    LighthouseContact,
     LinkMessage,
     LogLine,
     PeerNotices,
     Ready,
-    Stop,
+    StopListener,
     UncaughtError,
 )
 from procguard.wire.messages import Cause, Incarnation, Notice, QuorumClaim, QuorumId, Regroup
-from tests.client.fakes import DEADLINE_S, EPOCH, STOPPED, Clock, hello, joined, life, notice
+from tests.client.fakes import DEADLINE_S, EPOCH, STOPPED, Clock, hello, incarnation_id, joined, notice
 
-IN_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)),)))
+IN_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)),)))
 
 
 class FakeListener:
@@ -52,10 +52,10 @@ class FakeListener:
     def close(self) -> None:
         assert not self.is_closed, "the listener was closed twice"
         self.is_closed = True
-        self.link.send(Stop())
+        self.link.send(StopListener())
         self.link.close()
 
-    def ended_with(self) -> str:
+    def describe_exit(self) -> str:
         return "exit code 7"
 
     def received(self) -> list[LinkMessage] | None:
@@ -94,10 +94,10 @@ class RecordingObserver:
         self.events: list[object] = []
         self.changed = threading.Condition()
 
-    def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
+    def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         self._note((epoch, notices))
 
-    def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
+    def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         self._note((epoch, incarnation, cause))
 
     def excluded(self, quorum_id: QuorumId) -> None:
@@ -113,7 +113,7 @@ class RecordingObserver:
 
 
 class Harness:
-    """Steps a ``ListenerKeeper`` manually. ``threads`` and ``processes`` list the started listeners."""
+    """Steps a ``ListenerSupervisor`` manually. ``threads`` and ``processes`` list the started listeners."""
 
     def __init__(self, *, proactive: bool = True) -> None:
         self.clock = Clock()
@@ -121,7 +121,7 @@ class Harness:
         self.threads: list[FakeListener] = []
         self.processes: list[FakeListener] = []
         self.failures: list[Exception] = []
-        self.keeper = ListenerKeeper(
+        self.supervisor = ListenerSupervisor(
             self._start_thread,
             self._start_process if proactive else None,
             self.observer,
@@ -143,7 +143,7 @@ class Harness:
 
     def begin(self) -> Harness:
         """Join without running the failure thread. The listener process is started but not ready."""
-        self.keeper.joined(joined())
+        self.supervisor.joined(joined())
         self.steps(2)  # start and register the listeners
         return self
 
@@ -155,8 +155,8 @@ class Harness:
         return self
 
     def step(self) -> None:
-        self.keeper.call_later(0.0, lambda: None)  # keeps the iteration from blocking
-        self.keeper.run_once()
+        self.supervisor.call_later(0.0, lambda: None)  # keeps the iteration from blocking
+        self.supervisor.run_once()
 
     def steps(self, count: int = 3) -> None:
         for _ in range(count):
@@ -179,7 +179,7 @@ def threaded() -> Iterator[Harness]:
 
 
 def finish(harness: Harness) -> None:
-    harness.keeper.close()
+    harness.supervisor.close()
     for listener in harness.threads + harness.processes:
         listener.release()
 
@@ -194,7 +194,7 @@ def test_a_thread_sends_heartbeats_until_the_process_is_ready(harness: Harness) 
     harness.processes[0].session.send(Ready())
     harness.steps()
     assert harness.threads[0].is_closed
-    assert harness.threads[0].received() == [joined(), Stop()]
+    assert harness.threads[0].received() == [joined(), StopListener()]
     assert (len(harness.threads), len(harness.processes)) == (1, 1)
 
 
@@ -204,19 +204,19 @@ def test_without_proactive_recovery_no_process_is_ever_started(threaded: Harness
     threaded.steps()
     assert threaded.processes == []
     assert not threaded.threads[0].is_closed
-    assert threaded.keeper.listening_pids == []
+    assert threaded.supervisor.listening_pids == []
 
 
 def test_a_thread_covers_for_an_exited_process_while_another_is_started(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.ready()
-    assert harness.keeper.listening_pids == [1_000]
+    assert harness.supervisor.listening_pids == [1_000]
     harness.processes[0].end()
     harness.step()
     assert (len(harness.threads), len(harness.processes)) == (2, 2)
     assert "listener process exited (exit code 7)" in caplog.text
-    assert harness.keeper.listening_pids == [1_001]
+    assert harness.supervisor.listening_pids == [1_001]
     harness.processes[1].session.send(Ready())
     harness.steps()
     assert harness.threads[1].is_closed
@@ -237,17 +237,17 @@ def test_a_process_that_sends_no_heartbeats_is_replaced(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.ready()
-    harness.keeper.replace_listener()
+    harness.supervisor.replace_listener()
     harness.step()
     assert harness.processes[0].is_closed
     assert (len(harness.threads), len(harness.processes)) == (2, 2), "a thread sends heartbeats meanwhile"
-    assert harness.keeper.listening_pids == [1_001]
+    assert harness.supervisor.listening_pids == [1_001]
     assert "listener process (pid 1000) sent no heartbeats" in caplog.text
 
 
 def test_replace_listener_does_nothing_without_a_listener_process(threaded: Harness) -> None:
     threaded.begin()
-    threaded.keeper.replace_listener()
+    threaded.supervisor.replace_listener()
     threaded.steps()
     assert len(threaded.threads) == 1
     assert not threaded.threads[0].is_closed
@@ -314,7 +314,7 @@ def test_a_failed_listener_start_is_logged_and_retried_with_backoff(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.failures = [OSError("too many processes"), RuntimeError("can't start new thread")]
-    harness.keeper.joined(joined())
+    harness.supervisor.joined(joined())
     harness.step()
     assert "heartbeat thread could not be started" in caplog.text
     assert "listener process could not be started, retrying: too many processes" in caplog.text
@@ -338,7 +338,7 @@ def test_await_listener_returns_once_the_process_is_ready_or_has_failed(
     elif outcome == "ended":
         harness.processes[0].end()
     harness.steps()
-    harness.keeper.await_listener(0.0)
+    harness.supervisor.await_listener(0.0)
     assert "is not ready" not in caplog.text
 
 
@@ -346,26 +346,26 @@ def test_await_listener_logs_its_timeout_once(
     harness: Harness, threaded: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.begin()
-    threaded.begin().keeper.await_listener(0.0)
+    threaded.begin().supervisor.await_listener(0.0)
     assert "is not ready" not in caplog.text, "no process is expected without proactive recovery"
     for _ in range(2):
-        harness.keeper.await_listener(0.0)
+        harness.supervisor.await_listener(0.0)
     assert caplog.text.count("listener process is not ready after 0 s") == 1
 
 
 def test_the_process_starts_during_the_join_and_receives_the_trainers_identity(harness: Harness) -> None:
     joining = Joining(hello())
-    harness.keeper.start_listeners(joining)
-    assert harness.keeper.listening_pids == [1_000]
-    harness.keeper.joined(joined())
+    harness.supervisor.start_listeners(joining)
+    assert harness.supervisor.listening_pids == [1_000]
+    harness.supervisor.joined(joined())
     harness.steps()
     assert harness.processes[0].received() == [joining, joined()]
     assert (len(harness.threads), len(harness.processes)) == (1, 1)
 
 
 def test_closing_before_the_join_completes_stops_the_process(harness: Harness) -> None:
-    harness.keeper.start_listeners(Joining(hello()))
-    harness.keeper.close()
+    harness.supervisor.start_listeners(Joining(hello()))
+    harness.supervisor.close()
     assert harness.processes[0].is_closed
 
 
@@ -373,11 +373,11 @@ def test_a_listener_that_starts_during_close_is_closed() -> None:
     harness = Harness()
 
     def start_late() -> FakeListener:
-        harness.keeper.close()
+        harness.supervisor.close()
         return harness._start_process()
 
-    harness.keeper._process_slot.start = start_late  # type: ignore[union-attr]
-    harness.keeper.start_listeners(Joining(hello()))
+    harness.supervisor._process_slot.start = start_late  # type: ignore[union-attr]
+    harness.supervisor.start_listeners(Joining(hello()))
     assert harness.processes[0].is_closed
     finish(harness)
 
@@ -387,8 +387,8 @@ def test_a_listener_that_starts_during_close_is_closed() -> None:
 
 def test_a_new_listener_receives_the_current_incarnation_and_quorum(harness: Harness) -> None:
     harness.ready()
-    harness.keeper.joined(joined(2))
-    harness.keeper.in_quorum(IN_QUORUM)
+    harness.supervisor.joined(joined(2))
+    harness.supervisor.in_quorum(IN_QUORUM)
     assert harness.processes[0].received() == [joined(), joined(2), IN_QUORUM]
     harness.processes[0].end()
     harness.step()
@@ -397,36 +397,36 @@ def test_a_new_listener_receives_the_current_incarnation_and_quorum(harness: Har
 
 def test_a_new_incarnation_clears_the_quorum(harness: Harness) -> None:
     harness.ready()
-    harness.keeper.in_quorum(IN_QUORUM)
-    harness.keeper.joined(joined(2))
+    harness.supervisor.in_quorum(IN_QUORUM)
+    harness.supervisor.joined(joined(2))
     harness.processes[0].end()
     harness.step()
     assert harness.threads[1].received() == [joined(2)]
-    harness.keeper.in_quorum(IN_QUORUM)
+    harness.supervisor.in_quorum(IN_QUORUM)
     assert harness.threads[1].received() == [IN_QUORUM]
 
 
 def test_an_unchanged_quorum_is_not_resent(harness: Harness) -> None:
     harness.ready()
     for _ in range(5):
-        harness.keeper.in_quorum(IN_QUORUM)
-    harness.keeper.send(UncaughtError("end"))
+        harness.supervisor.in_quorum(IN_QUORUM)
+    harness.supervisor.send(UncaughtError("end"))
     assert harness.processes[0].received() == [joined(), IN_QUORUM, UncaughtError("end")]
 
 
 def test_a_standing_lease_counts_from_the_last_answered_request(harness: Harness) -> None:
     harness.ready()
-    assert not harness.keeper.may_go_on(), "there is no lease before the first quorum"
+    assert not harness.supervisor.is_lease_valid(), "there is no lease before the first quorum"
     stands = IN_QUORUM._replace(quorum=IN_QUORUM.quorum._replace(formation=1, lease_s=10.0))
-    harness.keeper.in_quorum(stands, harness.clock.now - 2.0)
+    harness.supervisor.in_quorum(stands, harness.clock.now - 2.0)
     harness.clock.advance(7.0)
-    assert harness.keeper.may_go_on()
-    harness.processes[0].session.send(LighthouseHeard(harness.clock.now - 4.0))
+    assert harness.supervisor.is_lease_valid()
+    harness.processes[0].session.send(LighthouseContact(harness.clock.now - 4.0))
     harness.step()
     harness.clock.advance(5.0)
-    assert harness.keeper.may_go_on()
+    assert harness.supervisor.is_lease_valid()
     harness.clock.advance(1.0)
-    assert not harness.keeper.may_go_on()
+    assert not harness.supervisor.is_lease_valid()
 
 
 def test_a_listener_that_does_not_read_is_replaced(harness: Harness) -> None:
@@ -445,10 +445,10 @@ def test_listener_messages_are_forwarded_to_the_manager(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.begin()
-    assert harness.keeper.incarnation_over is None
+    assert harness.supervisor.incarnation_end is None
     for message in (
         PeerNotices(EPOCH, (notice("b"), notice("c"))),
-        IncarnationOver(EPOCH, life(1), STOPPED),
+        IncarnationEnded(EPOCH, incarnation_id(1), STOPPED),
         ExcludedFromQuorum(QuorumId(EPOCH, 3)),
         LogLine(30, "the lighthouse is silent"),
     ):
@@ -456,18 +456,18 @@ def test_listener_messages_are_forwarded_to_the_manager(
     harness.steps()
     assert harness.observer.events == [
         (EPOCH, (notice("b"), notice("c"))),
-        (EPOCH, life(1), STOPPED),
+        (EPOCH, incarnation_id(1), STOPPED),
         QuorumId(EPOCH, 3),
     ]
     assert "the lighthouse is silent" in caplog.text
-    assert harness.keeper.incarnation_over == IncarnationOver(EPOCH, life(1), STOPPED)
+    assert harness.supervisor.incarnation_end == IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)
 
 
 def test_call_later_runs_callbacks_in_deadline_order(harness: Harness) -> None:
     harness.begin()
     called: list[str] = []
-    harness.keeper.call_later(0.3, lambda: called.append("late"))
-    harness.keeper.call_later(0.1, lambda: called.append("early"))
+    harness.supervisor.call_later(0.3, lambda: called.append("late"))
+    harness.supervisor.call_later(0.1, lambda: called.append("early"))
     harness.step()
     assert called == []
     harness.clock.advance(0.3)
@@ -480,16 +480,16 @@ def test_call_later_runs_callbacks_in_deadline_order(harness: Harness) -> None:
 
 def test_the_failure_thread_forwards_messages_until_it_is_closed() -> None:
     harness = Harness()
-    harness.keeper.start_listeners(Joining(hello()))
-    harness.keeper.joined(joined())
-    harness.keeper.start()
+    harness.supervisor.start_listeners(Joining(hello()))
+    harness.supervisor.joined(joined())
+    harness.supervisor.start()
     harness.threads[0].session.send(PeerNotices(EPOCH, (notice("b"),)))
     with harness.observer.changed:
         assert harness.observer.changed.wait_for(lambda: harness.observer.events, DEADLINE_S)
-    harness.keeper.close()
+    harness.supervisor.close()
     assert all(listener.is_closed for listener in harness.threads + harness.processes)
-    harness.keeper.call_later(0.0, lambda: None)  # harmless after close
-    harness.keeper.send(UncaughtError("sent after close"))
+    harness.supervisor.call_later(0.0, lambda: None)  # harmless after close
+    harness.supervisor.send(UncaughtError("sent after close"))
     for listener in harness.threads + harness.processes:
         listener.release()
 
@@ -500,16 +500,16 @@ def test_the_failure_thread_can_call_close_without_a_deadlock() -> None:
     closed = threading.Event()
 
     class ClosingObserver(RecordingObserver):
-        def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
-            harness.keeper.close()
+        def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
+            harness.supervisor.close()
             closed.set()
 
-    harness.keeper._observer = ClosingObserver()
-    harness.keeper.start_listeners(Joining(hello()))
-    harness.keeper.joined(joined())
-    harness.keeper.start()
+    harness.supervisor._observer = ClosingObserver()
+    harness.supervisor.start_listeners(Joining(hello()))
+    harness.supervisor.joined(joined())
+    harness.supervisor.start()
     harness.threads[0].session.send(PeerNotices(EPOCH, (notice("b"),)))
     assert closed.wait(DEADLINE_S)
-    harness.keeper.close()
+    harness.supervisor.close()
     assert harness.threads[0].is_closed
     harness.threads[0].session.close()

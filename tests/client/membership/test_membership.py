@@ -14,7 +14,7 @@ from procguard.client.membership.process_watch import Status, WatchedProcess
 from procguard.errors import LighthouseRejected, ReplicaGroupLost
 from procguard.transport.zmq.rank_server import ZmqRankServer
 from procguard.wire import codec
-from procguard.wire.listener_messages import InQuorum, Joined, LinkMessage, Ready, Stop, UncaughtError
+from procguard.wire.listener_messages import InQuorum, Joined, LinkMessage, Ready, StopListener, UncaughtError
 from procguard.wire.messages import (
     Ack,
     Cause,
@@ -43,7 +43,7 @@ from tests.client.fakes import (
     TOKEN,
     Clock,
     FakeTransport,
-    life,
+    incarnation_id,
     no_rank,
     no_server,
     participant,
@@ -57,10 +57,10 @@ IDENTITY = Identity("train", "a", 1, 0.0)
 class NullObserver:
     """A ``FailureObserver`` that ignores all notifications."""
 
-    def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
+    def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         pass
 
-    def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
+    def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         pass
 
     def excluded(self, quorum_id: QuorumId) -> None:
@@ -82,10 +82,10 @@ class FakeListener:
         self._received: list[LinkMessage] = []
 
     def close(self) -> None:
-        self.link.send(Stop())
+        self.link.send(StopListener())
         self.link.close()
 
-    def ended_with(self) -> str:
+    def describe_exit(self) -> str:
         return "exit code 0"
 
     def receive(self, kind: type) -> Any:
@@ -159,7 +159,7 @@ def harness() -> Iterator[Harness]:
 def test_joining_passes_the_incarnation_to_the_listener(harness: Harness) -> None:
     joined_message: Joined = harness.listener.receive(Joined)
     assert joined_message.hello.claim is not None
-    assert joined_message.hello.claim.incarnation == harness.membership.incarnation == life(1)
+    assert joined_message.hello.claim.incarnation == harness.membership.incarnation == incarnation_id(1)
     assert joined_message.hello.token == harness.sent(Hello)[0].token
     assert joined_message.hello.process == this_process()
     assert harness.membership.listening_pids == [77]
@@ -173,22 +173,24 @@ def test_a_listener_is_subscribed_to_the_topic_of_the_first_hello(harness: Harne
 
 def test_a_new_quorum_is_sent_to_the_listener(harness: Harness) -> None:
     harness.membership.quorum(participant("a", 1), 5.0)
-    claim = QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)), ("b", life(2))))
+    claim = QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)), ("b", incarnation_id(2))))
     assert harness.listener.receive(InQuorum) == InQuorum(EPOCH, claim)
 
 
 def test_a_rejoin_passes_the_new_incarnation_to_the_listener(harness: Harness) -> None:
     harness.answer = lambda message: (
-        Rejoin(message.token, life(1), STOPPED)
-        if isinstance(message, QuorumRequest) and message.participant.incarnation == life(1)
+        Rejoin(message.token, incarnation_id(1), STOPPED)
+        if isinstance(message, QuorumRequest) and message.participant.incarnation == incarnation_id(1)
         else welcome(6)
         if isinstance(message, Hello)
         else Harness._default_answer(message)
     )
     harness.listener.receive(Joined)
-    assert harness.membership.quorum(participant("a", 1), 5.0).participants[0].incarnation == life(6)
-    assert harness.membership.incarnation == life(6)
-    assert harness.listener.receive(Joined).hello.claim.incarnation == life(6)
+    assert harness.membership.quorum(participant("a", 1), 5.0).participants[0].incarnation == incarnation_id(
+        6
+    )
+    assert harness.membership.incarnation == incarnation_id(6)
+    assert harness.listener.receive(Joined).hello.claim.incarnation == incarnation_id(6)
 
 
 def test_an_uncaught_exception_is_reported_as_one_bounded_encodable_line(harness: Harness) -> None:
@@ -206,7 +208,7 @@ def test_leave_notifies_the_lighthouse_and_stops_the_listener() -> None:
     harness.listener.receive(Joined)
     harness.membership.leave(9)
     assert [message.step for message in harness.sent(Leave)] == [9]
-    harness.listener.receive(Stop)
+    harness.listener.receive(StopListener)
     assert harness.wires[0].is_closed
     harness.listener.session.close()
 
@@ -227,10 +229,10 @@ def test_only_rank_0_serves_the_group_and_all_calls_raise_after_a_rank_exits(
     assert joined_message.serve_at == serves_at
     assert joined_message.hello[4:7] == (rank, 2, "run")
     exited = STOPPED._replace(kind=CauseKind.PROCESS_EXIT)
-    harness.membership.incarnation_over(EPOCH, life(9), exited)
-    harness.membership.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.membership.on_evicted(EPOCH, incarnation_id(9), exited)
+    harness.membership.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.membership.check_group()
-    harness.membership.incarnation_over(EPOCH, life(1), exited)
+    harness.membership.on_evicted(EPOCH, incarnation_id(1), exited)
     with pytest.raises(ReplicaGroupLost, match=r"replica group a has failed \(process exited"):
         harness.membership.check_group()
     with pytest.raises(ReplicaGroupLost):
@@ -243,7 +245,7 @@ def test_only_rank_0_serves_the_group_and_all_calls_raise_after_a_rank_exits(
 
 def test_after_another_rank_leaves_gracefully_quorum_raises_but_check_group_passes() -> None:
     harness = Harness(identity=IDENTITY._replace(group_rank=1, group_world_size=2, group_run="run"))
-    harness.membership.incarnation_over(EPOCH, life(1), LEFT)
+    harness.membership.on_evicted(EPOCH, incarnation_id(1), LEFT)
     harness.membership.check_group()
     with pytest.raises(ReplicaGroupLost, match=r"replica group a has failed \(left\)"):
         harness.membership.quorum(participant("a", 1), 5.0)
@@ -252,7 +254,7 @@ def test_after_another_rank_leaves_gracefully_quorum_raises_but_check_group_pass
 
 
 def test_a_single_rank_replica_can_still_vote_after_an_eviction(harness: Harness) -> None:
-    harness.membership.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.membership.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.membership.check_group()
     assert harness.membership.vote(1, True, 5.0)
 

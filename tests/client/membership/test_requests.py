@@ -43,7 +43,7 @@ from procguard.wire.messages import (
     StopScope,
 )
 from procguard.wire.protocol import KIND_OF, Message
-from tests.client.fakes import EPOCH, STOPPED, TOKEN, hello, life, participant, quorum, welcome
+from tests.client.fakes import EPOCH, STOPPED, TOKEN, hello, incarnation_id, participant, quorum, welcome
 
 IN_USE = Rejected(Rejection.ID_IN_USE, "replica_id 'a' is in use by a running process", "host", 17)
 BURIED = Rejected(Rejection.BURIED, "this process was reported dead", "", 0)
@@ -125,11 +125,13 @@ def test_only_the_first_hello_names_the_topic_that_is_being_subscribed() -> None
 
 def test_a_repeated_join_claims_the_incarnation_unless_it_was_evicted() -> None:
     driver = Driver().member()
-    assert only(driver.join(), Hello) == hello()._replace(epoch=EPOCH, claim=Claim(life(1), None))
+    assert only(driver.join(), Hello) == hello()._replace(epoch=EPOCH, claim=Claim(incarnation_id(1), None))
     assert driver.receive(welcome()) == ()
     assert driver.requests.done
     driver.join()
-    assert only(driver.receive(Rejoin(TOKEN, life(1), STOPPED)), Hello) == hello()._replace(epoch=EPOCH)
+    assert only(driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)), Hello) == hello()._replace(
+        epoch=EPOCH
+    )
 
 
 def test_hello_is_retried_while_the_replica_id_is_in_use() -> None:
@@ -223,7 +225,7 @@ def test_the_wait_reason_is_kept_until_the_next_request() -> None:
 def test_an_evicted_replica_rejoins_while_requesting_a_quorum() -> None:
     driver = Driver().member(1)
     driver.ask()
-    assert only(driver.receive(Rejoin(TOKEN, life(1), STOPPED)), Hello) == hello(epoch=EPOCH)
+    assert only(driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)), Hello) == hello(epoch=EPOCH)
     effects = driver.receive(welcome(4))
     assert effects[0] == NewIncarnation(welcome(4)), "the listener is notified before the request is sent"
     request = only(effects, QuorumRequest)
@@ -233,11 +235,13 @@ def test_an_evicted_replica_rejoins_while_requesting_a_quorum() -> None:
 def test_a_heartbeat_timeout_that_the_listener_did_not_report_emits_heartbeats_lost() -> None:
     driver = Driver().member(1)
     driver.ask()
-    effects = driver.receive(Rejoin(TOKEN, life(1), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
+    effects = driver.receive(Rejoin(TOKEN, incarnation_id(1), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
     assert [type(effect) for effect in effects] == [HeartbeatsLost, ToLighthouse]
     driver.receive(welcome(4))
-    driver.requests.incarnation_ended(life(4), EPOCH)  # reported by the listener
-    assert HeartbeatsLost() not in driver.receive(Rejoin(TOKEN, life(4), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
+    driver.requests.incarnation_ended(incarnation_id(4), EPOCH)  # reported by the listener
+    assert HeartbeatsLost() not in driver.receive(
+        Rejoin(TOKEN, incarnation_id(4), Cause(CauseKind.HEARTBEAT_TIMEOUT))
+    )
 
 
 def test_a_rejoin_resumes_notifications_from_the_sequence_number_of_the_first_join() -> None:
@@ -245,10 +249,10 @@ def test_a_rejoin_resumes_notifications_from_the_sequence_number_of_the_first_jo
     driver.join()
     driver.receive(welcome(1, seq=5))
     driver.ask()
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     again = driver.receive(welcome(4, seq=9))
     assert again[0] == NewIncarnation(welcome(4, seq=5)), "a new listener would miss 6 to 9"
-    driver.receive(Rejoin(TOKEN, life(4), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(4), STOPPED))
     later = driver.receive(welcome(7, epoch=EPOCH + 1, seq=3))
     assert later[0] == NewIncarnation(welcome(7, epoch=EPOCH + 1, seq=0)), "a new epoch restarts the sequence"
 
@@ -256,21 +260,21 @@ def test_a_rejoin_resumes_notifications_from_the_sequence_number_of_the_first_jo
 def test_a_repeated_rejoin_or_a_late_welcome_of_the_old_incarnation_is_ignored() -> None:
     driver = Driver().member(1)
     driver.ask()
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
-    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED)) == ()
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
+    assert driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)) == ()
     assert driver.receive(welcome(1)) == ()
     driver.receive(welcome(4))
-    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED)) == ()
+    assert driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)) == ()
     assert driver.receive(welcome(1)) == ()
     assert driver.requests.welcome == welcome(4)
 
 
 def test_an_eviction_reported_by_the_listener_causes_a_rejoin_without_a_claim() -> None:
     driver = Driver().member(1)
-    driver.requests.incarnation_ended(life(1), EPOCH)
+    driver.requests.incarnation_ended(incarnation_id(1), EPOCH)
     assert only(driver.ask(), Hello) == hello(epoch=EPOCH)
     driver.receive(welcome(4))
-    driver.requests.incarnation_ended(life(1), EPOCH)
+    driver.requests.incarnation_ended(incarnation_id(1), EPOCH)
     request = only(driver.ask(asked=2), QuorumRequest)
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 4, round=2))
 
@@ -279,48 +283,48 @@ def test_an_incarnation_adopted_by_a_later_lighthouse_stays_valid() -> None:
     """The old lighthouse evicted it and exited, but a retried request had introduced it to the new one."""
     driver = Driver().member(1)
     driver.ask()
-    assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(life(1), None)
+    assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(incarnation_id(1), None)
     driver.receive(welcome(1, EPOCH + 1))
     driver.receive(QuorumFormed(EPOCH + 1, quorum(1, participant("a"), epoch=EPOCH + 1)))
-    effects = driver.requests.incarnation_ended(life(1), EPOCH)
+    effects = driver.requests.incarnation_ended(incarnation_id(1), EPOCH)
     assert effects == (NewIncarnation(welcome(1, EPOCH + 1)),), "the listener must resume its heartbeats"
-    assert only(driver.ask(asked=2), QuorumRequest).participant.incarnation == life(1)
+    assert only(driver.ask(asked=2), QuorumRequest).participant.incarnation == incarnation_id(1)
 
 
 def test_an_evicted_incarnation_that_the_next_lighthouse_knows_resumes_heartbeats() -> None:
     """The listener claimed it before learning of the eviction, so the rejoin finds it alive."""
     driver = Driver().member(1)
-    driver.requests.incarnation_ended(life(1), EPOCH)
+    driver.requests.incarnation_ended(incarnation_id(1), EPOCH)
     driver.ask()
     assert driver.receive(welcome(1, EPOCH)) == (), "a reply to an earlier Hello"
     effects = driver.receive(welcome(1, EPOCH + 1))
     assert effects[0] == NewIncarnation(welcome(1, EPOCH + 1)), "the listener must resume its heartbeats"
-    assert only(effects, QuorumRequest).participant.incarnation == life(1)
+    assert only(effects, QuorumRequest).participant.incarnation == incarnation_id(1)
 
 
 def test_a_welcome_for_an_older_incarnation_is_answered_with_the_current_claim() -> None:
     driver = Driver().member(4)
-    driver.requests.incarnation_ended(life(4), EPOCH)
+    driver.requests.incarnation_ended(incarnation_id(4), EPOCH)
     driver.ask()
     assert driver.receive(welcome(1, EPOCH)) == (), "a delayed reply is ignored"
-    assert only(driver.receive(welcome(1, EPOCH + 1)), Hello).claim == Claim(life(4), None)
+    assert only(driver.receive(welcome(1, EPOCH + 1)), Hello).claim == Claim(incarnation_id(4), None)
     assert driver.receive(welcome(4, EPOCH + 1))[0] == NewIncarnation(welcome(4, EPOCH + 1))
 
 
 def test_a_new_incarnation_does_not_claim_the_old_quorum() -> None:
     driver = Driver().member(1).in_quorum(quorum(1, participant("a")))
     driver.ask(asked=2)
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     driver.receive(welcome(4))
     registration = only(driver.receive(HelloWanted(EPOCH + 1)), Hello)
-    assert registration == hello(epoch=EPOCH, claim=Claim(life(4), None))
+    assert registration == hello(epoch=EPOCH, claim=Claim(incarnation_id(4), None))
 
 
 def test_a_rejoin_waits_while_the_replica_id_is_in_use() -> None:
     """Another process took the name while this one was stopped."""
     driver = Driver().member(1)
     driver.ask()
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     driver.receive(IN_USE)
     assert not driver.requests.refused
     assert len(sent(driver.advance(1.0), Hello)) == 4
@@ -337,8 +341,8 @@ def test_a_restarted_lighthouse_gets_a_hello_and_the_request_again() -> None:
     driver = Driver().member().in_quorum(formed)
     driver.ask(asked=2)
     registration = only(driver.receive(HelloWanted(EPOCH + 1)), Hello)
-    claimed = QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)), ("b", life(2))))
-    assert registration == hello(epoch=EPOCH, claim=Claim(life(1), claimed))
+    claimed = QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)), ("b", incarnation_id(2))))
+    assert registration == hello(epoch=EPOCH, claim=Claim(incarnation_id(1), claimed))
     effects = driver.receive(welcome(1, EPOCH + 1))
     assert len(sent(effects, QuorumRequest)) == 1
     assert not any(isinstance(effect, NewIncarnation) for effect in effects), "the incarnation is unchanged"
@@ -424,7 +428,7 @@ def test_no_timer_runs_between_requests() -> None:
 
 def test_leaving_is_repeated_until_it_is_acknowledged() -> None:
     driver = Driver().member(2)
-    assert driver.leave(step=5) == (ToLighthouse(Leave(TOKEN, life(2), 5)),)
+    assert driver.leave(step=5) == (ToLighthouse(Leave(TOKEN, incarnation_id(2), 5)),)
     assert len(sent(driver.advance(1.0), Leave)) == 4
     driver.receive(Ack(KIND_OF[Obituary], TOKEN))
     assert not driver.requests.done
@@ -435,7 +439,7 @@ def test_leaving_is_repeated_until_it_is_acknowledged() -> None:
 def test_leave_sends_nothing_without_a_live_incarnation() -> None:
     assert Driver().leave() == ()
     driver = Driver().member()
-    driver.requests.incarnation_ended(life(1), EPOCH)
+    driver.requests.incarnation_ended(incarnation_id(1), EPOCH)
     assert driver.leave() == ()
     assert driver.requests.done
 
@@ -443,15 +447,15 @@ def test_leave_sends_nothing_without_a_live_incarnation() -> None:
 def test_an_eviction_completes_a_pending_leave() -> None:
     driver = Driver().member()
     driver.leave()
-    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED)) == ()
+    assert driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)) == ()
     assert driver.requests.done
 
 
 def test_leave_reintroduces_the_replica_to_a_restarted_lighthouse() -> None:
     driver = Driver().member()
     driver.leave(step=5)
-    assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(life(1), None)
-    assert only(driver.receive(welcome(1, EPOCH + 1)), Leave) == Leave(TOKEN, life(1), 5)
+    assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(incarnation_id(1), None)
+    assert only(driver.receive(welcome(1, EPOCH + 1)), Leave) == Leave(TOKEN, incarnation_id(1), 5)
     driver.receive(Ack(KIND_OF[Leave], TOKEN))
     assert driver.requests.done
 
@@ -459,7 +463,7 @@ def test_leave_reintroduces_the_replica_to_a_restarted_lighthouse() -> None:
 def test_leave_sends_nothing_after_an_eviction_during_a_request() -> None:
     driver = Driver().member()
     driver.ask()
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     assert driver.leave() == ()
     assert driver.advance(60.0) == []
 
@@ -496,11 +500,11 @@ def test_the_group_address_lookup_is_repeated_until_it_succeeds() -> None:
     driver = rank_of_a_group()
     asked = ToLighthouse(Lookup(TOKEN))
     assert driver.requests.lookup(driver.now) == (asked,)
-    assert driver.receive(LookedUp(life(1), "")) == ()
+    assert driver.receive(LookedUp(incarnation_id(1), "")) == ()
     assert asked in driver.advance(0.5)
-    assert driver.receive(LookedUp(life(2), "elsewhere:1")) == ()
+    assert driver.receive(LookedUp(incarnation_id(2), "elsewhere:1")) == ()
     assert not driver.requests.done
-    assert driver.receive(LookedUp(life(1), "node0:1")) == ()
+    assert driver.receive(LookedUp(incarnation_id(1), "node0:1")) == ()
     assert driver.requests.done
     assert driver.requests.group_address == "node0:1"
 
@@ -511,20 +515,22 @@ def test_a_lookup_at_a_restarted_lighthouse_sends_hello_first() -> None:
     (outgoing,) = driver.receive(HelloWanted(EPOCH + 1))
     assert isinstance(outgoing, ToLighthouse)
     assert isinstance(outgoing.message, Hello)
-    assert outgoing.message.claim == Claim(life(1), None)
+    assert outgoing.message.claim == Claim(incarnation_id(1), None)
     assert driver.receive(welcome(epoch=EPOCH + 1)) == (ToLighthouse(Lookup(TOKEN)),)
 
 
 def test_a_rank_rejoins_after_an_eviction() -> None:
     driver = rank_of_a_group()
     driver.requests.lookup(driver.now)
-    assert only(driver.receive(Rejoin(TOKEN, life(1), STOPPED)), Hello).claim is None
+    assert only(driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)), Hello).claim is None
 
 
 def test_a_rank_does_not_rejoin_after_another_rank_has_exited() -> None:
     driver = rank_of_a_group()
     driver.requests.lookup(driver.now)
-    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED._replace(kind=CauseKind.PROCESS_EXIT))) == ()
+    assert (
+        driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED._replace(kind=CauseKind.PROCESS_EXIT))) == ()
+    )
     assert driver.requests.done
     assert driver.requests.has_incarnation_ended
     assert driver.advance(10.0) == []

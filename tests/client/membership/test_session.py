@@ -25,16 +25,16 @@ from procguard.client.membership.session import (
 from procguard.wire.diagnosis_messages import SavedState, Vitals
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
-    IncarnationOver,
+    IncarnationEnded,
     InQuorum,
     Joining,
-    LighthouseAway,
-    LighthouseHeard,
+    LighthouseContact,
+    LighthouseUnavailable,
     LogLine,
     PeerNotices,
     Ready,
     RegroupPublished,
-    Stop,
+    StopListener,
     UncaughtError,
 )
 from procguard.wire.messages import (
@@ -68,11 +68,11 @@ from tests.client.fakes import (
     KILLED,
     LEFT,
     STOPPED,
+    TERMINATED,
     TOKEN,
-    TOLD_TO_END,
     hello,
+    incarnation_id,
     joined,
-    life,
     notice,
     welcome,
 )
@@ -158,10 +158,10 @@ def test_joining_subscribes_and_sends_a_hello_with_a_claim_and_a_heartbeat() -> 
     assert listen == Subscribe(29511, (notice_topic(JOB), TOPIC))
     assert isinstance(registration, ToLighthouse)
     assert isinstance(registration.message, Hello)
-    assert registration.message.claim == Claim(life(1), None)
+    assert registration.message.claim == Claim(incarnation_id(1), None)
     assert registration.message.topic == TOPIC
     (beat,) = sent(driver.advance(0), Heartbeat)
-    assert beat == Heartbeat(TOKEN, life(1), False, False, Phase.COMPUTE, 7, 3)
+    assert beat == Heartbeat(TOKEN, incarnation_id(1), False, False, Phase.COMPUTE, 7, 3)
 
 
 def test_the_first_welcome_makes_the_session_ready() -> None:
@@ -242,7 +242,7 @@ def test_heartbeats_report_a_stopped_trainer() -> None:
     driver = Driver().registered()
     driver.trainer = TrainerStatus(Phase.COLLECTIVE, 8, 4, stopped=True)
     (beat,) = sent(driver.advance(0.1), Heartbeat)
-    assert beat == Heartbeat(TOKEN, life(1), False, True, Phase.COLLECTIVE, 8, 4)
+    assert beat == Heartbeat(TOKEN, incarnation_id(1), False, True, Phase.COLLECTIVE, 8, 4)
 
 
 def test_checkpoint_status_is_reported_before_the_compute_time_is_known() -> None:
@@ -265,8 +265,8 @@ def test_notifications_are_forwarded_with_their_lighthouses_epoch() -> None:
 def test_without_proactive_recovery_only_the_replicas_own_eviction_is_forwarded() -> None:
     driver = Driver(pass_notices=False).registered()
     assert to_trainer(driver.broadcast(batch(1, notice("b"))), PeerNotices) == []
-    assert to_trainer(driver.broadcast(batch(2, notice("a", cause=STOPPED))), IncarnationOver) == [
-        IncarnationOver(EPOCH, life(1), STOPPED)
+    assert to_trainer(driver.broadcast(batch(2, notice("a", cause=STOPPED))), IncarnationEnded) == [
+        IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)
     ]
 
 
@@ -352,11 +352,11 @@ def test_notifications_about_the_replicas_earlier_incarnations_are_not_forwarded
 @pytest.mark.parametrize("how", ["rejoin", "notice"])
 def test_an_eviction_is_reported_once_and_stops_heartbeats(how: str) -> None:
     driver = Driver().registered()
-    over = Rejoin(TOKEN, life(1), STOPPED)
+    over = Rejoin(TOKEN, incarnation_id(1), STOPPED)
     effects = (
         driver.receive(over) if how == "rejoin" else driver.broadcast(batch(1, notice("a", cause=STOPPED)))
     )
-    assert to_trainer(effects, IncarnationOver) == [IncarnationOver(EPOCH, life(1), STOPPED)]
+    assert to_trainer(effects, IncarnationEnded) == [IncarnationEnded(EPOCH, incarnation_id(1), STOPPED)]
     assert driver.receive(over) == []
     assert sent(driver.advance(1.0), Heartbeat) == []
     assert sent(driver.effects[-3:], Hello) == []
@@ -365,7 +365,7 @@ def test_an_eviction_is_reported_once_and_stops_heartbeats(how: str) -> None:
 
 def test_peer_notifications_are_still_forwarded_after_an_eviction() -> None:
     driver = Driver().registered()
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     assert to_trainer(driver.broadcast(batch(1, notice("b"))), PeerNotices) == [
         PeerNotices(EPOCH, (notice("b"),))
     ]
@@ -373,20 +373,20 @@ def test_peer_notifications_are_still_forwarded_after_an_eviction() -> None:
 
 def test_a_rejoin_for_an_earlier_incarnation_is_ignored() -> None:
     driver = Driver().registered(2)
-    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED)) == []
+    assert driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)) == []
     assert driver.session.state is SessionState.ACTIVE
 
 
 def test_a_new_incarnation_resumes_heartbeats_without_the_old_quorum_claim() -> None:
     driver = Driver().registered()
-    driver.from_trainer(InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)),))))
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.from_trainer(InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)),))))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     (registration,) = sent(driver.from_trainer(joined(5)), Hello)
     assert isinstance(registration, Hello)
-    assert registration.claim == Claim(life(5), None)
+    assert registration.claim == Claim(incarnation_id(5), None)
     (beat,) = sent(driver.advance(0), Heartbeat)
     assert isinstance(beat, Heartbeat)
-    assert beat.incarnation == life(5)
+    assert beat.incarnation == incarnation_id(5)
     assert not any(isinstance(effect, Subscribe) for effect in driver.effects[-4:]), (
         "a rejoin does not subscribe again"
     )
@@ -394,22 +394,22 @@ def test_a_new_incarnation_resumes_heartbeats_without_the_old_quorum_claim() -> 
 
 def test_a_trainer_is_not_notified_of_its_own_leave() -> None:
     driver = Driver().registered()
-    assert to_trainer(driver.receive(Rejoin(TOKEN, life(1), LEFT)), IncarnationOver) == []
+    assert to_trainer(driver.receive(Rejoin(TOKEN, incarnation_id(1), LEFT)), IncarnationEnded) == []
     assert driver.session.state is SessionState.INACTIVE
 
 
 def test_a_rank_is_notified_when_another_rank_leaves() -> None:
     driver = Driver().registered()
     driver.session._hello = driver.session._hello._replace(group_world_size=2)
-    assert to_trainer(driver.receive(Rejoin(TOKEN, life(1), LEFT)), IncarnationOver) == [
-        IncarnationOver(EPOCH, life(1), LEFT)
+    assert to_trainer(driver.receive(Rejoin(TOKEN, incarnation_id(1), LEFT)), IncarnationEnded) == [
+        IncarnationEnded(EPOCH, incarnation_id(1), LEFT)
     ]
 
 
 def test_a_rank_is_notified_when_another_rank_is_terminated() -> None:
     driver = Driver().registered()
-    assert to_trainer(driver.broadcast(batch(1, notice("a", 1, TOLD_TO_END))), IncarnationOver) == [
-        IncarnationOver(EPOCH, life(1), TOLD_TO_END)
+    assert to_trainer(driver.broadcast(batch(1, notice("a", 1, TERMINATED))), IncarnationEnded) == [
+        IncarnationEnded(EPOCH, incarnation_id(1), TERMINATED)
     ]
 
 
@@ -421,7 +421,8 @@ def test_exclusion_from_a_quorum_is_forwarded() -> None:
 
 
 @pytest.mark.parametrize(
-    "message", [Excluded(TOKEN, QuorumId(EPOCH, 4)), Rejoin(TOKEN, life(1), Cause(CauseKind.STALLED))]
+    "message",
+    [Excluded(TOKEN, QuorumId(EPOCH, 4)), Rejoin(TOKEN, incarnation_id(1), Cause(CauseKind.STALLED))],
 )
 def test_a_replica_counts_as_left_behind_until_its_next_quorum(message):
     driver = Driver().registered()
@@ -436,18 +437,18 @@ def test_a_replica_counts_as_left_behind_until_its_next_quorum(message):
 
 def test_a_restarted_lighthouse_gets_a_hello_with_the_quorum_claim() -> None:
     driver = Driver().registered()
-    claimed = QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)), ("b", life(2))))
+    claimed = QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)), ("b", incarnation_id(2))))
     driver.from_trainer(InQuorum(EPOCH + 5, claimed))
     (registration,) = sent(driver.receive(HelloWanted(EPOCH + 1)), Hello)
     assert isinstance(registration, Hello)
-    assert registration.claim == Claim(life(1), claimed)
+    assert registration.claim == Claim(incarnation_id(1), claimed)
     assert registration.epoch == EPOCH + 5, "the Hello carries the highest epoch seen"
     assert sent(driver.receive(HelloWanted(EPOCH + 1)), Hello) == [], "a Hello is already pending"
 
 
 def test_an_evicted_session_ignores_hello_requests() -> None:
     driver = Driver().registered()
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     assert driver.receive(HelloWanted(EPOCH + 1)) == [], "only the trainer may join again"
 
 
@@ -480,7 +481,7 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     assert effects.index(Reconnect()) < effects.index(ToLighthouse(sent(effects, Hello)[0])), (
         "the Hello is sent on the new connection"
     )
-    assert to_trainer(effects, LighthouseAway) == [LighthouseAway(is_away=True)]
+    assert to_trainer(effects, LighthouseUnavailable) == [LighthouseUnavailable(is_away=True)]
     gaps, last = [], driver.now
     for _ in range(4):
         while not any(isinstance(effect, Reconnect) for effect in driver.advance(0.5)):
@@ -490,7 +491,7 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     assert gaps == [4, 8, SILENCE_LAST_S, SILENCE_LAST_S]
     effects = driver.broadcast(Beacon(EPOCH, 0))
     assert to_trainer(effects, LogLine) == [LogLine(20, "The lighthouse is reachable again")]
-    assert to_trainer(effects, LighthouseAway) == [LighthouseAway(is_away=False)]
+    assert to_trainer(effects, LighthouseUnavailable) == [LighthouseUnavailable(is_away=False)]
 
 
 def test_lost_beacons_trigger_resyncs_before_a_reconnect() -> None:
@@ -510,7 +511,7 @@ def test_lost_beacons_trigger_resyncs_before_a_reconnect() -> None:
 
 def test_an_evicted_session_reconnects_without_a_hello() -> None:
     driver = Driver().registered()
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     effects = driver.advance(SILENCE_FIRST_S)
     assert any(isinstance(effect, Reconnect) for effect in effects)
     assert sent(effects, Hello) == []
@@ -547,7 +548,7 @@ def test_the_kernels_exit_description_overrides_the_uncaught_error() -> None:
 def test_exit_code_0_is_reported_as_a_leave() -> None:
     driver = Driver().registered()
     effects = driver.died(Cause(CauseKind.PROCESS_EXIT, exit_code=0), step=8)
-    assert effects == [ToLighthouse(Leave(TOKEN, life(1), 8))]
+    assert effects == [ToLighthouse(Leave(TOKEN, incarnation_id(1), 8))]
     driver.receive(Ack(KIND_OF[Leave], TOKEN))
     assert driver.session.state is SessionState.DONE
 
@@ -647,14 +648,14 @@ def test_a_second_exit_event_is_ignored() -> None:
 def test_the_exit_of_an_evicted_trainer_is_still_reported() -> None:
     """The report keeps the lighthouse from treating a process with this token as alive later."""
     driver = Driver().registered()
-    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     assert len(sent(driver.died(), Obituary)) == 1
-    assert to_trainer(driver.receive(Rejoin(TOKEN, life(1), STOPPED)), IncarnationOver) == []
+    assert to_trainer(driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)), IncarnationEnded) == []
 
 
 def test_stop_finishes_the_session_without_a_report() -> None:
     driver = Driver().registered()
-    assert driver.from_trainer(Stop()) == []
+    assert driver.from_trainer(StopListener()) == []
     assert driver.session.state is SessionState.DONE
     assert driver.died() == []
 
@@ -662,7 +663,7 @@ def test_stop_finishes_the_session_without_a_report() -> None:
 # --- standing quorums -----------------------------------------------------------------------------------
 
 LEASE_S = 60.0
-STANDING_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)),), 3, LEASE_S))
+STANDING_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", incarnation_id(1)),), 3, LEASE_S))
 
 
 def in_standing_quorum(**how: bool) -> Driver:
@@ -689,7 +690,7 @@ def test_a_standing_quorums_lease_is_renewed_before_it_expires() -> None:
     assert began_at < resync.asked_at < began_at + LEASE_S / 4
     driver.now += 3.0
     answer = driver.receive(NoticeBatch(EPOCH, 0, (), None, resync.asked_at))
-    assert answer == [ToTrainer(LighthouseHeard(resync.asked_at))], (
+    assert answer == [ToTrainer(LighthouseContact(resync.asked_at))], (
         "the lease counts from the request, not the reply"
     )
 
@@ -704,7 +705,7 @@ def test_missed_notifications_reach_the_trainer_before_the_lease_renewal() -> No
     assert [type(e.message) for e in effects if isinstance(e, ToTrainer)] == [
         PeerNotices,
         RegroupPublished,
-        LighthouseHeard,
+        LighthouseContact,
     ]
 
 

@@ -28,10 +28,10 @@ from procguard.wire import codec
 from procguard.wire.listener_messages import (
     LINK,
     FromListener,
-    IncarnationOver,
+    IncarnationEnded,
     InQuorum,
     PeerNotices,
-    Stop,
+    StopListener,
     UncaughtError,
 )
 from procguard.wire.messages import (
@@ -59,7 +59,7 @@ from procguard.wire.messages import (
     notice_topic,
 )
 from procguard.wire.protocol import KIND_OF, KINDS, FromMember, Message
-from tests.client.fakes import EPOCH, JOB, KILLED, LEFT, STOPPED, TOKEN, joined, life, welcome
+from tests.client.fakes import EPOCH, JOB, KILLED, LEFT, STOPPED, TOKEN, incarnation_id, joined, welcome
 from tests.wire.test_codec import built
 
 OWN = "a"
@@ -73,7 +73,13 @@ numbers = st.integers(1, INCARNATIONS_MAX)
 seqs = st.integers(0, 5)
 causes = st.sampled_from([KILLED, LEFT, STOPPED, Cause(CauseKind.PROCESS_EXIT, exit_code=0)])
 notices = st.lists(
-    st.builds(Notice, st.sampled_from([OWN, "b", "c"]), st.builds(life, numbers), causes, st.integers(0, 9)),
+    st.builds(
+        Notice,
+        st.sampled_from([OWN, "b", "c"]),
+        st.builds(incarnation_id, numbers),
+        causes,
+        st.integers(0, 9),
+    ),
     max_size=3,
 ).map(tuple)
 regroups = st.none() | st.builds(Regroup, st.builds(QuorumId, epochs, numbers), numbers, seqs, st.booleans())
@@ -81,7 +87,7 @@ batches = st.builds(NoticeBatch, epochs, seqs, notices, regroups, st.sampled_fro
 answers = st.one_of(
     st.builds(welcome, numbers, epochs, seqs),
     st.builds(HelloWanted, epochs),
-    st.builds(Rejoin, st.just(TOKEN), st.builds(life, numbers), causes),
+    st.builds(Rejoin, st.just(TOKEN), st.builds(incarnation_id, numbers), causes),
     st.builds(
         Rejected, st.sampled_from(Rejection), st.sampled_from(["no", "never"]), st.just(""), st.just(0)
     ),
@@ -121,13 +127,13 @@ class RandomSession(RuleBasedStateMachine):
     def join(self, number: int, epoch: int, seq: int) -> None:
         """Join with a new incarnation or repeat the current one."""
         if self.session.state not in (SessionState.DONE, SessionState.REPORTING_EXIT):
-            self.incarnation = life(number)
+            self.incarnation = incarnation_id(number)
             self.ended.discard(self.incarnation)  # the session trusts the trainer
         self.step(self.session.receive_from_trainer, joined(number, epoch, seq, OWN))
 
     @rule(number=numbers, epoch=epochs)
     def is_in_a_quorum(self, number: int, epoch: int) -> None:
-        claim = QuorumClaim(QuorumId(epoch, number), ((OWN, life(number)),))
+        claim = QuorumClaim(QuorumId(epoch, number), ((OWN, incarnation_id(number)),))
         self.step(self.session.receive_from_trainer, InQuorum(epoch, claim))
 
     @rule(text=st.sampled_from(["", "ValueError: no"]))
@@ -137,7 +143,7 @@ class RandomSession(RuleBasedStateMachine):
     @rule(really=st.sampled_from([False] * 9 + [True]))
     def stops(self, really: bool) -> None:
         if really:
-            self.step(self.session.receive_from_trainer, Stop())
+            self.step(self.session.receive_from_trainer, StopListener())
             assert self.session.state is SessionState.DONE
 
     @rule(cause=causes, step=st.integers(0, 9), really=st.sampled_from([False] * 3 + [True]))
@@ -232,7 +238,7 @@ class RandomSession(RuleBasedStateMachine):
             assert self.pass_notices
             assert message.notices
             assert all(notice.replica_id != OWN for notice in message.notices)
-        elif isinstance(message, IncarnationOver):
+        elif isinstance(message, IncarnationEnded):
             assert message.incarnation == self.incarnation not in self.ended, "an incarnation ends only once"
             self.ended.add(message.incarnation)
 

@@ -21,7 +21,7 @@ from procguard.wire.rendezvous_messages import (
     Finish,
     NodeOffer,
     NodeReport,
-    Round,
+    RoundAssignment,
     RoundFormed,
     RoundId,
     RoundNode,
@@ -68,12 +68,12 @@ class Driver:
         assert isinstance(report, NodeReport)
         return report
 
-    def join_round(self, number: int = 1) -> Round:
-        self.session.ask_place(OFFER, self.now)
+    def join_round(self, number: int = 1) -> RoundAssignment:
+        self.session.request_round(OFFER, self.now)
         return self.form(number, self.report().serial)
 
-    def form(self, number: int, serial: int) -> Round:
-        formed = Round(RoundId(7, number), 0, (RoundNode("a", INCARNATION, serial, OFFER),))
+    def form(self, number: int, serial: int) -> RoundAssignment:
+        formed = RoundAssignment(RoundId(7, number), 0, (RoundNode("a", INCARNATION, serial, OFFER),))
         self.receive(RoundFormed(7, formed))
         self.receive(STATUS._replace(round=RoundId(7, number), answers=serial))
         return formed
@@ -85,7 +85,7 @@ def driver() -> Driver:
 
 
 def test_a_report_is_repeated_until_it_is_answered(driver: Driver) -> None:
-    driver.session.ask_place(OFFER, driver.now)
+    driver.session.request_round(OFFER, driver.now)
     first, *again = driver.advance(1.0)
     assert again and set(again) == {first}
     driver.receive(STATUS._replace(answers=first.serial))
@@ -95,14 +95,14 @@ def test_a_report_is_repeated_until_it_is_answered(driver: Driver) -> None:
 
 
 def test_the_session_reconnects_to_a_silent_lighthouse(driver: Driver) -> None:
-    driver.session.ask_place(OFFER, driver.now)
+    driver.session.request_round(OFFER, driver.now)
     sent = driver.advance(SILENCE_FIRST_S)
     assert Reconnect() in sent
     assert isinstance(sent[-1], NodeReport)
 
 
 def test_a_round_formed_for_an_earlier_request_is_ignored(driver: Driver) -> None:
-    driver.session.ask_place(OFFER, driver.now)
+    driver.session.request_round(OFFER, driver.now)
     report = driver.report()
     driver.form(1, report.serial - 1)
     assert driver.session.place is None
@@ -136,13 +136,13 @@ def test_an_evicted_node_cancels_its_round_and_rejoins(driver: Driver) -> None:
     driver.join_round()
     driver.receive(Rejoin(TOKEN, INCARNATION, Cause(CauseKind.HEARTBEAT_TIMEOUT)))
     assert driver.session.called_off == "the lighthouse evicted this node: heartbeat timed out"
-    driver.session.is_member_again(b"1" * 16, Incarnation(7, 9))
-    driver.session.ask_place(OFFER, driver.now)
+    driver.session.rejoined(b"1" * 16, Incarnation(7, 9))
+    driver.session.request_round(OFFER, driver.now)
     assert driver.report()[:2] == (b"1" * 16, (7, 9))
 
 
 def test_a_rejection_is_cleared_by_a_later_response(driver: Driver) -> None:
-    driver.session.ask_place(OFFER, driver.now)
+    driver.session.request_round(OFFER, driver.now)
     report = driver.report()
     driver.receive(Rejected(Rejection.RUN_CONFLICT, "node rank 1 is that of b", "", 0))
     assert driver.session.refusal and driver.session.refused_at == driver.now
@@ -167,8 +167,8 @@ def test_a_finished_node_can_rerun_unless_it_finished_permanently(
 ) -> None:
     driver.join_round(1)
     driver.session.finished(finish, driver.now)
-    assert not driver.session.waits_in_vain
+    assert not driver.session.should_stop_waiting
     driver.receive(STATUS._replace(round=RoundId(7, 1), called_off="workers failed on b"))
-    assert driver.session.waits_in_vain is stops_waiting
+    assert driver.session.should_stop_waiting is stops_waiting
     driver.receive(STATUS._replace(round=RoundId(7, 1), end=RunEnd.SUCCEEDED))
     assert driver.session.has_succeeded

@@ -16,7 +16,7 @@ from tests.client.fakes import (
     STOPPED,
     FakeCheckpoints,
     FakeGroup,
-    life,
+    incarnation_id,
     notice,
     participant,
     quorum,
@@ -45,7 +45,7 @@ class Harness:
         self.abort.on_failure(self.reported.append)
 
     def hear(self, *notices: Notice, epoch: int = EPOCH) -> None:
-        self.abort.peers_over(epoch, notices)
+        self.abort.on_peers_failed(epoch, notices)
 
     def run_scheduled_calls(self) -> None:
         for _, call in self.later:
@@ -167,14 +167,14 @@ def test_the_failures_kept_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_an_eviction_aborts_the_quorum_without_calling_failure_callbacks(harness: Harness) -> None:
-    harness.abort.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     assert harness.pg.aborted == [PAIR.quorum_id.packed]
     assert harness.reported == harness.abort.failures() == [], "an eviction is not a peer failure"
 
 
 def test_a_quorum_with_this_replicas_evicted_incarnation_is_not_installed() -> None:
     harness = Harness()
-    harness.abort.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     assert not harness.abort.install(PAIR)
     assert harness.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
 
@@ -183,7 +183,7 @@ def test_a_late_eviction_of_an_earlier_incarnation_is_ignored() -> None:
     """The listener may report it long after the trainer has rejoined over its own connection."""
     harness = Harness()
     assert harness.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
-    harness.abort.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     assert harness.pg.aborted == []
 
 

@@ -7,7 +7,7 @@ import pytest
 from procguard.client.step import fence as fence_module
 from procguard.client.step.fence import DEPARTURE_GRACE_S, Fence, Outcome
 from procguard.wire.messages import Quorum
-from tests.client.fakes import EPOCH, LEFT, TOLD_TO_END, life, notice, participant, quorum
+from tests.client.fakes import EPOCH, LEFT, TERMINATED, incarnation_id, notice, participant, quorum
 
 LATER = EPOCH + 1
 
@@ -83,7 +83,7 @@ def test_a_peer_terminated_by_a_signal_aborts_the_quorum_without_a_grace_period(
     fence: Fence, left_at: int
 ) -> None:
     """The peer may have been in the middle of a collective, so this counts like a failure."""
-    assert fence.receive(notice("b", 2, TOLD_TO_END, step=left_at), EPOCH, 4) == Outcome(
+    assert fence.receive(notice("b", 2, TERMINATED, step=left_at), EPOCH, 4) == Outcome(
         True, trio().quorum_id
     )
 
@@ -130,7 +130,7 @@ def test_fencing_works_with_lower_incarnations_after_a_clock_rollback() -> None:
     """The first old member raises the lighthouse's epoch, but a new replica may have joined earlier."""
     fence = Fence()
     fence.receive(notice("b", 9), EPOCH, 0)
-    joiner = participant("b", 1)._replace(incarnation=life(1, EPOCH - 100))
+    joiner = participant("b", 1)._replace(incarnation=incarnation_id(1, EPOCH - 100))
     assert fence.install(quorum(1, participant("a", 1), joiner, epoch=LATER))
     ended = notice("b")._replace(incarnation=joiner.incarnation)
     assert fence.receive(ended, LATER, 0).abort == quorum(1, participant("a"), epoch=LATER).quorum_id

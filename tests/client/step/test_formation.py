@@ -29,7 +29,7 @@ from tests.client.fakes import (
     FakeCheckpoints,
     FakeGroup,
     FakeMembership,
-    life,
+    incarnation_id,
     notice,
     participant,
     quorum,
@@ -82,7 +82,7 @@ class Harness:
 
 def quorum_with(number: int, *peers: Participant, own: int = 1) -> Callable[[Participant], Quorum]:
     """Return a function that builds a quorum of the requester and these peers."""
-    return lambda request: quorum(number, request._replace(incarnation=life(own)), *peers)
+    return lambda request: quorum(number, request._replace(incarnation=incarnation_id(own)), *peers)
 
 
 def peer(name: str = "b", number: int = 2, step: int = 5, committed_in: int = 9) -> Participant:
@@ -99,7 +99,7 @@ def test_the_request_carries_the_replicas_progress_and_addresses(harness: Harnes
     harness.state.fail()
     harness.run(quorum_with(1), shrink_only=True)
     (asked,) = harness.membership.asked
-    assert asked[:10] == ("a", life(1), 1, 5, 9, 1, "10.0.0.1", True, 2, b"")
+    assert asked[:10] == ("a", incarnation_id(1), 1, 5, 9, 1, "10.0.0.1", True, 2, b"")
     assert asked.ranks[0] == (harness.pg.handle(), "checkpoint 1")
     assert harness.membership.timeouts_s == [60.0]
 
@@ -127,7 +127,7 @@ def test_a_quorum_that_stays_the_same_is_not_configured_again(harness: Harness) 
 
 
 def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(harness: Harness) -> None:
-    harness.abort.peers_over(EPOCH, (notice("b", 2),))
+    harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     round_ = harness.run(quorum_with(1, peer("b")), quorum_with(2))
     assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [quorum(2, peer()).quorum_id.packed]
     assert round_.error is None
@@ -138,7 +138,7 @@ def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(ha
 
 
 def test_a_quorum_with_this_replicas_evicted_incarnation_is_requested_again(harness: Harness) -> None:
-    harness.abort.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.run(quorum_with(1, peer()), quorum_with(2, peer(), own=7))
     assert len(harness.pg.configured) == 1
 
@@ -146,7 +146,7 @@ def test_a_quorum_with_this_replicas_evicted_incarnation_is_requested_again(harn
 def test_an_abort_during_configure_triggers_a_new_request(harness: Harness) -> None:
     def inject(quorum_id: int) -> None:
         harness.pg.at_configure = lambda quorum_id: None
-        harness.abort.peers_over(EPOCH, (notice("b", 2),))
+        harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
 
     harness.pg.at_configure = inject
     round_ = harness.run(quorum_with(1, peer("b"), peer("c", 3)), quorum_with(2, peer("c", 3)))
@@ -160,10 +160,10 @@ def test_a_second_failure_in_the_aborted_quorum_does_not_affect_the_next(harness
 
     def inject(quorum_id: int) -> None:
         harness.pg.at_configure = lambda quorum_id: None
-        harness.abort.peers_over(EPOCH, (notice("b", 2),))
+        harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
 
     def second(request: Participant) -> Quorum:
-        harness.abort.peers_over(EPOCH, (notice("c", 3),))
+        harness.abort.on_peers_failed(EPOCH, (notice("c", 3),))
         return quorum(2, request, peer("d", 4, step=8))
 
     harness.pg.at_configure = inject
@@ -174,7 +174,7 @@ def test_a_second_failure_in_the_aborted_quorum_does_not_affect_the_next(harness
 
 def test_a_peer_that_cannot_be_reached_fails_the_step_and_frees_the_others(harness: Harness) -> None:
     packed = quorum(1, peer()).quorum_id.packed
-    harness.pg.refusals.append(CollectiveError("connection refused", packed))
+    harness.pg.configure_errors.append(CollectiveError("connection refused", packed))
     round_ = harness.run(quorum_with(1, peer(step=8)))
     assert isinstance(round_.error, CollectiveError)
     assert harness.pg.aborted == [packed]
@@ -247,12 +247,12 @@ def test_a_failed_fetch_leaves_the_replica_behind_without_failing_the_step(
 
 def test_a_failure_of_the_source_aborts_the_fetch(harness: Harness) -> None:
     harness.transport.states["checkpoint of b"] = STATE
-    harness.transport.at_fetch = lambda: harness.abort.peers_over(EPOCH, (notice("b", 2),))
+    harness.transport.at_fetch = lambda: harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     assert harness.run(quorum_with(1, peer(step=8))).state is None
 
 
 def test_a_peer_failure_just_before_serving_does_not_fail_the_round(harness: Harness) -> None:
-    harness.transport.at_send = lambda: harness.abort.peers_over(EPOCH, (notice("b", 2),))
+    harness.transport.at_send = lambda: harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     round_ = harness.run(quorum_with(1, peer(step=3)))
     assert round_.error is None
     assert harness.transport.sent == []
@@ -288,7 +288,7 @@ def test_transfers_time_out_after_half_the_collective_timeout(harness: Harness) 
     """The peers can then finish their collective, and the step continues without the joining replica."""
     harness.run(quorum_with(1, peer(step=8)))
     harness.run(quorum_with(2, peer(step=3)))
-    assert harness.transport.silences == [MINUTE / 2, MINUTE / 2]
+    assert harness.transport.inactivity_timeouts == [MINUTE / 2, MINUTE / 2]
 
 
 def test_before_the_first_step_all_replicas_load_one_state(harness: Harness) -> None:
@@ -342,7 +342,7 @@ def quorum_of_groups(number: int, *peers: Participant, **own: Any) -> Callable[[
     """Return a function that builds a quorum of two-rank groups. ``own`` overrides the requester's fields."""
 
     def formed(request: Participant) -> Quorum:
-        ours = ranked(request._replace(incarnation=life(1), **own))
+        ours = ranked(request._replace(incarnation=incarnation_id(1), **own))
         return quorum(number, ours, *map(ranked, peers))
 
     return formed
@@ -384,14 +384,14 @@ def test_ranks_at_different_steps_without_a_heal_source_raise(rank_1: Harness) -
 
 def test_groups_of_different_sizes_cannot_train_together(rank_1: Harness) -> None:
     def formed(request: Participant) -> Quorum:
-        return quorum(1, ranked(request._replace(incarnation=life(1))), ranked(peer("b"), size=4))
+        return quorum(1, ranked(request._replace(incarnation=incarnation_id(1))), ranked(peer("b"), size=4))
 
     with pytest.raises(UsageError, match="replica b has 4 ranks, replica a has 2: give all replica groups"):
         rank_1.run(formed)
 
 
 def test_a_rank_fails_the_step_instead_of_requesting_another_quorum(rank_1: Harness) -> None:
-    rank_1.abort.peers_over(EPOCH, (notice("b", 2),))
+    rank_1.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     round_ = rank_1.run(quorum_of_groups(1, peer("b")))
     assert rank_1.rounds() == [1]
     assert isinstance(round_.error, CollectiveError)

@@ -40,7 +40,7 @@ from tests.client.fakes import (
     FakeCheckpoints,
     FakeGroup,
     FakeMembership,
-    life,
+    incarnation_id,
     notice,
     participant,
     quorum,
@@ -59,7 +59,7 @@ RULES = StepOptions(
 )
 
 
-class Stage:
+class Harness:
     """Replica ``a`` with scripted peers. ``weights`` is its model."""
 
     def __init__(
@@ -108,7 +108,7 @@ class Stage:
         return self.replica
 
     def hear(self, *notices: Notice) -> None:
-        self.observer.peers_over(EPOCH, notices)
+        self.observer.on_peers_failed(EPOCH, notices)
 
     def serve(self, source: str, step: int, weights: Any = "theirs") -> None:
         """Make this state available from ``source``."""
@@ -131,9 +131,9 @@ def no_thread_is_left() -> Iterator[None]:
         workers.pop().close(0.0)
 
 
-def of(number: int, *peers: Participant, own: int = 1) -> Callable[[Participant], Quorum]:
+def quorum_with(number: int, *peers: Participant, own: int = 1) -> Callable[[Participant], Quorum]:
     """Return a function that builds a quorum of the requester and these peers."""
-    return lambda request: quorum(number, request._replace(incarnation=life(own)), *peers)
+    return lambda request: quorum(number, request._replace(incarnation=incarnation_id(own)), *peers)
 
 
 def peer(name: str = "b", number: int = 2, step: int = 0, committed_in: int = 0) -> Participant:
@@ -141,7 +141,7 @@ def peer(name: str = "b", number: int = 2, step: int = 0, committed_in: int = 0)
 
 
 def synced_peers(*names: str, step: int = 5) -> list[Participant]:
-    """Return peers with the same progress as ``Stage(step)``."""
+    """Return peers with the same progress as ``Harness(step)``."""
     return [peer(name, ord(name) - ord("a") + 1, step, 1) for name in names]
 
 
@@ -150,16 +150,16 @@ def packed(number: int) -> int:
 
 
 @pytest.fixture
-def harness() -> Stage:
+def harness() -> Harness:
     """Return a replica that has committed five steps."""
-    return Stage(5)
+    return Harness(5)
 
 
 # --- commit -------------------------------------------------------------------------------------------
 
 
-def test_a_step_with_completed_collectives_commits(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_a_step_with_completed_collectives_commits(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     gradient = np.array([3.0, 1.0])
     work = replica.allreduce(gradient)
     harness.pg.complete(add=1.0)
@@ -173,20 +173,20 @@ def test_a_step_with_completed_collectives_commits(harness: Stage) -> None:
     assert harness.membership.status["step"] == 6
 
 
-def test_a_step_without_collectives_commits(harness: Stage) -> None:
-    assert harness.start(of(1)).should_commit()
+def test_a_step_without_collectives_commits(harness: Harness) -> None:
+    assert harness.start(quorum_with(1)).should_commit()
 
 
-def test_should_commit_waits_for_what_is_still_in_flight(harness: Stage) -> None:
-    harness.pg.others_are_at_work = True
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_should_commit_waits_for_what_is_still_in_flight(harness: Harness) -> None:
+    harness.pg.blocks_in_wait = True
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(2))
     threading.Thread(target=harness.pg.complete).start()
     assert replica.should_commit()
 
 
-def test_a_collective_timeout_fails_the_step_and_aborts_the_quorum(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_a_collective_timeout_fails_the_step_and_aborts_the_quorum(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(2))
     assert not replica.should_commit(timedelta(milliseconds=1))
     assert isinstance(replica.errored(), CollectiveTimeout)
@@ -194,52 +194,52 @@ def test_a_collective_timeout_fails_the_step_and_aborts_the_quorum(harness: Stag
 
 
 def test_no_step_commits_below_min_replica_size() -> None:
-    harness = Stage(5, min_replica_size=2)
-    assert not harness.start(of(1)).should_commit()
-    assert harness.start(of(2, *synced_peers("b"))).should_commit()
+    harness = Harness(5, min_replica_size=2)
+    assert not harness.start(quorum_with(1)).should_commit()
+    assert harness.start(quorum_with(2, *synced_peers("b"))).should_commit()
 
 
-def test_failures_are_counted_until_a_step_commits(harness: Stage) -> None:
+def test_failures_are_counted_until_a_step_commits(harness: Harness) -> None:
     for _ in range(2):
-        replica = harness.start(of(1, *synced_peers("b")))
+        replica = harness.start(quorum_with(1, *synced_peers("b")))
         replica.report_error(ValueError("bad batch"))
         assert not replica.should_commit()
-    harness.start(of(2)).should_commit()
-    harness.start(of(3))
+    harness.start(quorum_with(2)).should_commit()
+    harness.start(quorum_with(3))
     assert [asked.commit_failures for asked in harness.membership.asked] == [0, 1, 2, 0]
     assert [asked.step for asked in harness.membership.asked] == [5, 5, 5, 6]
 
 
 def test_exceeding_max_retries_raises_with_the_last_error() -> None:
-    harness = Stage(5, max_retries=1)
-    harness.start(of(1)).report_error(ValueError("bad batch"))
+    harness = Harness(5, max_retries=1)
+    harness.start(quorum_with(1)).report_error(ValueError("bad batch"))
     assert not harness.replica.should_commit()
-    harness.start(of(2)).report_error(ValueError("bad batch"))
+    harness.start(quorum_with(2)).report_error(ValueError("bad batch"))
     with pytest.raises(ProcGuardError, match=r"2 steps in a row .* max_retries=1 .* error was: bad batch"):
         harness.replica.should_commit()
-    assert harness.start(of(3)).should_commit(), "the caller may continue after the error"
+    assert harness.start(quorum_with(3)).should_commit(), "the caller may continue after the error"
 
 
-def test_is_in_step_and_steps_begun_track_the_step(harness: Stage) -> None:
+def test_is_in_step_and_steps_begun_track_the_step(harness: Harness) -> None:
     assert (harness.replica.is_in_step(), harness.replica.steps_begun()) == (False, 0)
-    replica = harness.start(of(1, *synced_peers("b")))
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     assert (replica.is_in_step(), replica.steps_begun()) == (True, 1)
     replica.should_commit()
     assert (replica.is_in_step(), replica.steps_begun()) == (False, 1)
 
 
-def test_an_abandoned_step_counts_as_failed(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b", step=3)))
+def test_an_abandoned_step_counts_as_failed(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=3)))
     assert harness.transport.is_serving
-    harness.start(of(2))
+    harness.start(quorum_with(2))
     assert not harness.transport.is_serving, "the state may change from now on"
     assert [asked.commit_failures for asked in harness.membership.asked] == [0, 1]
     assert harness.pg.aborted == [packed(1)], "peers may be waiting in that quorum"
     assert replica.should_commit()
 
 
-def test_the_state_is_no_longer_served_when_should_commit_returns(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b", step=3)))
+def test_the_state_is_no_longer_served_when_should_commit_returns(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=3)))
     assert harness.transport.is_serving
     replica.should_commit()
     assert not harness.transport.is_serving
@@ -248,8 +248,8 @@ def test_the_state_is_no_longer_served_when_should_commit_returns(harness: Stage
 # --- errors -------------------------------------------------------------------------------------------
 
 
-def test_a_failed_collective_fails_the_step_without_raising_or_changing_buffers(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_a_failed_collective_fails_the_step_without_raising_or_changing_buffers(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     gradient = np.array([3.0])
     work = replica.allreduce(gradient)
     harness.pg.works[0].fail(CollectiveError("connection reset", packed(1)))
@@ -262,9 +262,9 @@ def test_a_failed_collective_fails_the_step_without_raising_or_changing_buffers(
 
 
 def test_a_collective_error_from_allreduce_fails_the_step(
-    harness: Stage, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
 
     def refuse(buffers: Any, op: str) -> None:
         raise CollectiveError("not connected", packed(1))
@@ -275,12 +275,12 @@ def test_a_collective_error_from_allreduce_fails_the_step(
 
 
 def test_a_backend_error_from_allreduce_fails_the_step(
-    harness: Stage, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def raise_error(buffers: Any, op: str) -> None:
         raise RuntimeError("backend error")
 
-    replica = harness.start(of(1, *synced_peers("b")))
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     monkeypatch.setattr(harness.pg, "allreduce", raise_error)
     assert replica.allreduce(np.ones(1)).wait()
     assert harness.pg.aborted == [packed(1)], "waiting peers are unblocked"
@@ -288,12 +288,12 @@ def test_a_backend_error_from_allreduce_fails_the_step(
 
 
 def test_an_unsupported_buffer_raises_and_fails_the_step(
-    harness: Stage, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(buffers: Any, op: str) -> None:
         raise UsageError("int8 cannot be reduced")
 
-    replica = harness.start(of(1, *synced_peers("b")))
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     monkeypatch.setattr(harness.pg, "allreduce", refuse)
     with pytest.raises(UsageError, match="int8"):
         replica.allreduce(np.ones(1, np.int8))
@@ -301,8 +301,8 @@ def test_an_unsupported_buffer_raises_and_fails_the_step(
     assert not replica.should_commit()
 
 
-def test_read_only_buffers_fail_the_step_of_a_healing_replica(harness: Stage) -> None:
-    replica = harness.start(of(1, peer("b", 2, 7, 7)))
+def test_read_only_buffers_fail_the_step_of_a_healing_replica(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, peer("b", 2, 7, 7)))
     read_only = np.ones(1)
     read_only.flags.writeable = False
     assert replica.allreduce(read_only).wait()
@@ -310,27 +310,27 @@ def test_read_only_buffers_fail_the_step_of_a_healing_replica(harness: Stage) ->
 
 
 @pytest.mark.parametrize("timeout", [5, timedelta(0), timedelta(-1)])
-def test_an_invalid_timeout_is_rejected_without_side_effects(harness: Stage, timeout: Any) -> None:
+def test_an_invalid_timeout_is_rejected_without_side_effects(harness: Harness, timeout: Any) -> None:
     with pytest.raises(UsageError, match=r"timeout is .*timedelta"):
         harness.replica.start_quorum(timeout=timeout)
-    replica = harness.start(of(1))
+    replica = harness.start(quorum_with(1))
     for call in (replica.should_commit, lambda timeout: replica.wrap_future(Future(), 0, timeout)):
         with pytest.raises(UsageError, match=r"timeout is .*timedelta"):
             call(timeout)
     assert replica.should_commit()
 
 
-def test_an_error_of_an_old_quorum_changes_nothing(harness: Stage) -> None:
-    harness.start(of(1, *synced_peers("b"))).should_commit()
-    replica = harness.start(of(2, *synced_peers("c")))
+def test_an_error_of_an_old_quorum_changes_nothing(harness: Harness) -> None:
+    harness.start(quorum_with(1, *synced_peers("b"))).should_commit()
+    replica = harness.start(quorum_with(2, *synced_peers("c")))
     replica.report_error(CollectiveError("from the previous step", packed(1)))
     assert replica.errored() is None
     assert replica.should_commit()
 
 
-def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(harness: Stage) -> None:
+def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(harness: Harness) -> None:
     """The old quorum's collectives fail during ``configure``, before the next quorum is in use."""
-    replica = harness.start(of(1, *synced_peers("b")))
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     late = replica.allreduce(np.ones(1))
 
     def inject(quorum_id: int) -> None:
@@ -338,24 +338,24 @@ def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(harness: St
         replica.report_error(CollectiveAborted("quorum 1 ended", packed(1)))
 
     harness.pg.at_configure = inject
-    harness.start(of(2, *synced_peers("c")))
+    harness.start(quorum_with(2, *synced_peers("c")))
     assert late.get_future().done()
     assert replica.errored() is None
     assert replica.should_commit()
 
 
-def test_late_work_of_an_old_step_fails_that_step_only(harness: Stage) -> None:
+def test_late_work_of_an_old_step_fails_that_step_only(harness: Harness) -> None:
     """Backend errors carry no quorum ID, so they belong to the step that started the work."""
-    replica = harness.start(of(1, *synced_peers("b")))
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
-    harness.start(of(1, *synced_peers("b")))
+    harness.start(quorum_with(1, *synced_peers("b")))
     harness.pg.works[0].fail(RuntimeError("NCCL"))
     assert replica.errored() is None
 
 
-def test_an_error_reported_from_another_thread_unblocks_the_training_loop(harness: Stage) -> None:
-    harness.pg.others_are_at_work = True
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_an_error_reported_from_another_thread_unblocks_the_training_loop(harness: Harness) -> None:
+    harness.pg.blocks_in_wait = True
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
     reporter = threading.Thread(target=lambda: replica.report_error(ValueError("from the data loader")))
     reporter.start()
@@ -365,28 +365,28 @@ def test_an_error_reported_from_another_thread_unblocks_the_training_loop(harnes
     assert not replica.should_commit()
 
 
-def test_an_error_before_the_quorum_forms_fails_the_step_and_aborts_the_quorum(harness: Stage) -> None:
+def test_an_error_before_the_quorum_forms_fails_the_step_and_aborts_the_quorum(harness: Harness) -> None:
     replica = harness.replica
     replica.start_quorum()
     replica.report_error(ValueError("in the forward pass"))
-    harness.membership.answer(of(1, *synced_peers("b")))
+    harness.membership.answer(quorum_with(1, *synced_peers("b")))
     assert replica.allreduce(np.ones(1)).wait()
     assert harness.pg.works == []
     assert not replica.should_commit()
     assert harness.pg.aborted == [packed(1)]
 
 
-def test_an_error_reported_outside_a_step_is_ignored(harness: Stage) -> None:
+def test_an_error_reported_outside_a_step_is_ignored(harness: Harness) -> None:
     harness.replica.report_error(ValueError("early"))
-    replica = harness.start(of(1))
+    replica = harness.start(quorum_with(1))
     assert replica.should_commit()
     replica.report_error(ValueError("late"))
     assert replica.errored() is None
-    assert harness.start(of(1)).should_commit()
+    assert harness.start(quorum_with(1)).should_commit()
 
 
-def test_a_wrapped_future_returns_its_default_instead_of_raising(harness: Stage) -> None:
-    replica = harness.start(of(1))
+def test_a_wrapped_future_returns_its_default_instead_of_raising(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1))
     good, bad, cancelled = Future[int](), Future[int](), Future[int]()
     wrapped = [replica.wrap_future(future, -1) for future in (good, bad, cancelled)]
     good.set_result(3)
@@ -398,38 +398,38 @@ def test_a_wrapped_future_returns_its_default_instead_of_raising(harness: Stage)
     assert not replica.should_commit()
 
 
-def test_should_commit_waits_for_the_users_future(harness: Stage) -> None:
-    replica, future = harness.start(of(1)), Future[int]()
+def test_should_commit_waits_for_the_users_future(harness: Harness) -> None:
+    replica, future = harness.start(quorum_with(1)), Future[int]()
     replica.wrap_future(future, -1)
     threading.Thread(target=future.set_exception, args=(ValueError("lost"),)).start()
     assert not replica.should_commit()
     assert str(replica.errored()) == "lost"
 
 
-def test_a_wrapped_future_that_times_out_fails_the_step(harness: Stage) -> None:
-    replica, future = harness.start(of(1)), Future[int]()
+def test_a_wrapped_future_that_times_out_fails_the_step(harness: Harness) -> None:
+    replica, future = harness.start(quorum_with(1)), Future[int]()
     wrapped = replica.wrap_future(future, -1, timedelta(milliseconds=1))
     assert wrapped.result() == -1
     assert "no result after 0.001 s" in str(replica.errored())
     assert not replica.should_commit()
 
 
-def test_a_future_wrapped_in_an_earlier_step_does_not_fail_this_one(harness: Stage) -> None:
+def test_a_future_wrapped_in_an_earlier_step_does_not_fail_this_one(harness: Harness) -> None:
     future = Future[int]()
-    wrapped = harness.start(of(1)).wrap_future(future, -1, timedelta(milliseconds=1))
+    wrapped = harness.start(quorum_with(1)).wrap_future(future, -1, timedelta(milliseconds=1))
     assert not harness.replica.should_commit()
-    replica = harness.start(of(1))
+    replica = harness.start(quorum_with(1))
     future.set_exception(ValueError("late"))
     assert wrapped.result(0) == -1
     assert replica.should_commit()
 
 
-def test_step_methods_raise_outside_a_step(harness: Stage) -> None:
+def test_step_methods_raise_outside_a_step(harness: Harness) -> None:
     replica = harness.replica
     for call in (replica.wait_quorum, replica.should_commit, lambda: replica.allreduce([])):
         with pytest.raises(UsageError, match="call start_quorum first"):
             call()
-    harness.start(of(1)).should_commit()
+    harness.start(quorum_with(1)).should_commit()
     for call in (replica.should_commit, lambda: replica.allreduce([])):
         with pytest.raises(UsageError, match="start_quorum"):
             call()
@@ -439,8 +439,8 @@ def test_step_methods_raise_outside_a_step(harness: Stage) -> None:
 # --- failures of peers --------------------------------------------------------------------------------
 
 
-def test_a_peer_failure_after_the_last_collective_does_not_fail_the_step(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_a_peer_failure_after_the_last_collective_does_not_fail_the_step(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
     harness.pg.complete()
     harness.hear(notice("b", 2))
@@ -449,19 +449,19 @@ def test_a_peer_failure_after_the_last_collective_does_not_fail_the_step(harness
     assert replica.should_commit()
 
 
-def test_a_peer_failure_aborts_a_pending_collective_and_fails_the_step(harness: Stage) -> None:
-    harness.pg.others_are_at_work = True
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_a_peer_failure_aborts_a_pending_collective_and_fails_the_step(harness: Harness) -> None:
+    harness.pg.blocks_in_wait = True
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
     threading.Thread(target=lambda: harness.hear(notice("b", 2))).start()
     assert work.wait()
     assert isinstance(replica.errored(), CollectiveAborted)
     assert not replica.should_commit()
-    assert harness.start(of(2)).should_commit()
+    assert harness.start(quorum_with(2)).should_commit()
 
 
-def test_an_abort_also_fails_later_collectives(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_an_abort_also_fails_later_collectives(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     harness.hear(notice("b", 2))
     assert replica.errored() is None
     assert replica.allreduce(np.ones(1)).wait()
@@ -470,9 +470,9 @@ def test_an_abort_also_fails_later_collectives(harness: Stage) -> None:
 
 @pytest.mark.parametrize(("left_at", "aborted"), [(4, True), (5, True), (6, False)])
 def test_a_departure_aborts_after_a_grace_period_unless_the_peer_was_ahead(
-    harness: Stage, left_at: int, aborted: bool
+    harness: Harness, left_at: int, aborted: bool
 ) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
     harness.hear(notice("b", 2, LEFT, step=left_at))
     assert harness.pg.aborted == []
@@ -484,65 +484,67 @@ def test_a_departure_aborts_after_a_grace_period_unless_the_peer_was_ahead(
     assert replica.should_commit() is not aborted
 
 
-def test_a_departure_does_not_end_a_step_that_is_done_in_time(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_a_departure_does_not_end_a_step_that_is_done_in_time(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
     harness.hear(notice("b", 2, LEFT, step=5))
     harness.pg.complete()
     assert replica.should_commit()
-    harness.start(of(2))
+    harness.start(quorum_with(2))
     for _, call in harness.membership.later:
         call()
     assert harness.pg.aborted == []
 
 
-def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(harness: Stage) -> None:
+def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(harness: Harness) -> None:
     harness.hear(notice("b", 2))
-    replica = harness.start(of(1, *synced_peers("b", "c")), of(2, *synced_peers("c")))
+    replica = harness.start(quorum_with(1, *synced_peers("b", "c")), quorum_with(2, *synced_peers("c")))
     assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [packed(2)]
     assert replica.num_participants() == 2
     assert replica.should_commit(), "no step is lost"
 
 
-def test_a_failure_notification_that_overtakes_its_quorum_is_not_lost(harness: Stage) -> None:
+def test_a_failure_notification_that_overtakes_its_quorum_is_not_lost(harness: Harness) -> None:
     def answer(request: Participant) -> Quorum:
         harness.hear(notice("b", 2))  # sent after the answer but received before it
         return quorum(1, request, *synced_peers("b"))
 
-    assert harness.start(answer, of(2)).should_commit()
+    assert harness.start(answer, quorum_with(2)).should_commit()
     assert [quorum_id for _, _, quorum_id in harness.pg.configured] == [packed(2)]
 
 
-def test_each_failure_is_reported_once_and_recorded(harness: Stage, caplog: pytest.LogCaptureFixture) -> None:
+def test_each_failure_is_reported_once_and_recorded(
+    harness: Harness, caplog: pytest.LogCaptureFixture
+) -> None:
     def broken(notice: Notice) -> None:
         raise ValueError("user error")
 
     harness.replica.on_failure(broken)
-    harness.start(of(1, *synced_peers("b")))
+    harness.start(quorum_with(1, *synced_peers("b")))
     for _ in range(2):
         harness.hear(notice("b", 2), notice("c", 3, LEFT))
     assert harness.reported == harness.replica.failures() == [notice("b", 2), notice("c", 3, LEFT)]
     assert caplog.text.count("ValueError: user error") == 2
 
 
-def test_an_eviction_aborts_the_step_and_the_next_step_rejoins(harness: Stage) -> None:
-    harness.pg.others_are_at_work = True
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_an_eviction_aborts_the_step_and_the_next_step_rejoins(harness: Harness) -> None:
+    harness.pg.blocks_in_wait = True
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
-    threading.Thread(target=lambda: harness.observer.incarnation_over(EPOCH, life(1), STOPPED)).start()
+    threading.Thread(target=lambda: harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)).start()
     assert work.wait()
     assert not replica.should_commit()
     harness.serve("b", 8)
-    harness.start(of(2, *synced_peers("b", step=8), own=9))
+    harness.start(quorum_with(2, *synced_peers("b", step=8), own=9))
     assert replica.should_commit(), "it heals and continues"
     assert harness.weights == "theirs"
     assert harness.reported == []
-    harness.observer.incarnation_over(EPOCH, life(1), STOPPED)  # a late report of the old incarnation
+    harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)  # a late report of the old incarnation
     assert harness.pg.aborted == [packed(1)]
 
 
-def test_exclusion_from_a_newer_quorum_fails_the_step(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_exclusion_from_a_newer_quorum_fails_the_step(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
     harness.observer.excluded(QuorumId(EPOCH, 2))
     assert not replica.should_commit()
@@ -553,7 +555,7 @@ def test_exclusion_from_a_newer_quorum_fails_the_step(harness: Stage) -> None:
 
 @pytest.mark.parametrize("error", [QuorumTimeout("no quorum"), LighthouseRejected("id in use")])
 def test_a_quorum_error_is_raised_by_every_step_method_until_the_next_step(
-    harness: Stage, error: Exception
+    harness: Harness, error: Exception
 ) -> None:
     replica = harness.replica
     harness.membership.answer(error)
@@ -561,50 +563,50 @@ def test_a_quorum_error_is_raised_by_every_step_method_until_the_next_step(
     for call in (replica.wait_quorum, lambda: replica.allreduce(np.ones(1)), replica.should_commit):
         with pytest.raises(type(error)):
             call()
-    assert harness.start(of(1)).should_commit()
+    assert harness.start(quorum_with(1)).should_commit()
 
 
-def test_the_quorum_timeout_may_be_given_for_one_step(harness: Stage) -> None:
-    harness.start(of(1), timeout=timedelta(seconds=7))
-    harness.start(of(1), shrink_only=True)
+def test_the_quorum_timeout_may_be_given_for_one_step(harness: Harness) -> None:
+    harness.start(quorum_with(1), timeout=timedelta(seconds=7))
+    harness.start(quorum_with(1), shrink_only=True)
     assert harness.membership.timeouts_s == [7.0, 1.0]
     assert [asked.shrink_only for asked in harness.membership.asked] == [False, True]
 
 
 def test_with_sync_quorums_start_quorum_waits_and_raises() -> None:
-    harness = Stage(5, use_async_quorum=False)
+    harness = Harness(5, use_async_quorum=False)
     harness.membership.answer(QuorumTimeout("no quorum"))
     with pytest.raises(QuorumTimeout):
         harness.replica.start_quorum()
-    harness.membership.answer(of(1))
+    harness.membership.answer(quorum_with(1))
     harness.replica.start_quorum()
     assert harness.replica.should_commit()
 
 
-def test_members_and_hears_of_peers_reflect_the_quorum_and_the_lighthouse(harness: Stage) -> None:
+def test_members_and_hears_of_peers_reflect_the_quorum_and_the_lighthouse(harness: Harness) -> None:
     replica, membership = harness.replica, harness.membership
     assert replica.members() == ()
-    harness.start(of(1, *synced_peers("b", "c", step=5)))
+    harness.start(quorum_with(1, *synced_peers("b", "c", step=5)))
     assert [each.replica_id for each in replica.members()] == ["a", "b", "c"]
     assert not replica.hears_of_peers()
     membership.can_stand = True
     assert replica.hears_of_peers()
-    membership.lighthouse_is_away = True
+    membership.is_lighthouse_unreachable = True
     assert not replica.hears_of_peers()
 
 
-def test_members_lists_healing_replicas_last(harness: Stage) -> None:
+def test_members_lists_healing_replicas_last(harness: Harness) -> None:
     """The heal may fail, and the peers would wait for the checkpoint that the first member must write."""
-    harness.start(of(1, peer("A", 9, step=3), *synced_peers("b")))
+    harness.start(quorum_with(1, peer("A", 9, step=3), *synced_peers("b")))
     assert [each.replica_id for each in harness.replica.members()] == ["a", "b", "A"]
 
 
 # --- healing ------------------------------------------------------------------------------------------
 
 
-def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(harness: Stage) -> None:
+def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(harness: Harness) -> None:
     harness.serve("b", 8)
-    replica = harness.start(of(1, *synced_peers("b", "c", step=8)))
+    replica = harness.start(quorum_with(1, *synced_peers("b", "c", step=8)))
     assert (replica.current_step(), replica.state_dict()["step"]) == (8, 5)
     assert replica.participating_rank() is None
     assert replica.batch_number() is None
@@ -622,54 +624,56 @@ def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(
     assert replica.batches_committed() == 18
 
 
-def test_a_quorum_that_changes_during_the_step_does_not_read_the_state(harness: Stage) -> None:
+def test_a_quorum_that_changes_during_the_step_does_not_read_the_state(harness: Harness) -> None:
     harness.membership.can_stand = True
-    replica = harness.start(lambda request: of(1, *synced_peers("b"))(request)._replace(formation=1))
+    replica = harness.start(lambda request: quorum_with(1, *synced_peers("b"))(request)._replace(formation=1))
     replica.allreduce(np.ones(1))
     harness.pg.complete()
     assert replica.should_commit()
     replica.start_quorum()
-    harness.membership.answer(of(2, *synced_peers("c", step=0)))
+    harness.membership.answer(quorum_with(2, *synced_peers("c", step=0)))
     harness.hear(notice("b", 2))
     assert replica.num_participants() == 1
     assert not harness.transport.sent
     assert replica.should_commit()
-    harness.membership.answer(of(3, *synced_peers("c", step=0)))
+    harness.membership.answer(quorum_with(3, *synced_peers("c", step=0)))
     replica.start_quorum()
     replica.wait_quorum()
     assert harness.transport.sent
 
 
-def test_a_replica_that_fails_on_its_old_state_heals_before_the_next_step(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b", step=8)))
+def test_a_replica_that_fails_on_its_old_state_heals_before_the_next_step(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     replica.report_error(ValueError("the loss is NaN"))
     assert not replica.should_commit()
     assert harness.weights == "own"
-    harness.membership.answer(of(2, *synced_peers("b", step=9)))
+    harness.membership.answer(quorum_with(2, *synced_peers("b", step=9)))
     harness.serve("b", 9)
     replica.start_quorum()
     assert harness.weights == "theirs"
 
 
-def test_the_state_is_not_read_in_steps_in_which_no_replica_heals(harness: Stage) -> None:
+def test_the_state_is_not_read_in_steps_in_which_no_replica_heals(harness: Harness) -> None:
     reads = []
-    replica = harness.start(of(1, *synced_peers("b")))
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.register_state_dict_fn("counted", print, lambda: reads.append(replica.steps_begun()))
     for number in range(2, 10):
         if number % 2:
             replica.report_error(ValueError("this batch is skipped"))
         assert replica.should_commit() is not bool(number % 2)
         harness.membership.answer(
-            lambda request, n=number: of(n, peer("b", 2, request.step, request.committed_in))(request)
+            lambda request, n=number: quorum_with(n, peer("b", 2, request.step, request.committed_in))(
+                request
+            )
         )
         replica.start_quorum()
     assert reads == []
 
 
 def test_with_sync_quorums_a_healing_replica_loads_first_and_contributes() -> None:
-    harness = Stage(5, use_async_quorum=False)
+    harness = Harness(5, use_async_quorum=False)
     harness.serve("b", 8)
-    replica = harness.start(of(1, *synced_peers("b", "c", step=8)))
+    replica = harness.start(quorum_with(1, *synced_peers("b", "c", step=8)))
     assert harness.weights == "theirs"
     assert replica.current_step() == 8
     assert replica.participating_rank() == 0
@@ -683,15 +687,15 @@ def test_with_sync_quorums_a_healing_replica_loads_first_and_contributes() -> No
 
 
 def test_a_contributor_that_could_not_heal_aborts_the_average() -> None:
-    harness = Stage(5, use_async_quorum=False)
-    replica = harness.start(of(1, *synced_peers("b", step=8)))
+    harness = Harness(5, use_async_quorum=False)
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     replica.allreduce(np.array([5.0]))
     assert not harness.pg.works and len(harness.pg.aborted) == 1, "peers would divide one gradient by two"
     assert not replica.should_commit()
 
 
-def test_a_failed_fetch_prevents_the_commit_without_failing_the_peers_step(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b", step=8)))
+def test_a_failed_fetch_prevents_the_commit_without_failing_the_peers_step(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     gradient = np.array([5.0])
     replica.allreduce(gradient)
     assert replica.batch_number() is None
@@ -701,51 +705,51 @@ def test_a_failed_fetch_prevents_the_commit_without_failing_the_peers_step(harne
     assert harness.pg.aborted == []
     assert replica.current_step() == 5
     harness.serve("b", 9)
-    assert harness.start(of(2, *synced_peers("b", step=9))).should_commit()
+    assert harness.start(quorum_with(2, *synced_peers("b", step=9))).should_commit()
 
 
 def test_a_state_that_fails_to_load_is_discarded_and_fetched_again(
-    harness: Stage, caplog: pytest.LogCaptureFixture
+    harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.serve("b", 8)
     harness.load_error = RuntimeError("out of memory")
-    replica = harness.start(of(1, *synced_peers("b", step=8)))
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     replica.allreduce(np.ones(1))
     harness.pg.complete()
     assert not replica.should_commit()
     assert harness.pg.aborted == []
     assert "out of memory" in caplog.text
     harness.load_error = None
-    harness.start(of(2, *synced_peers("b", step=8)))
+    harness.start(quorum_with(2, *synced_peers("b", step=8)))
     asked = harness.membership.asked[-1]
     assert (asked.step, asked.committed_in, asked.commit_failures) == (0, 0, 1), "it counts as untrained"
     assert replica.should_commit()
     assert replica.current_step() == 9
 
 
-def test_repeated_load_failures_raise_checkpoint_error(harness: Stage) -> None:
+def test_repeated_load_failures_raise_checkpoint_error(harness: Harness) -> None:
     harness.serve("b", 8)
     harness.load_error = KeyError("layer.9.weight")
     for number in range(1, LOADS_MAX):
-        assert not harness.start(of(number, *synced_peers("b", step=8))).should_commit()
+        assert not harness.start(quorum_with(number, *synced_peers("b", step=8))).should_commit()
     with pytest.raises(CheckpointError, match="could not be loaded: KeyError"):
-        harness.start(of(LOADS_MAX, *synced_peers("b", step=8))).should_commit()
+        harness.start(quorum_with(LOADS_MAX, *synced_peers("b", step=8))).should_commit()
 
 
-def test_a_source_serves_what_it_has_committed(harness: Stage) -> None:
-    harness.start(of(1, *synced_peers("b", step=3)))
+def test_a_source_serves_what_it_has_committed(harness: Harness) -> None:
+    harness.start(quorum_with(1, *synced_peers("b", step=3)))
     own = {"step": 5, "batches_committed": 10, "committed_in": 1}
     assert harness.transport.sent == [({"procguard": own, "user": {"default": "own"}}, [1], 5)]
 
 
 def test_before_the_first_step_all_replicas_load_one_state() -> None:
-    replica = Stage().start(of(1, peer("b")))
+    replica = Harness().start(quorum_with(1, peer("b")))
     assert replica.participating_rank() == 0, "this replica is the source"
     assert replica.num_participants() == 1
     assert replica.should_commit()
-    other = Stage()
+    other = Harness()
     other.serve("0", 0)
-    replica = other.start(of(1, peer("0")))
+    replica = other.start(quorum_with(1, peer("0")))
     assert replica.participating_rank() is None
     assert replica.should_commit()
     assert other.weights == "theirs"
@@ -753,15 +757,15 @@ def test_before_the_first_step_all_replicas_load_one_state() -> None:
 
 
 def test_replicas_in_the_initial_sync_count_toward_min_replica_size() -> None:
-    harness = Stage(min_replica_size=2)
-    assert harness.start(of(1, peer("b"))).should_commit()
-    alone = Stage(min_replica_size=2)
-    assert not alone.start(of(1)).should_commit()
+    harness = Harness(min_replica_size=2)
+    assert harness.start(quorum_with(1, peer("b"))).should_commit()
+    alone = Harness(min_replica_size=2)
+    assert not alone.start(quorum_with(1)).should_commit()
 
 
 def test_without_init_sync_each_replica_starts_with_its_own_state() -> None:
-    harness = Stage(init_sync=False)
-    replica = harness.start(of(1, peer("b")))
+    harness = Harness(init_sync=False)
+    replica = harness.start(quorum_with(1, peer("b")))
     assert replica.num_participants() == 2
     assert harness.transport.sent == []
     assert replica.should_commit()
@@ -769,14 +773,14 @@ def test_without_init_sync_each_replica_starts_with_its_own_state() -> None:
 
 @pytest.mark.parametrize("use_async_quorum", [True, False])
 def test_without_allow_heal_a_lagging_replica_skips_the_step(use_async_quorum: bool) -> None:
-    harness = Stage(5, use_async_quorum=use_async_quorum)
+    harness = Harness(5, use_async_quorum=use_async_quorum)
     harness.serve("b", 8)
-    replica = harness.start(of(1, *synced_peers("b", step=8)), allow_heal=False)
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=8)), allow_heal=False)
     assert (replica.num_participants(), replica.participating_rank()) == (1, None)
     assert not replica.should_commit()
     assert harness.weights == "own"
-    peer = Stage(8, use_async_quorum=use_async_quorum)
-    replica = peer.start(of(1, *synced_peers("0", step=5), own=1), allow_heal=False)
+    peer = Harness(8, use_async_quorum=use_async_quorum)
+    replica = peer.start(quorum_with(1, *synced_peers("0", step=5), own=1), allow_heal=False)
     assert (replica.num_participants(), replica.participating_rank()) == (1, 0), "it is the only contributor"
     assert replica.should_commit()
 
@@ -785,12 +789,12 @@ def test_without_allow_heal_a_lagging_replica_skips_the_step(use_async_quorum: b
 
 
 def test_with_a_fixed_world_size_further_replicas_are_spares() -> None:
-    harness = Stage(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
-    replica = harness.start(of(1, *synced_peers("b", "c")))
+    harness = Harness(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
+    replica = harness.start(quorum_with(1, *synced_peers("b", "c")))
     assert replica.num_participants() == 2
     assert replica.participating_rank() == 0
-    spare = Stage(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
-    replica = spare.start(of(1, peer("0", 2, 5, 1), peer("1", 3, 5, 1)))
+    spare = Harness(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
+    replica = spare.start(quorum_with(1, peer("0", 2, 5, 1), peer("1", 3, 5, 1)))
     assert replica.participating_rank() is None
     gradient = np.array([5.0])
     replica.allreduce(gradient)
@@ -809,10 +813,10 @@ def test_a_healing_replica_contributes_in_place_of_a_spare_only_with_sync_quorum
 ) -> None:
     """Contributors are the first up-to-date replicas in async mode, and the first of all in sync mode."""
     rules = {"min_replica_size": 2, "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
-    harness = Stage(5, use_async_quorum=use_async_quorum, **rules)
+    harness = Harness(5, use_async_quorum=use_async_quorum, **rules)
     harness.serve("b", 8)
     harness.serve("c", 8)
-    replica = harness.start(of(1, *synced_peers("b", "c", "d", step=8)))
+    replica = harness.start(quorum_with(1, *synced_peers("b", "c", "d", step=8)))
     assert (replica.num_participants(), replica.participating_rank()) == (present, rank)
     gradient = np.array([4.0])
     replica.allreduce(gradient)
@@ -824,13 +828,13 @@ def test_a_healing_replica_contributes_in_place_of_a_spare_only_with_sync_quorum
 
 def test_too_few_contributors_commit_nothing_with_a_fixed_world_size() -> None:
     rules = {"min_replica_size": 2, "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
-    harness = Stage(8, **rules)
-    replica = harness.start(of(1, *synced_peers("b", step=5)))
+    harness = Harness(8, **rules)
+    replica = harness.start(quorum_with(1, *synced_peers("b", step=5)))
     assert replica.num_participants() == 1
     assert not replica.should_commit(), "one heals, and the other alone is not enough"
 
 
-def test_there_are_no_participants_before_the_first_quorum(harness: Stage) -> None:
+def test_there_are_no_participants_before_the_first_quorum(harness: Harness) -> None:
     replica = harness.replica
     assert (replica.num_participants(), replica.participating_rank(), replica.is_participating()) == (
         0,
@@ -839,8 +843,8 @@ def test_there_are_no_participants_before_the_first_quorum(harness: Stage) -> No
     )
 
 
-def test_sums_are_not_divided_and_a_sequence_is_reduced_as_one(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_sums_are_not_divided_and_a_sequence_is_reduced_as_one(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     first, second = np.array([1.0]), np.array([2.0])
     work = replica.allreduce([first, second], op="sum")
     harness.pg.complete(add=1.0)
@@ -849,8 +853,8 @@ def test_sums_are_not_divided_and_a_sequence_is_reduced_as_one(harness: Stage) -
     assert [work.op for work in harness.pg.works] == ["sum"]
 
 
-def test_integers_are_averaged_too(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_integers_are_averaged_too(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     counts = np.array([3, 4])
     work = replica.allreduce(counts)
     harness.pg.complete(add=4)
@@ -862,9 +866,9 @@ def test_integers_are_averaged_too(harness: Stage) -> None:
 # --- state of the Manager itself ----------------------------------------------------------------------
 
 
-def test_the_managers_state_can_be_saved_and_loaded(harness: Stage) -> None:
-    harness.start(of(1)).should_commit()
-    other = Stage()
+def test_the_managers_state_can_be_saved_and_loaded(harness: Harness) -> None:
+    harness.start(quorum_with(1)).should_commit()
+    other = Harness()
     other.replica.load_state_dict(harness.replica.state_dict())
     assert other.replica.state_dict() == harness.replica.state_dict()
     assert other.membership.status["step"] == 6
@@ -876,7 +880,7 @@ def test_the_managers_state_can_be_saved_and_loaded(harness: Stage) -> None:
     "state",
     [{}, {"step": 1}, {"step": "x", "batches_committed": 0}, {"step": -1, "batches_committed": 0}, None],
 )
-def test_load_state_dict_rejects_an_invalid_state(harness: Stage, state: Any) -> None:
+def test_load_state_dict_rejects_an_invalid_state(harness: Harness, state: Any) -> None:
     with pytest.raises(UsageError, match="not a state dict of a Manager"):
         harness.replica.load_state_dict(state)
     assert harness.replica.current_step() == 5
@@ -885,43 +889,43 @@ def test_load_state_dict_rejects_an_invalid_state(harness: Stage, state: Any) ->
 # --- progress -----------------------------------------------------------------------------------------
 
 
-def test_waiting_for_a_collective_reports_the_collective_phase(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_waiting_for_a_collective_reports_the_collective_phase(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     work = replica.allreduce(np.ones(1))
     harness.membership.phases.clear()
     work.wait()  # times out immediately
     assert harness.membership.phases == [Phase.COLLECTIVE, Phase.COMPUTE]
 
 
-def test_loading_a_fetched_state_is_healing_and_not_computing(harness: Stage) -> None:
+def test_loading_a_fetched_state_is_healing_and_not_computing(harness: Harness) -> None:
     seen: list[Phase] = []
     harness.serve("b", 8)
-    harness.start(of(1, *synced_peers("b", step=8)))
+    harness.start(quorum_with(1, *synced_peers("b", step=8)))
     harness.replica.set_state_dict_fns(lambda state: seen.append(harness.membership.status["phase"]), dict)
     assert harness.replica.should_commit()
     assert seen == [Phase.HEAL]
 
 
-def test_waiting_for_an_abandoned_steps_quorum_reports_the_quorum_phase(harness: Stage) -> None:
+def test_waiting_for_an_abandoned_steps_quorum_reports_the_quorum_phase(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.membership.wait_until_asked(1)
     thread = threading.Thread(target=harness.replica.start_quorum)
     thread.start()
-    harness.membership.wait_until_shown(Phase.QUORUM)
-    harness.membership.answer(of(1), of(2))
+    harness.membership.wait_for_phase(Phase.QUORUM)
+    harness.membership.answer(quorum_with(1), quorum_with(2))
     thread.join(DEADLINE_S)
     assert harness.replica.should_commit()
 
 
-def test_report_progress_increments_the_progress_counter(harness: Stage) -> None:
+def test_report_progress_increments_the_progress_counter(harness: Harness) -> None:
     before = harness.membership.status["progress"]
     harness.replica.report_progress()
     assert harness.membership.status["progress"] == before + 1
 
 
-def test_a_pause_lasts_until_the_end_of_its_block(harness: Stage) -> None:
+def test_a_pause_lasts_until_the_end_of_its_block(harness: Harness) -> None:
     with harness.replica.pause_progress("checkpoint"):
-        harness.start(of(1))
+        harness.start(quorum_with(1))
         assert harness.membership.status["phase"] is Phase.PAUSED, "a step does not end the pause"
     assert harness.membership.status["phase"] is Phase.COMPUTE
 
@@ -929,8 +933,8 @@ def test_a_pause_lasts_until_the_end_of_its_block(harness: Stage) -> None:
 # --- shutdown -----------------------------------------------------------------------------------------
 
 
-def test_shutting_down_leaves_at_the_step_reached_and_closes_everything(harness: Stage) -> None:
-    harness.start(of(1)).should_commit()
+def test_shutting_down_leaves_at_the_step_reached_and_closes_everything(harness: Harness) -> None:
+    harness.start(quorum_with(1)).should_commit()
     harness.replica.shutdown()
     assert harness.membership.left_at == 6
     assert harness.pg.is_shut_down
@@ -943,7 +947,7 @@ def test_shutting_down_leaves_at_the_step_reached_and_closes_everything(harness:
             call()
 
 
-def test_shutdown_interrupts_wait_quorum(harness: Stage) -> None:
+def test_shutdown_interrupts_wait_quorum(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.membership.wait_until_asked(1)
     errors: list[Exception] = []
@@ -961,7 +965,7 @@ def test_shutdown_interrupts_wait_quorum(harness: Stage) -> None:
     assert "shut down" in str(errors[0])
 
 
-def test_shutting_down_frees_a_group_that_is_connecting(harness: Stage) -> None:
+def test_shutting_down_frees_a_group_that_is_connecting(harness: Harness) -> None:
     connecting, freed = threading.Event(), threading.Event()
 
     def connect(quorum_id: int) -> None:
@@ -974,7 +978,7 @@ def test_shutting_down_frees_a_group_that_is_connecting(harness: Stage) -> None:
         harness.pg.abort(packed(1)),
         freed.set(),
     )  # type: ignore[assignment]
-    harness.membership.answer(of(1, *synced_peers("b")))
+    harness.membership.answer(quorum_with(1, *synced_peers("b")))
     harness.replica.start_quorum()
     assert connecting.wait(DEADLINE_S)
     harness.replica.shutdown()
@@ -985,8 +989,8 @@ def test_shutting_down_frees_a_group_that_is_connecting(harness: Stage) -> None:
 # --- a forked child -----------------------------------------------------------------------------------
 
 
-def test_a_replica_is_inert_in_a_forked_child(harness: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_a_replica_is_inert_in_a_forked_child(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     status = dict(harness.membership.status)
     monkeypatch.setattr("os.getpid", lambda: replica._pid + 1)
     replica.report_error(ValueError("the child's own"))
@@ -1008,8 +1012,8 @@ def test_a_replica_is_inert_in_a_forked_child(harness: Stage, monkeypatch: pytes
 
 def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
     """The training loop continues while other threads abort, complete collectives and report errors."""
-    harness = Stage(5)
-    harness.pg.others_are_at_work = True
+    harness = Harness(5)
+    harness.pg.blocks_in_wait = True
     replica, steps = harness.replica, 60
     begun = [threading.Semaphore(0) for _ in range(3)]
 
@@ -1027,7 +1031,9 @@ def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
     for injector in injectors:
         injector.start()
     for number in range(1, steps + 1):
-        harness.membership.answer(of(2 * number, peer("b", number + 1, 5, 1)), of(2 * number + 1))
+        harness.membership.answer(
+            quorum_with(2 * number, peer("b", number + 1, 5, 1)), quorum_with(2 * number + 1)
+        )
         replica.start_quorum()
         for mine in begun:
             mine.release()
@@ -1040,25 +1046,25 @@ def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
     assert len(harness.reported) == steps
 
 
-def test_a_notice_during_the_quorum_request_does_not_abort_the_new_round(harness: Stage) -> None:
-    replica = harness.start(of(1, *synced_peers("b")))
+def test_a_notice_during_the_quorum_request_does_not_abort_the_new_round(harness: Harness) -> None:
+    replica = harness.start(quorum_with(1, *synced_peers("b")))
     assert replica.should_commit()
     replica.start_quorum()
     harness.membership.wait_until_asked(2)
     harness.hear(notice("b", 2))
     assert not harness.transport.is_aborted and harness.pg.aborted == []
-    harness.membership.answer(of(2))
+    harness.membership.answer(quorum_with(2))
     assert replica.should_commit()
 
 
-def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alone(harness: Stage) -> None:
+def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alone(harness: Harness) -> None:
     """This includes the buffers of a healing replica, which would otherwise be zeroed."""
     replica = harness.replica
 
     def fail_first(request: Participant) -> Quorum:
         asked.wait(DEADLINE_S)
         replica.report_error(ValueError("in another thread"))
-        return of(1, peer(step=8))(request)
+        return quorum_with(1, peer(step=8))(request)
 
     asked, buffer = threading.Event(), np.ones(2)
     harness.membership.answer(fail_first)
@@ -1085,35 +1091,35 @@ def grouped(answer: Callable[[Participant], Quorum]) -> Callable[[Participant], 
 
 
 @pytest.fixture
-def rank_1() -> Stage:
-    return Stage(5, membership=FakeMembership(group_rank=1, group_world_size=2))
+def rank_1() -> Harness:
+    return Harness(5, membership=FakeMembership(group_rank=1, group_world_size=2))
 
 
 @pytest.mark.parametrize("outvoted", [False, True])
-def test_a_step_commits_only_if_all_ranks_vote_yes(rank_1: Stage, outvoted: bool) -> None:
+def test_a_step_commits_only_if_all_ranks_vote_yes(rank_1: Harness, outvoted: bool) -> None:
     rank_1.membership.outvoted = outvoted
-    replica = rank_1.start(grouped(of(1, *synced_peers("b"))))
+    replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
     assert replica.should_commit() is not outvoted
     assert rank_1.membership.votes == [(1, True)]
     assert replica.current_step() == 5 + (not outvoted)
 
 
-def test_other_ranks_may_vote_as_late_as_their_collectives_time_out(rank_1: Stage) -> None:
+def test_other_ranks_may_vote_as_late_as_their_collectives_time_out(rank_1: Harness) -> None:
     for timeout, limit_s in ((None, 2.0), (SECOND / 10, 2.0), (3 * SECOND, 6.0)):
-        rank_1.start(grouped(of(1, *synced_peers("b"))))
+        rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
         rank_1.replica.should_commit(timeout)
         assert rank_1.membership.vote_timeout_s == limit_s
 
 
-def test_a_rank_whose_step_failed_votes_no(rank_1: Stage) -> None:
-    replica = rank_1.start(grouped(of(1, *synced_peers("b"))))
+def test_a_rank_whose_step_failed_votes_no(rank_1: Harness) -> None:
+    replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
     replica.report_error(RuntimeError("no"))
     assert not replica.should_commit()
     assert rank_1.membership.votes == [(1, False)]
 
 
-def test_step_methods_raise_after_the_replica_group_is_lost(rank_1: Stage) -> None:
-    replica = rank_1.start(grouped(of(1, *synced_peers("b"))))
+def test_step_methods_raise_after_the_replica_group_is_lost(rank_1: Harness) -> None:
+    replica = rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
     rank_1.membership.group_error = ReplicaGroupLost("replica group a has failed")
     for use in (replica.should_commit, replica.start_quorum, lambda: replica.allreduce(np.zeros(1))):
         with pytest.raises(ReplicaGroupLost, match="replica group a has failed"):
@@ -1123,9 +1129,9 @@ def test_step_methods_raise_after_the_replica_group_is_lost(rank_1: Stage) -> No
 
 
 def test_an_unsupported_state_raises_before_any_peer_needs_it() -> None:
-    harness = Stage()
+    harness = Harness()
     harness.transport.check = encode
     harness.weights = {"since": timedelta(1)}
-    assert harness.start(of(1)).should_commit()
+    assert harness.start(quorum_with(1)).should_commit()
     with pytest.raises(UnsupportedState, match=r"state\['user'\]\['default'\]\['since'\]"):
         harness.replica.start_quorum()

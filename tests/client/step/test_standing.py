@@ -12,9 +12,9 @@ from procguard.client.step.fence import DEPARTURE_GRACE_S
 from procguard.client.step.state_check import StateCheck
 from procguard.errors import ProcGuardError
 from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum, QuorumId, Regroup
-from tests.client.fakes import EPOCH, LEFT, STOPPED, life, notice, quorum
+from tests.client.fakes import EPOCH, LEFT, STOPPED, incarnation_id, notice, quorum
 from tests.client.step import test_replica
-from tests.client.step.test_replica import Stage, packed, synced_peers
+from tests.client.step.test_replica import Harness, packed, synced_peers
 
 
 @pytest.fixture(autouse=True)
@@ -28,12 +28,12 @@ def standing(
     number: int, *peers: Participant, formation: int = 1, own: int = 1
 ) -> Callable[[Participant], Quorum]:
     """Return a function that builds a standing quorum of the requester and these peers."""
-    return lambda request: quorum(number, request._replace(incarnation=life(own)), *peers)._replace(
+    return lambda request: quorum(number, request._replace(incarnation=incarnation_id(own)), *peers)._replace(
         formation=formation
     )
 
 
-def take_step(harness: Stage) -> None:
+def take_step(harness: Harness) -> None:
     """Complete one collective and commit the step."""
     harness.replica.allreduce(np.ones(2))
     harness.pg.complete()
@@ -41,15 +41,15 @@ def take_step(harness: Stage) -> None:
 
 
 @pytest.fixture
-def harness() -> Stage:
+def harness() -> Harness:
     """Return a replica that has committed six steps, the last in a standing quorum with ``b``."""
-    harness = Stage(5)
+    harness = Harness(5)
     harness.start(standing(1, *synced_peers("b")))
     take_step(harness)
     return harness
 
 
-def request_count(harness: Stage) -> int:
+def request_count(harness: Harness) -> int:
     return len(harness.membership.asked)
 
 
@@ -57,7 +57,7 @@ def regroup(at_step: int, *, is_over: bool = False, formation: int = 1) -> Regro
     return Regroup(QuorumId(EPOCH, 1), formation, at_step, is_over)
 
 
-def test_a_standing_quorum_is_reused_across_steps(harness: Stage) -> None:
+def test_a_standing_quorum_is_reused_across_steps(harness: Harness) -> None:
     for _ in range(3):
         harness.replica.start_quorum()
         assert harness.replica.num_participants() == 2
@@ -68,7 +68,7 @@ def test_a_standing_quorum_is_reused_across_steps(harness: Stage) -> None:
 
 
 def test_a_standing_quorum_is_reused_with_sync_quorums() -> None:
-    harness = Stage(5, use_async_quorum=False)
+    harness = Harness(5, use_async_quorum=False)
     harness.start(standing(1, *synced_peers("b")))
     take_step(harness)
     harness.replica.start_quorum()
@@ -77,18 +77,18 @@ def test_a_standing_quorum_is_reused_with_sync_quorums() -> None:
 
 
 @pytest.mark.parametrize("options", [{"shrink_only": True}, {"allow_heal": False}])
-def test_changed_start_quorum_options_trigger_a_request(harness: Stage, options: dict[str, Any]) -> None:
+def test_changed_start_quorum_options_trigger_a_request(harness: Harness, options: dict[str, Any]) -> None:
     harness.start(standing(1, *synced_peers("b", step=6), formation=2), **options)
     assert request_count(harness) == 2
 
 
-def test_an_expired_lease_triggers_a_request(harness: Stage) -> None:
-    harness.membership.hears_lighthouse = False
+def test_an_expired_lease_triggers_a_request(harness: Harness) -> None:
+    harness.membership.has_valid_lease = False
     harness.start(standing(1, *synced_peers("b", step=6)))
     assert request_count(harness) == 2
 
 
-def test_a_step_without_a_collective_triggers_a_request(harness: Stage) -> None:
+def test_a_step_without_a_collective_triggers_a_request(harness: Harness) -> None:
     harness.replica.start_quorum()
     assert harness.replica.should_commit()
     harness.start(standing(1, *synced_peers("b", step=7)))
@@ -96,7 +96,7 @@ def test_a_step_without_a_collective_triggers_a_request(harness: Stage) -> None:
 
 
 def test_a_single_replica_reuses_its_quorum_without_collectives() -> None:
-    harness = Stage(5)
+    harness = Harness(5)
     harness.start(standing(1))
     for _ in range(3):
         assert harness.replica.should_commit()
@@ -104,7 +104,7 @@ def test_a_single_replica_reuses_its_quorum_without_collectives() -> None:
     assert request_count(harness) == 1
 
 
-def test_a_failed_step_triggers_a_request(harness: Stage) -> None:
+def test_a_failed_step_triggers_a_request(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.report_error(ValueError("bad batch"))
     assert not harness.replica.should_commit()
@@ -112,14 +112,14 @@ def test_a_failed_step_triggers_a_request(harness: Stage) -> None:
     assert harness.membership.asked[-1].commit_failures == 1
 
 
-def test_loading_a_state_triggers_a_request(harness: Stage) -> None:
+def test_loading_a_state_triggers_a_request(harness: Harness) -> None:
     harness.replica.load_state_dict({"step": 4, "batches_committed": 8})
     harness.start(standing(2, *synced_peers("b", step=6)))
     assert harness.membership.asked[-1].step == 4
 
 
 def test_a_due_state_check_triggers_a_request() -> None:
-    harness = Stage(5, state_check=StateCheck(7))
+    harness = Harness(5, state_check=StateCheck(7))
     harness.start(standing(1, *synced_peers("b")))
     take_step(harness)
     harness.replica.start_quorum()
@@ -130,17 +130,17 @@ def test_a_due_state_check_triggers_a_request() -> None:
 
 
 def test_a_state_check_does_not_wait_for_an_unreachable_lighthouse() -> None:
-    harness = Stage(5, state_check=StateCheck(6))
+    harness = Harness(5, state_check=StateCheck(6))
     harness.start(standing(1, *synced_peers("b")))
     take_step(harness)
-    harness.membership.lighthouse_is_away = True
+    harness.membership.is_lighthouse_unreachable = True
     harness.replica.start_quorum()
     take_step(harness)
     assert request_count(harness) == 1
 
 
 def test_a_non_standing_quorum_is_requested_for_every_step() -> None:
-    harness = Stage(5)
+    harness = Harness(5)
     for step in (5, 6):
         harness.start(standing(1, *synced_peers("b", step=step), formation=0))
         take_step(harness)
@@ -150,7 +150,7 @@ def test_a_non_standing_quorum_is_requested_for_every_step() -> None:
 # --- invalidation ---------------------------------------------------------------------------------------
 
 
-def test_a_regroup_triggers_a_request_at_the_step_that_it_names(harness: Stage) -> None:
+def test_a_regroup_triggers_a_request_at_the_step_that_it_names(harness: Harness) -> None:
     harness.observer.regroup(regroup(at_step=7))
     harness.replica.start_quorum()
     take_step(harness)
@@ -159,7 +159,7 @@ def test_a_regroup_triggers_a_request_at_the_step_that_it_names(harness: Stage) 
     assert request_count(harness) == 2
 
 
-def test_a_regroup_of_an_earlier_formation_is_ignored(harness: Stage) -> None:
+def test_a_regroup_of_an_earlier_formation_is_ignored(harness: Harness) -> None:
     harness.observer.regroup(regroup(at_step=6, is_over=True))
     harness.start(standing(1, *synced_peers("b", step=6), formation=2))
     take_step(harness)
@@ -169,7 +169,7 @@ def test_a_regroup_of_an_earlier_formation_is_ignored(harness: Stage) -> None:
     assert request_count(harness) == 2
 
 
-def test_a_regroup_before_the_first_collective_requests_again_and_keeps_the_step(harness: Stage) -> None:
+def test_a_regroup_before_the_first_collective_requests_again_and_keeps_the_step(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(standing(1, *synced_peers("b", step=6), formation=2))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -178,7 +178,7 @@ def test_a_regroup_before_the_first_collective_requests_again_and_keeps_the_step
     assert harness.pg.aborted == []
 
 
-def test_a_regroup_during_a_collective_aborts_after_a_grace_period(harness: Stage) -> None:
+def test_a_regroup_during_a_collective_aborts_after_a_grace_period(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -189,7 +189,7 @@ def test_a_regroup_during_a_collective_aborts_after_a_grace_period(harness: Stag
     assert not harness.replica.should_commit()
 
 
-def test_a_step_that_completes_within_the_regroup_grace_period_commits(harness: Stage) -> None:
+def test_a_step_that_completes_within_the_regroup_grace_period_commits(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -200,7 +200,7 @@ def test_a_step_that_completes_within_the_regroup_grace_period_commits(harness: 
     assert harness.pg.aborted == []
 
 
-def test_a_regroup_for_a_step_in_progress_takes_effect_at_the_next_step(harness: Stage) -> None:
+def test_a_regroup_for_a_step_in_progress_takes_effect_at_the_next_step(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.observer.regroup(regroup(at_step=6))
@@ -215,7 +215,9 @@ def test_a_regroup_for_a_step_in_progress_takes_effect_at_the_next_step(harness:
 
 
 @pytest.mark.parametrize("cause", [{}, {"cause": LEFT, "step": 6}])
-def test_a_peer_exit_before_the_first_collective_loses_no_step(harness: Stage, cause: dict[str, Any]) -> None:
+def test_a_peer_exit_before_the_first_collective_loses_no_step(
+    harness: Harness, cause: dict[str, Any]
+) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(standing(2))
     harness.hear(notice("b", 2, **cause))
@@ -224,21 +226,21 @@ def test_a_peer_exit_before_the_first_collective_loses_no_step(harness: Stage, c
     assert harness.pg.aborted == []
 
 
-def test_a_peer_exit_during_a_collective_fails_the_step(harness: Stage) -> None:
+def test_a_peer_exit_during_a_collective_fails_the_step(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.hear(notice("b", 2))
     assert not harness.replica.should_commit()
 
 
-def test_a_peer_exit_between_steps_requests_a_quorum_with_a_new_id(harness: Stage) -> None:
+def test_a_peer_exit_between_steps_requests_a_quorum_with_a_new_id(harness: Harness) -> None:
     harness.hear(notice("b", 2))
     harness.start(standing(2))
     failures = harness.membership.asked[-1].commit_failures
     assert failures == BROKEN_QUORUM, "the aborted process group needs a new quorum ID"
 
 
-def test_a_peer_that_leaves_after_the_current_step_triggers_a_request_for_the_next(harness: Stage) -> None:
+def test_a_peer_that_leaves_after_the_current_step_triggers_a_request_for_the_next(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.hear(notice("b", 2, LEFT, step=7))
@@ -248,24 +250,24 @@ def test_a_peer_that_leaves_after_the_current_step_triggers_a_request_for_the_ne
     assert request_count(harness) == 2
 
 
-def test_an_evicted_replica_does_not_rejoin_during_its_step(harness: Stage) -> None:
+def test_an_evicted_replica_does_not_rejoin_during_its_step(harness: Harness) -> None:
     harness.replica.start_quorum()
-    harness.observer.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.replica.allreduce(np.ones(2))
     assert not harness.replica.should_commit()
     assert harness.pg.aborted == [packed(1)]
     assert request_count(harness) == 1
 
 
-def test_an_evicted_replica_does_not_rejoin_on_a_regroup_or_peer_failure(harness: Stage) -> None:
+def test_an_evicted_replica_does_not_rejoin_on_a_regroup_or_peer_failure(harness: Harness) -> None:
     harness.replica.start_quorum()
-    harness.observer.incarnation_over(EPOCH, life(1), STOPPED)
+    harness.observer.on_evicted(EPOCH, incarnation_id(1), STOPPED)
     harness.observer.regroup(regroup(at_step=6, is_over=True, formation=2))
     harness.hear(notice("b", 2))
     assert request_count(harness) == 1
 
 
-def test_an_excluded_replica_does_not_request_a_quorum_during_its_step(harness: Stage) -> None:
+def test_an_excluded_replica_does_not_request_a_quorum_during_its_step(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.observer.excluded(QuorumId(EPOCH, 2))
     harness.replica.allreduce(np.ones(2))
@@ -273,13 +275,13 @@ def test_an_excluded_replica_does_not_request_a_quorum_during_its_step(harness: 
     assert request_count(harness) == 1
 
 
-def test_a_terminated_incarnation_triggers_a_request_at_the_next_step(harness: Stage) -> None:
-    harness.observer.incarnation_over(EPOCH, life(1), LEFT)
+def test_a_terminated_incarnation_triggers_a_request_at_the_next_step(harness: Harness) -> None:
+    harness.observer.on_evicted(EPOCH, incarnation_id(1), LEFT)
     harness.start(standing(2, own=3))
     assert request_count(harness) == 2
 
 
-def test_an_error_in_the_repeated_request_is_raised_in_the_training_loop(harness: Stage) -> None:
+def test_an_error_in_the_repeated_request_is_raised_in_the_training_loop(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(ProcGuardError("no more"))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -287,12 +289,12 @@ def test_an_error_in_the_repeated_request_is_raised_in_the_training_loop(harness
         harness.replica.wait_quorum()
 
 
-def test_no_standing_quorum_is_requested_after_a_step_without_collectives(harness: Stage) -> None:
+def test_no_standing_quorum_is_requested_after_a_step_without_collectives(harness: Harness) -> None:
     harness.replica.start_quorum()
     assert harness.replica.should_commit()
     harness.membership.can_stand = True
     harness.start(standing(1, *synced_peers("b", step=7), formation=2))
     take_step(harness)
-    harness.membership.hears_lighthouse = False
+    harness.membership.has_valid_lease = False
     harness.start(standing(1, *synced_peers("b", step=8), formation=3))
     assert [participant.can_stand for participant in harness.membership.asked[-2:]] == [False, True]

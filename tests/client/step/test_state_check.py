@@ -8,9 +8,9 @@ import pytest
 
 from procguard.client.step.replica import Replica
 from procguard.client.step.state_check import StateCheck
-from procguard.wire.divergence import StateSum, parted, with_sum
+from procguard.wire.divergence import StateSum, split_checksum, with_sum
 from procguard.wire.messages import Divergence, Participant
-from tests.client.step.test_replica import Stage, of, synced_peers
+from tests.client.step.test_replica import Harness, quorum_with, synced_peers
 
 OTHER = with_sum(b"", StateSum(True, (1,)))
 """The checksum data of peers that agree with each other but not with this replica."""
@@ -20,8 +20,8 @@ def others(*names: str, step: int = 10) -> list[Participant]:
     return [peer._replace(data=OTHER) for peer in synced_peers(*names, step=step)]
 
 
-def harness_with(check: StateCheck, step: int = 10, **rules: Any) -> Stage:
-    return Stage(step, state_check=check, **rules)
+def harness_with(check: StateCheck, step: int = 10, **rules: Any) -> Harness:
+    return Harness(step, state_check=check, **rules)
 
 
 def close(replica: Replica) -> None:
@@ -36,9 +36,9 @@ def test_a_state_check_is_due_every_n_steps_but_not_at_step_0() -> None:
 
 def test_the_checksum_is_sent_only_with_the_request_of_a_checked_step() -> None:
     harness = harness_with(StateCheck(10))
-    assert harness.start(of(1)).should_commit()
-    assert harness.start(of(1)).should_commit()
-    first, second = [parted(asked.data)[1] for asked in harness.membership.asked]
+    assert harness.start(quorum_with(1)).should_commit()
+    assert harness.start(quorum_with(1)).should_commit()
+    first, second = [split_checksum(asked.data)[1] for asked in harness.membership.asked]
     assert first is not None and not first.heals
     assert second is None
     close(harness.replica)
@@ -50,7 +50,7 @@ def test_a_diverged_replica_heals_in_the_step_that_detects_it(use_async_quorum: 
     harness.serve("b", 10)
     reported: list[Divergence] = []
     harness.replica.on_divergence(reported.append)
-    replica = harness.start(of(1, *others("b", "c")))
+    replica = harness.start(quorum_with(1, *others("b", "c")))
     assert reported == replica.divergences() == [Divergence(10, ("a",), ("b", "c"), ("a",))]
     assert replica.is_participating() is not use_async_quorum, "gradients from before the heal are not used"
     assert replica.should_commit()
@@ -62,11 +62,11 @@ def test_a_diverged_replica_retries_a_failed_heal_and_reports_once() -> None:
     harness = harness_with(StateCheck(10, heals=True))
     reported: list[Divergence] = []
     harness.replica.on_divergence(reported.append)
-    assert not harness.start(of(1, *others("b", "c"))).should_commit()
+    assert not harness.start(quorum_with(1, *others("b", "c"))).should_commit()
     assert harness.weights == "own"
     harness.serve("b", 10)
     harness.serve("c", 10)
-    assert harness.start(of(2, *others("b", "c"))).should_commit()
+    assert harness.start(quorum_with(2, *others("b", "c"))).should_commit()
     assert harness.weights == "theirs"
     assert len(reported) == 1, "the divergence is reported once"
     close(harness.replica)
@@ -77,7 +77,7 @@ def test_a_diverged_replica_does_not_heal_in_report_mode_or_without_a_majority(
     heals: bool, peers: tuple[str, ...]
 ) -> None:
     harness = harness_with(StateCheck(10, heals=heals))
-    replica = harness.start(of(1, *others(*peers)))
+    replica = harness.start(quorum_with(1, *others(*peers)))
     assert replica.is_participating() and replica.should_commit()
     assert harness.weights == "own" and len(replica.divergences()) == 1
     close(replica)
@@ -87,7 +87,7 @@ def test_a_majority_replica_serves_the_diverged_one() -> None:
     harness = harness_with(StateCheck(10, heals=True))
     like_ours = harness.replica._state_check.sum_at(10, harness.replica._state.parts)
     b, c = others("b", "c")
-    replica = harness.start(of(1, b, c._replace(data=with_sum(b"", like_ours))))
+    replica = harness.start(quorum_with(1, b, c._replace(data=with_sum(b"", like_ours))))
     ((_, ranks, step),) = harness.transport.sent
     assert (ranks, step) == ([1], 10)
     assert replica.num_participants() == 2 and replica.should_commit()
@@ -97,6 +97,6 @@ def test_a_majority_replica_serves_the_diverged_one() -> None:
 def test_a_divergence_callback_error_is_logged_and_the_step_commits(caplog: pytest.LogCaptureFixture) -> None:
     harness = harness_with(StateCheck(10))
     harness.replica.on_divergence(lambda divergence: 1 / 0)
-    assert harness.start(of(1, *others("b"))).should_commit()
+    assert harness.start(quorum_with(1, *others("b"))).should_commit()
     assert "An on_divergence callback raised" in caplog.text
     close(harness.replica)

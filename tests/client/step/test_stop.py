@@ -10,12 +10,12 @@ import pytest
 from procguard.client.step.driver import STOP_POLL_S
 from procguard.errors import QuorumForgone, UsageError
 from procguard.wire.messages import STOP_DEADLINE_S, Participant, Quorum, StopScope
-from tests.client.fakes import Clock, FakeMembership, life, notice
-from tests.client.step.test_replica import Stage, no_thread_is_left, of, peer, synced_peers  # noqa: F401 - a fixture
+from tests.client.fakes import Clock, FakeMembership, incarnation_id, notice
+from tests.client.step.test_replica import Harness, no_thread_is_left, peer, quorum_with, synced_peers  # noqa: F401 - a fixture
 from tests.client.step.test_standing import regroup, standing, take_step
 
 
-def step_in_new_quorum(harness: Stage, *peers: Participant, own: StopScope | None = None) -> Participant:
+def step_in_new_quorum(harness: Harness, *peers: Participant, own: StopScope | None = None) -> Participant:
     """Take a step in a new quorum with these peers, and return the request that was sent.
 
     ``own`` overrides the stop scope that the quorum reports for this replica.
@@ -36,9 +36,9 @@ def step_in_new_quorum(harness: Stage, *peers: Participant, own: StopScope | Non
     return harness.membership.asked[-1]
 
 
-def standing_harness(ranks: int = 1) -> Stage:
+def standing_harness(ranks: int = 1) -> Harness:
     """Return a replica that has committed six steps, the last in a standing quorum with ``b``."""
-    harness = Stage(5, FakeMembership(group_world_size=ranks))
+    harness = Harness(5, FakeMembership(group_world_size=ranks))
     step_in_new_quorum(harness, *synced_peers("b"))
     return harness
 
@@ -62,7 +62,7 @@ def test_a_replica_keeps_training_until_a_quorum_announces_its_stop() -> None:
 
 def test_without_a_lighthouse_a_replica_of_one_rank_stops_independently() -> None:
     harness = standing_harness()
-    harness.membership.lighthouse_is_away = True
+    harness.membership.is_lighthouse_unreachable = True
     harness.replica.request_stop()
     harness.replica.start_quorum()
     assert not harness.replica.should_stop(), "in the middle of a step"
@@ -127,7 +127,7 @@ def test_a_job_stop_in_an_abandoned_step_applies_after_the_next_step() -> None:
     assert harness.replica.should_stop()
 
 
-def stopped_while_waiting(harness: Stage, scope: Literal["group", "job"] = "group", **flags: bool) -> None:
+def stopped_while_waiting(harness: Harness, scope: Literal["group", "job"] = "group", **flags: bool) -> None:
     """Request a stop, and let the membership abandon its wait for a quorum."""
     harness.replica.request_stop(scope)
     harness.start(QuorumForgone("too few replicas", **flags))
@@ -145,11 +145,11 @@ def test_a_drain_stops_a_replica_that_waits_for_a_quorum() -> None:
     assert harness.replica.should_stop()
 
 
-def trained_with(first: Participant) -> Stage:
+def trained_with(first: Participant) -> Harness:
     """Return a replica whose last step was in a quorum in which ``first`` precedes it."""
-    harness = Stage(5, max_retries=0)
+    harness = Harness(5, max_retries=0)
     harness.membership.can_stand = True
-    harness.start(of(1, first))
+    harness.start(quorum_with(1, first))
     take_step(harness)
     return harness
 
@@ -158,7 +158,7 @@ def test_the_first_live_replica_saves_when_all_stop_while_waiting_for_a_quorum()
     harness = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(harness, all_wait=True)
     assert harness.replica.participating_rank() == 1
-    assert harness.replica.members()[0].incarnation == life(2), (
+    assert harness.replica.members()[0].incarnation == incarnation_id(2), (
         "its failure notification would name this incarnation"
     )
     assert harness.replica.state_dict()["step"] == 6
@@ -191,14 +191,14 @@ def test_saving_is_not_left_to_a_peer_that_is_unaware_of_the_job_stop() -> None:
 
 
 def test_a_replica_that_never_had_a_quorum_has_nothing_to_save() -> None:
-    harness = Stage()
+    harness = Harness()
     stopped_while_waiting(harness)
     assert not harness.replica.is_participating()
 
 
 def waiting_in_collective(step_s=0.0):
     """Return a replica that was asked to stop while its collectives wait in a standing quorum."""
-    harness = Stage(5, max_retries=0)
+    harness = Harness(5, max_retries=0)
     clock = harness.replica._clock = Clock()
     for answers in ([standing(1, *synced_peers("b"))], []):
         harness.start(*answers)
@@ -231,7 +231,7 @@ def test_a_stopping_replica_leaves_a_collective_that_takes_longer_than_a_step(st
 
 
 def test_a_stopping_replica_also_leaves_a_collective_in_its_first_step():
-    harness = Stage()
+    harness = Harness()
     harness.start(standing(0, *synced_peers("b")))
     harness.replica.allreduce(np.ones(2))
     harness.replica.request_stop()

@@ -20,7 +20,7 @@ CHANGING = ("start", "stop", "restart", "kill")
 
 def dispatch(verb: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
     commands = FakeCommands()
-    return perform(commands, Request(verb, args)), commands.told
+    return perform(commands, Request(verb, args)), commands.calls
 
 
 def test_each_command_reaches_the_guard() -> None:
@@ -50,7 +50,7 @@ def test_resolving_worker_ids_takes_no_snapshot(verb: str, monkeypatch: pytest.M
 def test_reload_is_dispatched_without_worker_ids() -> None:
     commands = FakeCommands()
     assert perform(commands, Request("reload", {})) == commands.reloaded
-    assert commands.told == [("reload", [])]
+    assert commands.calls == [("reload", [])]
 
 
 def test_events_honor_count_and_after_seq() -> None:
@@ -86,7 +86,7 @@ def test_invalid_requests_are_rejected(verb: str, args: dict[str, Any], message:
     with pytest.raises(UsageError) as error:
         perform(commands, Request(verb, args))
     assert message in str(error.value)
-    assert commands.told == []
+    assert commands.calls == []
 
 
 @pytest.mark.parametrize("verb", CHANGING)
@@ -94,7 +94,7 @@ def test_unknown_worker_rejects_the_whole_command_with_suggestions(verb: str) ->
     commands = FakeCommands(worker("trainer-0"), worker("trainer-1"), worker("loader"))
     with pytest.raises(UsageError, match="no worker 'trainer_1'; did you mean trainer-1 or trainer-0"):
         perform(commands, Request(verb, {"ids": ["loader", "trainer_1"]}))
-    assert commands.told == []
+    assert commands.calls == []
 
 
 def test_unknown_worker_without_a_close_match_lists_the_known_workers() -> None:

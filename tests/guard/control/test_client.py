@@ -94,7 +94,7 @@ def test_no_request_is_sent_to_a_socket_of_another_user(
     with fake_guard(directory) as (server, commands), ControlClient(server.path) as client:
         with pytest.raises(GuardError, match="uid 4321"):
             client.ask("stop", ids=["w0"])
-        assert commands.told == []
+        assert commands.calls == []
 
 
 def test_unresponsive_guard_times_out(directory: Path) -> None:
@@ -144,5 +144,5 @@ def test_mutating_command_is_not_retried_automatically(directory: Path) -> None:
         with fake_guard(directory) as (_, commands):
             with pytest.raises(GuardUnreachable, match="may have been executed"):
                 client.ask("restart", ids=["w0"])
-            assert commands.told == []
+            assert commands.calls == []
             assert client.ask("restart", ids=["w0"]) == {"w0": True}

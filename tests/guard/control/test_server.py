@@ -232,7 +232,7 @@ def test_slow_stop_does_not_block_other_clients(harness: Harness) -> None:
     slow.send(STOP)
     assert harness.commands.busy.wait(DEADLINE_S)
     assert quick.request()["ok"] is True
-    harness.commands.go_on.set()
+    harness.commands.release.set()
     assert slow.answer()["ok"] is True
 
 
@@ -242,9 +242,9 @@ def test_client_may_disconnect_during_its_command(harness: Harness) -> None:
     client.send(STOP)
     assert harness.commands.busy.wait(DEADLINE_S)
     client.close()
-    harness.commands.go_on.set()
+    harness.commands.release.set()
     assert other.request()["ok"] is True
-    assert harness.commands.told == [("stop", ["w0"], False)]
+    assert harness.commands.calls == [("stop", ["w0"], False)]
     until(lambda: len(harness.server._connections) == 1, "the connection is dropped")
 
 
@@ -307,7 +307,7 @@ def test_client_with_a_running_request_is_never_evicted(harness: Harness) -> Non
     until(lambda: not harness.server._waiting, "all requests are running")
     answer = harness.client().answer()
     assert answer["error"] == f"the guard is busy with {CONNECTIONS_MAX} requests; try again later"
-    harness.commands.go_on.set()
+    harness.commands.release.set()
     assert all(client.answer()["ok"] for client in clients)
 
 

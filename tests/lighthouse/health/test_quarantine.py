@@ -221,7 +221,7 @@ def test_if_all_replicas_fail_identically_none_is_evicted_and_the_job_backs_off(
 def test_a_replica_of_an_earlier_release_is_never_quarantined(job):
     for _ in range(5):
         job.request(*"abc", failed=True, **PEER)
-        job.ask("d", commit_failures=1)
+        job.request_quorum("d", commit_failures=1)
         job.await_quorum()
     assert job.members == "abcd"
 

@@ -40,7 +40,7 @@ class TrainingJob(Scenario):
         quorum = self.quorum.quorum_id.packed if self.quorum else 0
         for name in names:
             sent = StepReport(True, quorum if self.quorum and name in self.members else 0, **report)
-            self.ask(name, commit_failures=int(failed), committed_in=1, report=sent)
+            self.request_quorum(name, commit_failures=int(failed), committed_in=1, report=sent)
 
     def answer(self, name):
         """Remove and return the latest quorum in a replica's inbox, or None."""

@@ -18,7 +18,7 @@ def training(*names: str, steps: int = 3) -> Scenario:
     scenario = Scenario()
     scenario.join(*names)
     for step in range(steps + 1):
-        scenario.ask(*names, step=step)
+        scenario.request_quorum(*names, step=step)
         if step < steps:
             scenario.advance(STEP_S)
     return scenario
@@ -39,7 +39,7 @@ def test_a_job_without_incidents_has_lost_nothing() -> None:
     scenario = Scenario()
     scenario.join("a", "b")
     assert cost(scenario) == CostView(0, 0, 0, 0.0, 0.0, None, 0.0)
-    scenario.ask("a", "b")
+    scenario.request_quorum("a", "b")
     scenario.advance(2.0)
     assert scenario.job().incidents == ()
     assert cost(scenario) == CostView(0, 0, 0, 0.0, pytest.approx(2.0), 1.0, 0.0)
@@ -56,9 +56,9 @@ def test_a_kill_in_the_middle_of_a_step_costs_that_step() -> None:
     assert opened.next_step_s is None
     assert opened.seconds_lost == pytest.approx(0.2), "the loss so far is shown before recovery"
     scenario.advance(0.1)
-    scenario.ask("a", "b", commit_failures=1)
+    scenario.request_quorum("a", "b", commit_failures=1)
     scenario.advance(STEP_S)
-    scenario.ask("a", "b", step=4)
+    scenario.request_quorum("a", "b", step=4)
     closed = incident(scenario)
     assert closed.next_quorum_s == pytest.approx(0.1)
     assert closed.next_step_s == pytest.approx(0.1 + STEP_S)
@@ -78,12 +78,12 @@ def test_the_settled_cost_never_decreases() -> None:
     scenario.advance(0.4)
     scenario.kill("c")
     seen.append(cost(scenario))
-    scenario.ask("a", "b", step=4)  # They had already committed the step.
+    scenario.request_quorum("a", "b", step=4)  # They had already committed the step.
     seen.append(cost(scenario))
     scenario.advance(0.2)
     scenario.kill("b")
     seen.append(cost(scenario))
-    scenario.ask("a", step=4, commit_failures=1)
+    scenario.request_quorum("a", step=4, commit_failures=1)
     seen.append(cost(scenario))
     assert [one.seconds_lost for one in seen] == pytest.approx([0.4, 0.0, 0.2, 0.2])
     assert [one.seconds_settled for one in seen] == pytest.approx([0.0, 0.0, 0.0, 0.2])
@@ -92,14 +92,14 @@ def test_the_settled_cost_never_decreases() -> None:
 def test_a_replica_counts_as_healed_once_it_commits_a_step_with_its_peers() -> None:
     scenario = training("a", "b")
     scenario.kill("b")
-    scenario.ask("a", commit_failures=1)
+    scenario.request_quorum("a", commit_failures=1)
     scenario.advance(STEP_S)
     scenario.join("b")
-    scenario.ask("b", step=0)
-    scenario.ask("a", step=4)
+    scenario.request_quorum("b", step=0)
+    scenario.request_quorum("a", step=4)
     scenario.advance(STEP_S)
     assert incident(scenario).healed_s is None, "it has rejoined, but is not up to date"
-    scenario.ask("a", "b", step=5)
+    scenario.request_quorum("a", "b", step=5)
     assert incident(scenario).healed_s == pytest.approx(2 * STEP_S)
     assert incident(scenario).healed_steps == 2
 
@@ -108,7 +108,7 @@ def test_a_silent_replica_costs_the_time_in_which_it_was_waited_for() -> None:
     scenario = training("a", "b")
     scenario.silence("b")
     scenario.advance(STEP_S)
-    scenario.ask("a", step=4)  # Committed together with b, which then stopped.
+    scenario.request_quorum("a", step=4)  # Committed together with b, which then stopped.
     scenario.advance(2.0)
     stopped = incident(scenario)
     assert stopped.cause.kind is CauseKind.HEARTBEAT_TIMEOUT
@@ -122,9 +122,9 @@ def test_failures_in_one_batch_are_separate_incidents_whose_cost_is_counted_once
     scenario = training("a", "b", "c")
     scenario.advance(0.2)
     scenario.kill("b", "c")
-    scenario.ask("a", commit_failures=1)
+    scenario.request_quorum("a", commit_failures=1)
     scenario.advance(STEP_S)
-    scenario.ask("a", step=4)
+    scenario.request_quorum("a", step=4)
     assert [(i.number, i.replica_id, i.steps_lost) for i in scenario.job().incidents] == [
         (2, "c", 1),
         (1, "b", 1),
@@ -136,12 +136,12 @@ def test_failures_in_one_batch_are_separate_incidents_whose_cost_is_counted_once
 def test_a_second_failure_before_the_next_step_makes_both_cost_more() -> None:
     scenario = training("a", "b", "c")
     scenario.kill("c")
-    scenario.ask("a", "b", commit_failures=1)
+    scenario.request_quorum("a", "b", commit_failures=1)
     scenario.advance(0.1)
     scenario.kill("b")
-    scenario.ask("a", commit_failures=2)
+    scenario.request_quorum("a", commit_failures=2)
     scenario.advance(STEP_S)
-    scenario.ask("a", step=4)
+    scenario.request_quorum("a", step=4)
     assert [incident(scenario, index).steps_lost for index in (0, 1)] == [1, 2]
     assert cost(scenario).steps_lost == 2
 
@@ -149,9 +149,9 @@ def test_a_second_failure_before_the_next_step_makes_both_cost_more() -> None:
 def test_a_quorum_that_broke_before_its_step_began_loses_no_step() -> None:
     scenario = training("a", "b")
     scenario.kill("b")
-    scenario.ask("a", commit_failures=BROKEN_QUORUM)
+    scenario.request_quorum("a", commit_failures=BROKEN_QUORUM)
     scenario.advance(STEP_S)
-    scenario.ask("a", step=4)
+    scenario.request_quorum("a", step=4)
     assert incident(scenario).steps_lost == 0
     assert incident(scenario).next_step == 4
 
@@ -160,9 +160,9 @@ def test_a_departure_between_two_steps_costs_nothing() -> None:
     scenario = training("a", "b")
     scenario.advance(STEP_S)
     scenario.leave("b", step=4)
-    scenario.ask("a", step=4)
+    scenario.request_quorum("a", step=4)
     scenario.advance(STEP_S)
-    scenario.ask("a", step=5)
+    scenario.request_quorum("a", step=5)
     left = incident(scenario)
     assert (left.departure, left.steps_lost, left.seconds_lost, left.next_step) == (True, 0, 0.0, 5)
     assert cost(scenario)[:4] == (0, 1, 0, 0.0)
@@ -172,7 +172,7 @@ def test_a_member_outside_the_quorum_costs_nothing() -> None:
     scenario = training("a", "b")
     scenario.join("c")
     scenario.kill("c")
-    scenario.ask("a", "b", commit_failures=1)  # The failure is unrelated to c.
+    scenario.request_quorum("a", "b", commit_failures=1)  # The failure is unrelated to c.
     assert incident(scenario).steps_lost == 0
     assert cost(scenario)[:4] == (1, 0, 0, 0.0)
 
@@ -184,9 +184,9 @@ def test_resuming_from_a_checkpoint_loses_the_steps_since_that_checkpoint() -> N
     assert cost(scenario).observed_s == pytest.approx(9 * STEP_S), "the clock pauses without members"
     assert incident(scenario).seconds_lost == 0.0
     scenario.join("a", "b")
-    scenario.ask("a", "b", step=5)
+    scenario.request_quorum("a", "b", step=5)
     scenario.advance(STEP_S)
-    scenario.ask("a", "b", step=6)
+    scenario.request_quorum("a", "b", step=6)
     seen = cost(scenario)
     assert seen[:3] == (2, 0, 4)
     assert seen.seconds_lost == pytest.approx(4 * STEP_S + 30.0), "the four repeated steps count too"
@@ -199,11 +199,11 @@ def test_a_job_may_roll_back_more_than_once() -> None:
     for step in (5, 6):
         scenario.kill("a")
         scenario.join("a")
-        scenario.ask("a", step=step)
+        scenario.request_quorum("a", step=step)
         scenario.advance(2.0)
-        scenario.ask("a", step=step + 1)
+        scenario.request_quorum("a", step=step + 1)
         scenario.advance(2.0)
-        scenario.ask("a", step=step + 2)
+        scenario.request_quorum("a", step=step + 2)
     assert cost(scenario).steps_lost == 4 + 1
     assert cost(scenario).seconds_lost == pytest.approx(4 * STEP_S + 2.0)
 
@@ -212,23 +212,23 @@ def test_a_step_that_one_replica_aborted_and_another_committed_loses_no_time() -
     scenario = training("a", "b", "c")
     scenario.advance(0.2)
     scenario.kill("c")
-    scenario.ask("b", commit_failures=1)
+    scenario.request_quorum("b", commit_failures=1)
     scenario.trainers["a"].step = 4
     scenario.advance(5.0)  # For example, while it saves a checkpoint.
-    scenario.ask("a")
+    scenario.request_quorum("a")
     assert (incident(scenario).steps_lost, incident(scenario).seconds_lost) == (1, 0.0)
 
 
 def test_only_aborts_by_up_to_date_members_of_the_last_quorum_count_as_lost_steps() -> None:
     scenario = training("a", "b", "c")
     scenario.join("healing")
-    scenario.ask("healing", step=0)
-    scenario.ask("a", "b", "c", step=4)
+    scenario.request_quorum("healing", step=0)
+    scenario.request_quorum("a", "b", "c", step=4)
     scenario.kill("c")
     scenario.join("new")
-    scenario.ask("new", step=5, commit_failures=1)
-    scenario.ask("healing", step=0, commit_failures=1)
-    scenario.ask("a", "b", step=5)
+    scenario.request_quorum("new", step=5, commit_failures=1)
+    scenario.request_quorum("healing", step=0, commit_failures=1)
+    scenario.request_quorum("a", "b", step=5)
     assert cost(scenario)[:4] == (1, 0, 0, 0.0)
 
 
@@ -236,14 +236,14 @@ def test_repeated_steps_count_toward_the_steps_until_a_replica_has_healed() -> N
     scenario = training("a", "b", steps=9)
     scenario.kill("b")
     for step in (9, 10, 11):
-        scenario.ask("a", step=step)
+        scenario.request_quorum("a", step=step)
     scenario.kill("a")
     scenario.join("a")
-    scenario.ask("a", step=5)
+    scenario.request_quorum("a", step=5)
     scenario.join("b")
-    scenario.ask("b", step=0)
-    scenario.ask("a", step=6)
-    scenario.ask("a", "b", step=7)
+    scenario.request_quorum("b", step=0)
+    scenario.request_quorum("a", step=6)
+    scenario.request_quorum("a", "b", step=7)
     assert incident(scenario, 1).healed_steps == 2 + 2
 
 
@@ -251,12 +251,12 @@ def test_a_rollback_does_not_count_an_earlier_loss_twice() -> None:
     scenario = training("a", "b", steps=6)
     scenario.kill("b")
     scenario.advance(5.0)
-    scenario.ask("a", commit_failures=1)  # 5 s and a step are lost
+    scenario.request_quorum("a", commit_failures=1)  # 5 s and a step are lost
     scenario.advance(STEP_S)
-    scenario.ask("a", step=7)
+    scenario.request_quorum("a", step=7)
     scenario.kill("a")
     scenario.join("a")
-    scenario.ask("a", step=4)
+    scenario.request_quorum("a", step=4)
     assert cost(scenario).steps_lost == 1 + 3
     assert cost(scenario).seconds_lost == pytest.approx(5.0 + 3 * STEP_S)
 
@@ -270,7 +270,7 @@ def test_a_job_that_has_ended_loses_no_more_time() -> None:
     assert ended[:4] == (0, 2, 0, 0.0)
     assert ended.observed_s == pytest.approx(3 * STEP_S)
     scenario.join("a")
-    scenario.ask("a")
+    scenario.request_quorum("a")
     scenario.advance(1.0)
     assert cost(scenario).observed_s == pytest.approx(3 * STEP_S + 1.0)
     assert cost(scenario).seconds_lost == 0.0
@@ -279,7 +279,7 @@ def test_a_job_that_has_ended_loses_no_more_time() -> None:
 def test_the_last_step_counts_without_a_further_quorum_request() -> None:
     scenario = training("a", "b", "c")
     scenario.kill("c")
-    scenario.ask("a", "b", commit_failures=1)
+    scenario.request_quorum("a", "b", commit_failures=1)
     scenario.advance(STEP_S)
     scenario.leave("a", step=4)
     assert incident(scenario, 1).next_step == 4
@@ -321,7 +321,7 @@ def test_steps_reported_in_heartbeats_count_toward_an_incident() -> None:
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
     scenario.kill("c")
-    scenario.ask("a", "b", commit_failures=1)
+    scenario.request_quorum("a", "b", commit_failures=1)
     train_without_requests(scenario, "a", "b", steps=4)
     closed = incident(scenario)
     assert (closed.steps_lost, closed.next_step) == (1, 24)
@@ -334,7 +334,7 @@ def test_a_standing_quorum_that_is_left_between_two_steps_costs_nothing() -> Non
     scenario = training("a", "b", "c")
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.kill("c")
-    scenario.ask("a", "b")
+    scenario.request_quorum("a", "b")
     assert cost(scenario)[:4] == (1, 0, 0, pytest.approx(0.0, abs=INTERVAL_S))
 
 
@@ -343,8 +343,8 @@ def test_a_step_that_one_replica_aborted_and_another_had_not_started_loses_its_t
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
     scenario.kill("c")
-    scenario.ask("b", commit_failures=1)
-    scenario.ask("a")
+    scenario.request_quorum("b", commit_failures=1)
+    scenario.request_quorum("a")
     assert incident(scenario).steps_lost == 1
     assert incident(scenario).seconds_lost == pytest.approx(0.3, abs=INTERVAL_S)
 
@@ -355,7 +355,7 @@ def test_a_restarted_lighthouse_tracks_the_cost_of_a_quorum_that_it_did_not_form
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
     scenario.kill("c")
-    scenario.ask("a", "b", commit_failures=1)
+    scenario.request_quorum("a", "b", commit_failures=1)
     seen = cost(scenario)
     assert (seen.failures, seen.steps_lost) == (1, 1)
     assert seen.seconds_lost == pytest.approx(0.3, abs=INTERVAL_S)

@@ -22,7 +22,7 @@ class LaunchScenario(Scenario):
     def request(self, *names, step=0):
         """Request a quorum, and return it if it forms within a second."""
         with self.one_batch():
-            self.ask(*names, step=step)
+            self.request_quorum(*names, step=step)
         self.advance(1.0)
         answers = [self.answer(name) for name in names]
         return answers[0]

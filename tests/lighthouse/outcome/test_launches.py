@@ -137,7 +137,7 @@ def test_without_a_launch_id_a_replica_that_missed_the_end_waits_for_a_second_ru
     assert job.request("b") is None
     if second_run:
         job.start("a", launch="")
-        job.ask("a")
+        job.request_quorum("a")
     job.advance(JOIN_TIMEOUT_S)
     assert job.answer("b").directive.is_late is not second_run
 
@@ -170,7 +170,7 @@ def test_the_job_waits_for_a_suspected_replica_before_it_rolls_back(returns):
     assert job.answer("b") is None
     if returns:
         job.rejoin("a")
-        job.ask("a")
+        job.request_quorum("a")
     job.advance(6.0)
     assert len(job.answer("b").participants) == 1 + returns
     assert job.outcome.lost_steps == (0 if returns else 100)
@@ -181,7 +181,7 @@ def test_the_wait_for_a_suspected_replica_ends_before_the_quorum_timeout():
     job.silence("a")
     job.advance(2.0)
     job.start("b", attempt=1)
-    job.ask("b", ttl_s=20.0)
+    job.request_quorum("b", ttl_s=20.0)
     job.advance(12.0)
     assert job.answer("b").directive.lost_step == 100
 
@@ -234,8 +234,8 @@ def test_a_restart_that_healed_into_the_second_phase_does_not_begin_a_third(peer
     job.train("a", until=5)
     job.start("b", attempt=1)
     with job.one_batch():
-        job.ask("a", step=5)
-        job.ask("b")
+        job.request_quorum("a", step=5)
+        job.request_quorum("b")
     job.train("a", "b", start=6, until=10)
     job.finish("b")
     if peer_leaves_first:
@@ -251,9 +251,9 @@ def test_the_replica_with_the_newest_state_gets_time_to_reconnect_after_a_reset(
     job = job_without_b()
     job.cut("a")
     job.start("b", attempt=1)
-    job.ask("b")
+    job.request_quorum("b")
     job.advance(wait_s)
-    job.ask("b")
+    job.request_quorum("b")
     assert (job.outcome.lost_steps > 0) is goes_back
 
 
@@ -264,8 +264,8 @@ def test_a_replica_that_fell_behind_within_the_quorum_repeats_the_last_steps(was
     behind = 5 * was_up_to_date
     for ahead in (5, 6, 7):
         with job.one_batch():
-            job.ask("a", step=ahead)
-            job.ask("b", step=behind)
+            job.request_quorum("a", step=ahead)
+            job.request_quorum("b", step=behind)
         assert job.answer("b") is not None
     job.leave("a", 8, LeaveReason.FINISHED)
     directive = job.request("b", step=behind).directive
@@ -287,7 +287,7 @@ def test_a_peer_at_the_same_step_can_replace_a_replica_only_while_it_requests_a_
     job.train("a", "b", until=10)
     member = job.core.members.jobs[JOB].members["a"]
     assert member.launch.replaceable_below(member) == 10
-    job.ask("b", step=10)
+    job.request_quorum("b", step=10)
     assert member.launch.replaceable_below(member) == 11
 
 

@@ -8,7 +8,7 @@ from procguard.wire.rendezvous_messages import (
     Finish,
     NodeOffer,
     NodeReport,
-    Round,
+    RoundAssignment,
     RoundFormed,
     RoundReason,
     RunEnd,
@@ -67,7 +67,7 @@ class Nodes(Scenario):
         )
         return empty._replace(**fields)
 
-    def expect_round(self, *names: str) -> Round:
+    def expect_round(self, *names: str) -> RoundAssignment:
         """Assert that these nodes, in group rank order, form a round and that each has received it."""
         rounds = [self.expect(name, RoundFormed).round for name in names]
         assert [node.name for node in rounds[0].nodes] == list(names)

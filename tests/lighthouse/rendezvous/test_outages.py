@@ -19,7 +19,7 @@ def running_nodes(*replicas):
     if replicas:
         nodes.join(*replicas)
         with nodes.one_batch():
-            nodes.ask(*replicas)
+            nodes.request_quorum(*replicas)
         for name in replicas:
             nodes.trainer(name).step = 10
     nodes.advance(1.0)
@@ -37,9 +37,9 @@ def test_the_round_survives_an_outage_of_the_lighthouse(outage_s, closes):
     for name in "xy":
         (nodes.cut if closes else nodes.silence)(name)
     nodes.advance(outage_s)
-    nodes.come_back("x")
+    nodes.reconnect("x")
     nodes.advance(10.0)
-    nodes.come_back("y")
+    nodes.reconnect("y")
     nodes.advance(2 * KEEP_ALIVE_S)
     assert not is_canceled(nodes)
 
@@ -48,7 +48,7 @@ def test_a_node_that_does_not_return_after_an_outage_is_evicted():
     nodes = running_nodes()
     nodes.silence("x", "y")
     nodes.advance(30.0)
-    nodes.come_back("x")
+    nodes.reconnect("x")
     nodes.advance(KEEP_ALIVE_S + 2)
     assert is_canceled(nodes)
 
@@ -96,7 +96,7 @@ def test_a_silent_node_stays_if_the_quorum_that_continued_without_it_has_failed(
     nodes = running_nodes("a", "b")
     nodes.silence("y", "a")
     nodes.advance(3.0)
-    nodes.ask("b", step=10)
+    nodes.request_quorum("b", step=10)
     nodes.kill("b")
     nodes.advance(100.0)
     assert not is_canceled(nodes)
@@ -117,7 +117,7 @@ def test_a_node_with_the_only_state_may_return_late_after_a_lighthouse_restart(r
     nodes.silence("y")
     nodes.restart()
     for name in ("x", *replicas):
-        nodes.come_back(name)
+        nodes.reconnect(name)
     nodes.send(nodes.trainer("x").trainer_peer, nodes.reported(nodes.trainer("x"), claim=formed))
     nodes.advance(100.0)
     assert is_canceled(nodes) is is_evicted

@@ -11,7 +11,7 @@ from procguard.wire.rendezvous_messages import (
     Finish,
     NodeOffer,
     NodeReport,
-    Round,
+    RoundAssignment,
     RoundFormed,
     RoundReason,
     RunEnd,
@@ -253,7 +253,7 @@ class TestEnding:
         formed = nodes.core.rendezvous.runs[RUN].round
         nodes.restart()
         for name in "ab":
-            nodes.come_back(name)
+            nodes.reconnect(name)
             nodes.report(name, finish=Finish.FOR_NOW)
             node = nodes.trainer(name)
             nodes.send(node.trainer_peer, nodes.reported(node, finish=Finish.FOR_NOW, claim=formed))
@@ -377,7 +377,7 @@ def test_a_large_job_restarts_with_a_linear_number_of_name_comparisons() -> None
             )
             assert run.report(b"peer", name, report) is None
         run.update(live, {}, settling=False)
-        assert isinstance(run.form(live, 1, settling=False), Round)
+        assert isinstance(run.form(live, 1, settling=False), RoundAssignment)
     assert CountedName.compared < 10 * count
 
 
@@ -395,14 +395,14 @@ class TestRestartOfTheLighthouse:
         formed = nodes.core.rendezvous.runs[RUN].round
         nodes.restart()
         for name in names:
-            nodes.come_back(name)
+            nodes.reconnect(name)
             nodes.report(name, claim=formed)
 
     def test_a_round_survives_a_lighthouse_restart(self) -> None:
         nodes = two_of_two()
         self.restart(nodes, "a")
         nodes.advance(1.0)
-        nodes.come_back("b")
+        nodes.reconnect("b")
         nodes.report("b")
         nodes.advance(10.0)
         assert (nodes.status("a").round.number, nodes.status("a").called_off) == (1, "")
@@ -426,7 +426,7 @@ class TestRestartOfTheLighthouse:
         nodes.advance(1.0)
         nodes.expect_no_round()
         for name in ("a", "b"):
-            nodes.come_back(name)
+            nodes.reconnect(name)
             nodes.report(name, claim=formed)
         nodes.advance(5.0)
         nodes.expect_no_round()

@@ -12,7 +12,7 @@ from procguard.process.exits import Exit, ExitKind, not_started
 from procguard.process.health.events import Ended
 from procguard.process.health.process_exits import ProcessExit, ProcessStart, from_pid, from_worker_event
 from procguard.process.health.process_tree import descendants
-from tests.guard.programs import WAIT, letter_of, no_descriptor_left, process, until
+from tests.guard.programs import WAIT, no_descriptor_left, process, state_letter_of, until
 
 
 @pytest.mark.parametrize("kind", ExitKind)
@@ -51,14 +51,14 @@ def test_start_event_is_converted_and_unkillable_event_is_ignored() -> None:
 )
 def test_exit_status_of_a_child_is_read_without_reaping_it(program: str, failed: bool, text: str) -> None:
     with process(program) as child:
-        until(lambda: letter_of(child.pid) == "Z")
+        until(lambda: state_letter_of(child.pid) == "Z")
         assert from_pid(child.pid).event == Ended(failed, text, defunct=True)
         assert child.wait() in (0, 3, -signal.SIGKILL)
 
 
 def test_exit_status_of_a_non_child_zombie_is_read() -> None:
     with process("sh -c 'exit 5' & read x", python=False) as parent:
-        until(lambda: descendants(parent.pid) and letter_of(descendants(parent.pid)[0]) == "Z")
+        until(lambda: descendants(parent.pid) and state_letter_of(descendants(parent.pid)[0]) == "Z")
         assert from_pid(descendants(parent.pid)[0]).event == Ended(True, "exit code 5", defunct=True)
 
 

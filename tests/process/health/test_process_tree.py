@@ -9,7 +9,7 @@ from pathlib import Path
 
 from procguard.process.health.monitor_settings import MEMORY_BYTES
 from procguard.process.health.process_tree import ProcessTree, descendants, owner_of
-from tests.guard.programs import SPIN, WAIT, letter_of, no_descriptor_left, process, until
+from tests.guard.programs import SPIN, WAIT, no_descriptor_left, process, state_letter_of, until
 
 
 def cpu_s(tree: ProcessTree, *, whole: bool = False) -> float:
@@ -22,7 +22,7 @@ def test_cpu_time_and_memory_of_a_single_process_are_measured() -> None:
     with process(SPIN) as busy, process(WAIT) as idle:
         spinning, waiting = ProcessTree(busy.pid), ProcessTree(idle.pid)
         until(lambda: cpu_s(spinning) > 0.1)
-        until(lambda: cpu_s(waiting) > 0.0 or letter_of(idle.pid) == "S")
+        until(lambda: cpu_s(waiting) > 0.0 or state_letter_of(idle.pid) == "S")
         before = cpu_s(waiting)
         until(lambda: cpu_s(spinning) > 0.2)
         assert cpu_s(waiting) <= before + 0.02
@@ -59,7 +59,7 @@ def test_exited_process_has_no_usage() -> None:
         assert tree.usage() is None
         tree.close()
     assert ProcessTree(gone.pid).usage() is None
-    assert letter_of(gone.pid) is None
+    assert state_letter_of(gone.pid) is None
     assert descendants(gone.pid) == []
 
 

@@ -13,7 +13,7 @@ from procguard.process.health import stacks
 from procguard.process.health.process_tree import descendants
 from procguard.process.health.stacks import take_stacks, threads
 from procguard.system.proc import catches
-from tests.guard.programs import WAIT, letter_of, process, until
+from tests.guard.programs import WAIT, process, state_letter_of, until
 
 HANGS = """
 import faulthandler, sys, time
@@ -51,7 +51,7 @@ def test_stacks_are_collected_through_a_registered_faulthandler_signal(tmp_path:
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGKILL, STACK_SIGNAL, 0, -1, 4242])
 def test_a_signal_that_is_not_caught_is_never_sent(number: int, tmp_path: Path) -> None:
     with process(WAIT, output=tmp_path / "err") as worker:
-        until(lambda: letter_of(worker.pid) == "S")
+        until(lambda: state_letter_of(worker.pid) == "S")
         taken = take_stacks(worker.pid, [(worker.pid, number)])
         assert (taken.text, worker.poll()) == ("", None)
         assert f"process {worker.pid} wrote no stack trace after signal {number}" in taken.by

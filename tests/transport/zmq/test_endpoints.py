@@ -230,7 +230,7 @@ def test_the_address_family_that_answered_is_kept(lighthouse):
 
 
 def test_an_address_family_known_to_answer_is_tried_first(lighthouse, monkeypatch):
-    monkeypatch.setitem(endpoints.heard_over_ipv6, ("localhost", lighthouse.port), True)
+    monkeypatch.setitem(endpoints.answered_over_ipv6, ("localhost", lighthouse.port), True)
     with closing(ZmqMemberTransport("localhost", lighthouse.port)) as member:
         assert member._dealer.get(zmq.IPV6) == 1
 

@@ -15,8 +15,8 @@ from procguard.errors import ConfigError, UsageError
 from procguard.transport.zmq.key_files import (
     AllowList,
     add_key,
+    find_interactive_key,
     find_member,
-    find_person,
     listed_keys,
     make_directory,
     read_allowed,
@@ -25,8 +25,8 @@ from procguard.transport.zmq.key_files import (
     revoke_key,
 )
 from procguard.transport.zmq.keys import MEMBER, OPERATOR, Listed, MemberKeys, fingerprint
-from tests.closed_folder import close
 from tests.keys import Keys
+from tests.permissions import deny_access
 
 
 @pytest.fixture
@@ -210,7 +210,7 @@ def test_a_missing_key_file_or_directory_raises_config_error(keys: Keys, tmp_pat
 def test_an_inaccessible_key_directory_raises_config_error(
     keys: Keys, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    close(keys.directory, monkeypatch)
+    deny_access(keys.directory, monkeypatch)
     for attempt in (
         lambda: read_server(keys.directory),
         lambda: find_member(keys.directory, "a"),
@@ -219,7 +219,7 @@ def test_an_inaccessible_key_directory_raises_config_error(
     ):
         with pytest.raises(ConfigError, match=f"^{keys.directory}.*: Permission denied"):
             attempt()
-    assert find_person(keys.path("a")) == keys.path("a"), "the error is left to read_member"
+    assert find_interactive_key(keys.path("a")) == keys.path("a"), "the error is left to read_member"
 
 
 def test_the_wrong_kind_of_key_file_raises_config_error(keys: Keys, tmp_path: Path) -> None:
@@ -294,14 +294,14 @@ def test_find_member_accepts_a_key_file_or_the_key_directory(keys: Keys) -> None
 
 
 def test_find_person_resolves_a_directory_to_its_only_operator(keys: Keys) -> None:
-    assert find_person(keys.path("a")) == keys.path("a")
-    assert find_person(keys.directory) == keys.path("op", OPERATOR)
+    assert find_interactive_key(keys.path("a")) == keys.path("a")
+    assert find_interactive_key(keys.directory) == keys.path("op", OPERATOR)
     second = add_key(keys.directory, Listed(OPERATOR, "ann"))
     with pytest.raises(ConfigError, match=r"several operators \(ann, op\)"):
-        find_person(keys.directory)
+        find_interactive_key(keys.directory)
     for path in (second, keys.path("op", OPERATOR)):
         path.unlink()
-    assert find_person(keys.directory) == keys.path("a")
+    assert find_interactive_key(keys.directory) == keys.path("a")
 
 
 # --- reloading the allow list

@@ -134,7 +134,7 @@ def test_a_cross_site_form_cannot_send_commands() -> None:
             assert answer.status_code == 403
         content = b'{"command": "kill"}'
         assert form.post("/api/workers/w0/command", content=content, headers={"Origin": url}).json()["ok"]
-    assert guard.told == [("kill", ["w0"], 9)]
+    assert guard.calls == [("kill", ["w0"], 9)]
 
 
 def test_the_first_visit_leaves_the_token_in_a_cookie() -> None:

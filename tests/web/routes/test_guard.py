@@ -51,7 +51,7 @@ def test_a_command_is_forwarded_to_the_guard(
     answer = client.post("/api/workers/w0/command", json=body)
     assert answer.status_code == 200
     assert (answer.json()["ok"], answer.json()["changed"]) == (True, changed)
-    assert guard.told == [call]
+    assert guard.calls == [call]
 
 
 def test_a_bulk_command_applies_to_all_workers_and_is_validated(
@@ -66,7 +66,7 @@ def test_a_bulk_command_applies_to_all_workers_and_is_validated(
     assert client.post("/api/command", json={"command": "stop"}).status_code == 422
     misspelt = client.post("/api/workers/w0/command", json={"command": "stop", "forse": True})
     assert (misspelt.status_code, "forse" in misspelt.text) == (422, True)
-    assert guard.told == [("start", ["w0", "w1"])]
+    assert guard.calls == [("start", ["w0", "w1"])]
 
 
 def test_an_unknown_worker_is_answered_with_the_nearest_names(
@@ -75,7 +75,7 @@ def test_an_unknown_worker_is_answered_with_the_nearest_names(
     answer = client.post("/api/command", json={"command": "stop", "workers": ["w0", "w2"]})
     assert answer.status_code == 404
     assert "did you mean w1" in answer.json()["error"]["remedy"]
-    assert guard.told == []
+    assert guard.calls == []
 
 
 def test_a_path_in_place_of_a_name_returns_404(client: httpx.Client) -> None:
@@ -112,7 +112,7 @@ def test_a_slow_command_does_not_block_other_requests(client: httpx.Client, guar
         assert guard.busy.wait(DEADLINE_S)
         assert client.get("/api/workers").status_code == 200
         assert client.get("/api/tasks").json()["queue"] == ["t3"]
-        guard.go_on.set()
+        guard.release.set()
         assert all(stop.result(DEADLINE_S).json()["ok"] for stop in stops)
 
 

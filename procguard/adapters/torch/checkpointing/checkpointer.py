@@ -28,7 +28,7 @@ from procguard.adapters.torch.rank_group import RankGroup
 from procguard.client.progress import pause_progress, report_progress
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
-from procguard.client.uncaught import exit_by_error
+from procguard.client.uncaught import install_exit_hook
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 from procguard.exit_codes import STOPPED
@@ -77,7 +77,7 @@ class Checkpointer:
         snapshot_buffers: int | None = None,
         stop_signals: Sequence[str | int] = STOP_SIGNALS,
     ) -> None:
-        exit_by_error()
+        install_exit_hook()
         options = CheckpointOptions.take(
             {
                 "checkpoint_dir": checkpoint_dir or "",

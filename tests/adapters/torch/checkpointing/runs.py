@@ -17,7 +17,7 @@ from procguard.snapshots.directory import CheckpointDirectory
 from procguard.system.servers import HeldPort
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.jobs import require_fsdp2
-from tests.nursery import Child
+from tests.forkserver import Child
 
 DEADLINE_S = 90
 
@@ -48,8 +48,8 @@ def assert_equals_reference(place, steps, prefix=None):
 
 
 class Runs:
-    def __init__(self, nursery, directory):
-        self._nursery, self.directory = nursery, directory
+    def __init__(self, forkserver, directory):
+        self._forkserver, self.directory = forkserver, directory
         self.checkpoints = CheckpointDirectory(directory / "checkpoints")
         self._children = []
 
@@ -64,7 +64,7 @@ class Runs:
             child = Child(self.directory / f"{len(self._children)}.log")
             own = place | {"RANK": rank} | (keepers[rank].environment if keepers else {}) | (environ or {})
             arguments = [str(self.directory), "--options", json.dumps(options), *words]
-            self._nursery.start(child, arguments, {name: str(value) for name, value in own.items()})
+            self._forkserver.start(child, arguments, {name: str(value) for name, value in own.items()})
             self._children.append(child)
             started.append(child)
         return started

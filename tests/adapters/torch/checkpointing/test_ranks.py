@@ -23,7 +23,7 @@ from procguard.snapshots.keeper import SnapshotKeeper
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.checkpointing.runs import DEADLINE_S, Runs, until
 from tests.adapters.torch.jobs import require_fsdp2
-from tests.nursery import Nursery
+from tests.forkserver import ForkServer
 
 MODES = pytest.mark.parametrize(
     "mode", [(), ("--fsdp",), ("--checkpointer",), ("--checkpointer", "--fsdp")], ids=" ".join
@@ -31,14 +31,14 @@ MODES = pytest.mark.parametrize(
 
 
 @pytest.fixture(scope="module")
-def nursery():
-    with closing(Nursery(trainer.__name__, environ={"OMP_NUM_THREADS": "1"})) as nursery:
-        yield nursery
+def forkserver():
+    with closing(ForkServer(trainer.__name__, environ={"OMP_NUM_THREADS": "1"})) as forkserver:
+        yield forkserver
 
 
 @pytest.fixture
-def runs(nursery, tmp_path):
-    runs = Runs(nursery, tmp_path)
+def runs(forkserver, tmp_path):
+    runs = Runs(forkserver, tmp_path)
     yield runs
     runs.kill()
 

@@ -182,6 +182,6 @@ elif __name__ == "__main__":
     import torch.distributed.tensor.parallel
 
     import procguard.adapters.torch  # noqa: F401
-    from tests.nursery import serve
+    from tests.forkserver import serve
 
     serve(main)

@@ -1,4 +1,4 @@
-"""Forks trainers of the proactive example: ``python -m tests.ddp_nursery``, see ``tests.nursery``."""
+"""Forks trainers of the proactive example: ``python -m tests.ddp_forkserver``, see ``tests.forkserver``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from types import ModuleType
 
 import torch._dynamo  # every optimizer imports it, which takes over two seconds
 
-from tests.nursery import serve
+from tests.forkserver import serve
 
 EXAMPLE = Path(__file__).parent.parent / "examples" / "ddp_proactive" / "train_ddp_proactive.py"
 assert torch

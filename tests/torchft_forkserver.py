@@ -1,4 +1,4 @@
-"""A fork server for torchft trainers, ``python -m tests.torchft_nursery``, which imports torch only once.
+"""A fork server for torchft trainers, ``python -m tests.torchft_forkserver``, which imports torch only once.
 
 Each JSON line on stdin gives a trainer's environment and output files. Each JSON line on stdout reports a
 start or an exit. When stdin closes, the server kills the remaining trainers and exits.

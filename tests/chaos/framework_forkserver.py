@@ -1,6 +1,6 @@
-"""Forks the replicas of ``tests.chaos.framework_replica``; see ``tests.nursery``.
+"""Forks the replicas of ``tests.chaos.framework_replica``; see ``tests.forkserver``.
 
-``python -m tests.chaos.framework_nursery loop``, or ``lightning``, or ``transformers``.
+``python -m tests.chaos.framework_forkserver loop``, or ``lightning``, or ``transformers``.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import faulthandler
 import importlib
 import sys
 
-from tests.nursery import serve
+from tests.forkserver import serve
 
 IMPORTED = {
     "loop": ("torch._dynamo", "procguard.adapters.torch"),

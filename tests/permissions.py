@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 
-def close(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def deny_access(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make ``Path.stat`` raise ``PermissionError`` for everything inside ``directory``."""
     stat = Path.stat
 

@@ -1,4 +1,4 @@
-"""A fork server ("nursery") that starts many processes but imports slow modules such as torch only once.
+"""A fork server that starts many processes but imports slow modules such as torch only once.
 
 It forks a child for each JSON line on stdin: ``{"args": [...], "env": {...}, "log": path}``. On stdout it
 prints ``{"pid": ...}`` when a child starts and ``{"pid": ..., "code": ...}`` when it exits. When stdin
@@ -39,7 +39,7 @@ class Child:
         self.code: int | None = None
 
 
-class Nursery:
+class ForkServer:
     """A handle to the fork server, a ``python -m module`` process that calls ``serve``."""
 
     def __init__(self, *module: str, environ: Mapping[str, str]) -> None:

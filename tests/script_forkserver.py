@@ -1,7 +1,7 @@
-"""Forks training scripts: ``python -m tests.script_nursery MODULE...`` preloads the modules.
+"""Forks training scripts: ``python -m tests.script_forkserver MODULE...`` preloads the modules.
 
 A child's ``args`` are its working directory, the script, and the script's arguments.
-See ``tests.nursery``.
+See ``tests.forkserver``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import runpy
 import sys
 from importlib import import_module
 
-from tests.nursery import serve
+from tests.forkserver import serve
 
 
 def main(args):

@@ -17,7 +17,7 @@ from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire import codec
 from procguard.wire.messages import Cause, Incarnation, Notice, QuorumId, Regroup
-from procguard.wire.rendezvous_messages import Round
+from procguard.wire.rendezvous_messages import RoundAssignment
 
 _log = logging.getLogger(__name__)
 
@@ -26,22 +26,22 @@ WAIT_MAX_S = 3600.0
 CLOSE_TIMEOUT_S = 3.0
 
 
-class Conversation:
+class SessionThread:
     """Runs one session on a background thread.
 
     Attributes:
-        news: a condition that protects the session and signals each change. Do not block while holding it.
+        changed: a condition that protects the session and signals each change. Do not block while holding it.
         called_off: why the current round was canceled. Readable without the lock.
     """
 
     def __init__(self, session: NodeSession, transport: MemberTransport) -> None:
         self.session = session
-        self.news = threading.Condition()
+        self.changed = threading.Condition()
         self.called_off = ""
         self.callbacks: list[Callable[[], None]] = []
         """Called when a round is canceled."""
-        self._told_of: Round | None = None
-        self._is_over = False
+        self._last_canceled_round: RoundAssignment | None = None
+        self._is_closed = False
         self._transport = transport
         self._wakeup = Wakeup()
         self._thread = threading.Thread(target=self._run, name="procguard-rendezvous", daemon=True)
@@ -53,24 +53,24 @@ class Conversation:
 
     def close(self) -> None:
         """Stop the thread and close the connection."""
-        self._is_over = True
+        self._is_closed = True
         self._wakeup.wake()
         if threading.current_thread() is not self._thread:
             self._thread.join(CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
-        while not self._is_over:
+        while not self._is_closed:
             wait_s = self.session.next_deadline() - time.monotonic()
             if self._transport.wait(max(0.0, min(wait_s, WAIT_MAX_S)), (self._wakeup.fileno(),)):
                 self._wakeup.clear()
             frames = self._transport.receive(RECEIVE_MAX)
-            with self.news:
-                effects = self._take_in(frames, time.monotonic())
+            with self.changed:
+                effects = self._handle_frames(frames, time.monotonic())
                 self.called_off = self.session.called_off
-                is_new = bool(self.called_off) and self.session.round is not self._told_of
+                is_new = bool(self.called_off) and self.session.round is not self._last_canceled_round
                 if is_new:
-                    self._told_of = self.session.round
-                self.news.notify_all()
+                    self._last_canceled_round = self.session.round
+                self.changed.notify_all()
             for effect in effects:
                 if isinstance(effect, ToLighthouse):
                     self._transport.send(codec.encode(effect.message))
@@ -81,7 +81,7 @@ class Conversation:
         self._transport.close()
         self._wakeup.close()
 
-    def _take_in(self, frames: list[bytes], now: float) -> tuple[ToLighthouse | Reconnect, ...]:
+    def _handle_frames(self, frames: list[bytes], now: float) -> tuple[ToLighthouse | Reconnect, ...]:
         for frame in frames:
             try:
                 self.session.receive(codec.decode(frame), now)
@@ -96,10 +96,10 @@ class EvictionObserver:
     def __init__(self, call: Callable[[Incarnation, Cause], None]) -> None:
         self._call = call
 
-    def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
+    def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         self._call(incarnation, cause)
 
-    def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None: ...
+    def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None: ...
 
     def excluded(self, quorum_id: QuorumId) -> None: ...
 
