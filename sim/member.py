@@ -1,8 +1,8 @@
 """One rank of a replica: its machine and the trainer processes that run on it in succession.
 
-A trainer is the real ``Replica``, with its formation, fence, requests and supervisor. The model is one number,
-into which each committed step mixes the reduced gradient. Two replicas hold the same state if and only if
-their numbers are equal.
+A trainer is the real ``Replica``, with its formation, fence, requests and listener supervisor. The model is
+one number, into which each committed step mixes the reduced gradient. Two replicas hold the same state if and
+only if their numbers are equal.
 """
 
 from __future__ import annotations
