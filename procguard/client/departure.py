@@ -87,7 +87,7 @@ class DepartureFile:
         return reason
 
     def record_peer_finished(self, step: int) -> None:
-        """Record that the job has finished, because an older lighthouse does not notify the launcher."""
+        """Record for the launcher that a peer has finished the job, which older lighthouses do not report."""
         if self._path is not None:
             self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
             self._path = None
@@ -97,7 +97,7 @@ class DepartureFile:
             self._write(self._exit_path, attempt.encode())
 
     def _write(self, path: Path, content: bytes) -> None:
-        with suppress(OSError):  # the lighthouse also receives the reason
+        with suppress(OSError):  # tolerable, because the lighthouse also receives the reason
             partial = path.with_suffix(f".{self._pid}")
             partial.write_bytes(content)
             partial.replace(path)

@@ -80,8 +80,9 @@ class Manager(Replica):
         proactive_recovery: start a listener process and abort collectives on failure notifications. If False,
             survivors wait for the collective's own error or timeout. Default:
             ``PROCGUARD_PROACTIVE_RECOVERY``, or True.
-        progress_timeout: mark this replica as failed if it computes for this long without progress. "auto"
-            does so once its peers have waited for ten usual steps, and at least 15 seconds.
+        progress_timeout: mark this replica as failed if it computes for this long without progress. With
+            "auto", it is marked once its peers have waited for ten times the usual step time, and for at
+            least 15 seconds.
         check_state_every: compare checksums of the replicas' states every N committed steps; 0 disables the
             check. Use the same value on all replicas.
         on_divergence: "report" shows diverged replicas in ``divergences()``, the log and ``procguard

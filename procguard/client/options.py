@@ -67,7 +67,10 @@ class ManagerOptions:
 
     @property
     def progress_timeout_s(self) -> float:
-        """The progress timeout in seconds: 0 if disabled, and ``timeout`` as the upper limit for "auto"."""
+        """The progress timeout in seconds, or 0 if it is disabled.
+
+        For "auto", this is the upper limit, which equals ``timeout``.
+        """
         limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
         return 0.0 if limit is None else limit.total_seconds()
 

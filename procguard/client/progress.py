@@ -1,8 +1,8 @@
 """Reports this process's progress to the lighthouse and to its local supervisor.
 
 Each supervisor has a hang timeout. Every public progress function goes through ``Reporter`` and resets all
-timeouts that are active. Only a function meant for a supervisor activates that supervisor's timeout, because
-the program may call the other functions too rarely to meet it.
+active timeouts. However, a function activates only the timeouts of the supervisors that it is meant for,
+because the program may call it too rarely to meet the other timeouts.
 """
 
 from __future__ import annotations
@@ -204,7 +204,10 @@ class ManagerProgress:
     def __init__(self, phases: Phases) -> None:
         self.phases, self.phase = phases, Phase.COMPUTE
         self.restart_after_s = 0.0
-        """If not 0, ``procguard-run`` restarts a replica that was left behind and is idle for this long."""
+        """If not 0, the idle time after which ``procguard-run`` restarts this replica.
+
+        It applies once the peers have continued without this replica.
+        """
         reporter = self._reporter = _reporter(os.getpid())
         self._key = weakref.ref(self, reporter.managers.discard)
         reporter.managers.add(self._key)
@@ -222,7 +225,11 @@ class ManagerProgress:
         self._reporter.send(INTERVAL_S, step=number)
 
     def enter(self, phase: Phase) -> None:
-        """Record a phase. Report the end of a wait immediately: a later hang may hold the GIL."""
+        """Record a phase.
+
+        The end of a wait is reported immediately, because a later hang that holds the GIL would keep the
+        background thread from reporting it.
+        """
         self.phase, self._reporter.has_progressed = phase, True
         if phase is Phase.PAUSED or self._reporter.sent is not Signal.RESUME:
             self._reporter.update()

@@ -56,7 +56,8 @@ class StopSignals:
             if number not in _previous_handlers:
                 _previous_handlers[number] = signal.signal(number, _received)
         if self._numbers:
-            _close_relay()  # another wakeup descriptor may have replaced it
+            # Recreate the relay, because other code may have replaced its signal wakeup descriptor.
+            _close_relay()
             _relays.append(SignalRelay(_relayed))
         _installed.append(self)
 
@@ -64,7 +65,9 @@ class StopSignals:
         """Restore the previous handlers, unless another Manager in this process still needs the signals."""
         if self in _installed:
             _installed.remove(self)
-            with suppress(ValueError):  # not the main thread; the next signal restores its handler
+            # Only the main thread can restore handlers. On other threads, a handler is restored when its
+            # signal next arrives.
+            with suppress(ValueError):
                 for number in self._numbers:
                     _restore(number)
                 if not _previous_handlers:

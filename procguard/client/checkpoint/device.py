@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import Any
 
 _HIGH_PRIORITY = -1
-"""NCCL does not use high-priority streams by default."""
+"""The priority of the copy stream. NCCL does not use high-priority streams by default."""
 
 
 class QueuedWork:

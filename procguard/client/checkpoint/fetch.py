@@ -29,10 +29,12 @@ from procguard.client.checkpoint.stream import decode
 from procguard.env import HEAL_IFNAME
 from procguard.errors import CheckpointError
 
-WAIT_SHARE = 0.9  # of the timeout, so that the source can report its reason before the fetch times out
+# The fraction of the timeout for which the source may hold a request. The remainder lets the source report
+# its reason before the fetch times out.
+WAIT_SHARE = 0.9
 TIMEOUT_MAX_S = 86_400.0  # poll() takes milliseconds as a signed 32-bit integer
 PROGRESS_INTERVAL_S = 0.1
-REASON_BYTES_MAX = 1024  # of an error response
+REASON_BYTES_MAX = 1024  # the most that is read of an error response's body
 _MADV_POPULATE_WRITE = 23  # linux/mman.h
 
 
@@ -62,7 +64,7 @@ class CheckpointFetch:
         self.received_bytes = 0
         self.local_address = ""
         self.seconds = 0.0
-        """From the start of the response to its end."""
+        """The time from the start of the response to its end."""
         self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
         self._lock = threading.Lock()  # serializes abort() with closing the socket
         self._socket: socket.socket | None = None

@@ -49,7 +49,8 @@ NOT_YET = 425
 
 CONNECTION_COUNT_MAX = 64  # one thread each; further connections get a 503
 TRANSFER_COUNT_MAX = 4  # concurrent transfers share one network card, so others wait
-TOKEN_COUNT_MAX = 2  # the current round's, and the previous one's for a request that raced the new round
+# The tokens of the current and the previous round are valid, because a request may race with a new round.
+TOKEN_COUNT_MAX = 2
 REQUEST_TIMEOUT_S = 10.0  # for a peer to send its request
 WAIT_S_MAX = 3600.0  # the longest time that a request is held
 WRITE_BUFFER_BYTES = 64 << 10  # coalesces small arrays; larger writes bypass the buffer
@@ -128,7 +129,7 @@ class CheckpointSource:
             self._changed.notify_all()
 
     def await_ended(self, count: int, timeout_s: float) -> bool:
-        """Return whether this many transfers have ended in time, or the state is no longer published."""
+        """Wait until ``count`` transfers have ended or the state is withdrawn. Return False on a timeout."""
         with self._changed:
             return self._changed.wait_for(lambda: self._ended >= count or self._published is None, timeout_s)
 
@@ -289,7 +290,8 @@ class _RequestHandler(PromptRequests):
         # system call. Each call must reacquire the GIL, which costs 5 ms while the trainer holds it. Next to
         # a busy thread, this raises the throughput from 0.2 to 0.5 GB/s.
         self.connection.settimeout(None)
-        # Half the timeout, because a partial send succeeds and the next call restarts the timer.
+        # Use half the timeout, because a stall can span two calls: the first returns successfully after a
+        # partial send, and the next restarts the timer.
         stall_us = int(stall_timeout_s / 2 * 1e6)
         self.connection.setsockopt(
             socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(*divmod(stall_us, 10**6))

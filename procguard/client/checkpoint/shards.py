@@ -80,15 +80,19 @@ def _uses_cuda() -> bool:
 
 
 def _is_optimizer_state(value: Any) -> bool:
-    """``Optimizer.load_state_dict`` copies host tensors to the device before it frees the old ones."""
+    """Return whether ``value`` is an optimizer's state dict.
+
+    Its tensors are reused, because ``Optimizer.load_state_dict`` would copy host tensors to the device before
+    it frees the old ones.
+    """
     return type(value) is dict and value.keys() == {"state", "param_groups"}
 
 
 class Unpacker:
     """Rebuilds a peer's DTensors, given the values of this rank's own state by path.
 
-    A device has no room for a second copy of the state. A shard or an optimizer's tensor that already exists
-    there is therefore reused, and receives the peer's values in ``write``.
+    A device may have no room for a second copy of the state. Shards and optimizer tensors that are already on
+    the device are therefore reused, and ``write`` copies the peer's values into them.
     """
 
     def __init__(self, own: dict[str, Any]) -> None:
@@ -143,7 +147,7 @@ class Unpacker:
         is_reusable = (
             own is not None and not own.is_cpu and (own.dtype, own.shape) == (fetched.dtype, fetched.shape)
         )
-        # Tensors that share memory here may be distinct on the peer.
+        # Do not reuse a tensor that shares its memory with another: the two may be distinct on the peer.
         if is_reusable and self._uses[_memory(own)] == 1:
             self._writes.append((own.detach(), fetched))
             return own.detach()

@@ -17,11 +17,14 @@ from procguard.errors import CheckpointError
 SHARED_BYTES_MIN = 4 << 10
 
 Manifest = list[tuple[str, int]]
-"""The name and size of each buffer of a stream. Equal names mean equal contents; small buffers have none."""
+"""The name and size of each buffer of a stream.
+
+Equal names mean equal contents. Small buffers and ``bytes`` objects have an empty name.
+"""
 
 
 def manifest_of(encoded: Encoded) -> Manifest:
-    """Name each array by its digest. Equal arrays within one state are numbered, and so stay distinct."""
+    """Name each array by its digest, plus a counter that keeps equal arrays within one state distinct."""
     manifest: Manifest = []
     seen: Counter[int] = Counter()
     with encoded.reading():

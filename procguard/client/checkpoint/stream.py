@@ -183,8 +183,8 @@ def decode(
 ) -> Any:
     """Read a stream of ``length_bytes`` and return its state, with tensors in host memory.
 
-    ``prepare`` is called with memory ``AHEAD_BYTES`` before it is filled. ``omitted`` lists the buffers that
-    the source was asked to leave out.
+    ``prepare`` is called with each region of memory before it is filled, ``AHEAD_BYTES`` ahead of the read
+    position. ``omitted`` lists the buffers that the source was asked to leave out.
 
     Raises ``CheckpointError`` if the stream is larger than ``total_bytes_max``, malformed or corrupted.
     Exceptions from ``read_into`` propagate.

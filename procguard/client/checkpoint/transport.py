@@ -11,7 +11,7 @@ step, or an error.
 
 The failure thread calls ``abort()``, which cancels transfers in both directions and stays in effect until the
 next ``metadata()``. A fetch that is about to begin therefore fails too, instead of waiting for a failed peer.
-The caller must ensure that no new round has begun.
+The caller of ``abort()`` must ensure that no new round has begun, because that round would be aborted.
 
 The token in the URL is the only protection for the weights, so it never appears in logs, errors or responses.
 """
@@ -90,8 +90,9 @@ class HTTPTransport:
 
     Args:
         timeout: how long ``disallow_checkpoint`` and ``shutdown`` wait for transfers that make no progress.
-        host: the address at which peers reach this rank. Default: that of the interface in
-            ``PROCGUARD_HEAL_IFNAME``, ``NCCL_SOCKET_IFNAME`` or ``GLOO_SOCKET_IFNAME``, or the Manager's.
+        host: the address at which peers reach this rank. Default: the address of the interface named in
+            ``PROCGUARD_HEAL_IFNAME``, ``NCCL_SOCKET_IFNAME`` or ``GLOO_SOCKET_IFNAME``, or else the address
+            that the Manager advertises.
         port: the port to listen on. 0 selects a free one, within ``PROCGUARD_PORT_RANGE`` if that is set.
     """
 
@@ -176,7 +177,8 @@ class HTTPTransport:
         All of these ranks must call it. They pass their parts to one another, and fail together.
 
         Args:
-            neighbors: the ``metadata`` of these ranks, of which this one has the index ``own``.
+            neighbors: the ``metadata`` of all ranks that fetch together, including this one.
+            own: this rank's index in ``neighbors``.
         """
 
         def get(url: str) -> Any:
@@ -254,8 +256,9 @@ class HTTPTransport:
 def healing_address(default: str) -> str:
     """Return the address to serve states on. Raises ``ConfigError`` for an unknown interface.
 
-    The interface that reaches the lighthouse is often a slow one, so the one for gradients is preferred.
-    Only ``PROCGUARD_HEAL_IFNAME`` overrides loopback, a host name or an address behind NAT.
+    ``default``, the address that reaches the lighthouse, is often on a slow interface, so the interface that
+    NCCL or Gloo uses is preferred. If ``default`` is a loopback address, a host name or an address behind
+    NAT, only ``PROCGUARD_HEAL_IFNAME`` overrides it.
     """
     if isinstance(names := HEAL_IFNAME.read(os.environ), str):
         if (address := select_address(names, interfaces := local_interfaces(), default)) is None:

@@ -4,8 +4,9 @@ The server can move to another address at any time (see ``GroupCore``), so after
 client looks up its address at the lighthouse. Any thread may call, one at a time, and ``lost`` interrupts a
 call from any thread.
 
-The lookup also rejoins the job after an eviction. If the other ranks never rejoin, the call raises, which
-restarts the group. It raises before its timeout only if the group can then heal from another replica.
+After an eviction, the lookup also rejoins the job. If the other ranks never rejoin, the pending call raises,
+which restarts the group. The call raises before its timeout only if the restarted group could heal from
+another replica.
 """
 
 from __future__ import annotations
@@ -52,9 +53,16 @@ DECISION_GRACE_S = 2.0
 REJOIN_WAIT_S = 60.0
 """How long the other ranks get to return after an eviction, while the job continues without this replica."""
 BLOCKED_S = 2.0
-"""After an error on this rank, the replica is evicted unless all ranks vote within this time plus a step."""
+"""After an error, a rank waits this long plus one step time for the other ranks' votes.
+
+It then asks the lighthouse to evict the replica.
+"""
 BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
-"""After this time plus this many steps, the group restarts: its ranks are stuck in a skipped collective."""
+"""After an error, a rank restarts its group if votes are missing for this long plus this many step times.
+
+The other ranks are then assumed to be stuck in a collective that this rank skipped. This applies only if the
+group can heal from another replica.
+"""
 
 A = TypeVar("A", GroupFormed, CommitDecision)
 
@@ -67,7 +75,7 @@ class VoteWait(NamedTuple):
     """Determines how long a rank waits for the other ranks' votes."""
 
     limit_s: float = 0.0
-    """The minimum timeout while no other replica has a newer state from which to heal."""
+    """The minimum timeout, which applies while no other replica has a newer state from which to heal."""
     error: str = ""
     """The error that this rank's training loop has reported in the step."""
     step_s: float = 0.0
@@ -130,7 +138,10 @@ class GroupClient:
     ) -> None:
         self._member = member
         self.left_behind_s = 0.0
-        """The minimum time to wait for a rejoin after an eviction for stalling: a rank may just be slow."""
+        """The minimum wait for the other ranks to rejoin after an eviction for stalling.
+
+        The stalled rank may only be slow.
+        """
         self._eviction: _Eviction | None = None
         """The last eviction, until the replica has a quorum again."""
         self._step = 0
@@ -284,7 +295,8 @@ class GroupClient:
     def left(self, error: Exception) -> None:
         """Record that another rank has left gracefully. Pending and later ``quorum`` calls raise ``error``.
 
-        A vote gets a grace period, because that rank may have received the last step's decision first.
+        A pending vote raises only after ``DECISION_GRACE_S``: the rank may have left after receiving the last
+        step's commit decision, which is still on its way to this rank.
         """
         self._departure, self._departed_at = error, self._clock()
         self._wakeup.wake()
@@ -304,7 +316,7 @@ class GroupClient:
             self._wakeup.close()
 
     def _is_replaceable(self) -> bool:
-        """Return whether a restart loses nothing, because another replica can replace its state."""
+        """Return whether another replica has a newer state, so that restarting this group loses nothing."""
         return self._member is not None and (self._member.peer_step or 0) > self._step
 
     def _check_rejoin(self, wait: _Stopwatch) -> None:

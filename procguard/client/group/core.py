@@ -174,7 +174,11 @@ class GroupCore:
         return len(self._newest_requests()) == self._size
 
     def _request(self, now: float) -> None:
-        """Request a quorum if all ranks are waiting. Otherwise refetch one that a previous server got."""
+        """Request a quorum if all ranks are waiting.
+
+        Otherwise, if this server is new, ask the lighthouse to resend the quorum that a previous server may
+        have received.
+        """
         if not self._is_complete():
             self._withdraw_at = inf
         if not self._pending:
@@ -196,7 +200,8 @@ class GroupCore:
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
                 self._answer(GroupWithdrew(merged.round, stops, reason), waiting)
                 return
-            if now >= self._withdraw_at:  # a quorum that has already formed still counts
+            # Withdraw the request with a TTL of 0. A quorum that has already formed is still used.
+            if now >= self._withdraw_at:
                 ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
             if all(rank.incarnation == self._incarnation for rank in ranks):
                 self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), merged)))
@@ -240,7 +245,7 @@ class GroupCore:
         if not waiting:
             return
         round_number = self._round_of(waiting)
-        # A rank that has not rejoined gets no answer, so it contacts the lighthouse and rejoins.
+        # Do not answer a rank that has not rejoined. The silence makes it contact the lighthouse and rejoin.
         newest = max(
             [self._incarnation, *[entry.request.participant.incarnation for entry in waiting.values()]]
         )

@@ -35,7 +35,7 @@ class GroupService:
         self._group: GroupCore | None = None
 
     def joined(self, joined: Joined) -> Joined:
-        """Serve the trainer's group if it requests that, and add the server's address to its Hello."""
+        """Start the group's server if ``joined`` requests one, and add its address to the message."""
         hello = joined.hello
         if not joined.serve_at:
             return joined

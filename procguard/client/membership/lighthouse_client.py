@@ -110,11 +110,17 @@ class LighthouseClient:
 
     @property
     def peer_step(self) -> int | None:
-        """The peers' step from the last ``lookup`` (``LookedUp.peer_step``), or None without a reply."""
+        """``LookedUp.peer_step`` from the last ``lookup``, or None without a reply.
+
+        While this replica is below that step, it can heal from another live replica.
+        """
         return self._requests.peer_step
 
     def begin_round(self, number: int) -> None:
-        """Record the round of a quorum request sent through the group's server, for later ``Hello``s."""
+        """Record the round number of a quorum request that is sent through the group's server.
+
+        Later ``Hello`` messages report it to the lighthouse.
+        """
         if self._requests.hello.rounds < HELLO_ROUNDS_MAX:
             self._requests.hello = self._requests.hello._replace(rounds=number)
 
@@ -152,7 +158,7 @@ class LighthouseClient:
         """Request the next quorum and wait for it.
 
         Args:
-            get_end: returns the end of this incarnation, if the listener has reported one. Polled during the
+            get_end: returns the listener's report that this incarnation has ended, or None. Polled during the
                 wait.
             waited_s: the time that the caller has already waited, for the error message.
             stops: returns the scope of this process's stop request. Polled during the wait.
@@ -284,7 +290,7 @@ class LighthouseClient:
             raise QuorumForgone(text, stops, reason, all_wait=all_wait)
 
     def _check_incarnation_end(self, get_end: Callable[[], IncarnationEnded | None]) -> None:
-        """Check whether the listener reported the incarnation's end, so that no request claims it."""
+        """If the listener has reported that the incarnation ended, stop claiming it in requests."""
         end = get_end()
         if end is not None:
             self._perform(self._requests.incarnation_ended(end.incarnation, end.epoch))

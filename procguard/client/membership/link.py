@@ -119,7 +119,8 @@ class ListenerLink(Link):
         data = LENGTH.pack(len(frame)) + frame
         with self._sending:
             if self._backlog:
-                if data != self._backlog[-1]:  # the lighthouse repeats its requests
+                # Skip duplicates, which occur because the lighthouse repeats its requests.
+                if data != self._backlog[-1]:
                     self._backlog.append(data)
                 return True
             try:

@@ -38,7 +38,10 @@ from procguard.wire.listener_messages import LogLine
 from procguard.wire.messages import Cause, CauseKind, NoticeBatch, Phase, StopScope
 
 EXIT_DELAY_S = 0.05
-"""The delay between the last message and the exit, which takes 2 ms of CPU time that survivors need."""
+"""How long the listener waits between its last message and its exit.
+
+Exiting takes 2 ms of CPU time, which would delay the surviving trainers' reaction to the failure.
+"""
 _PHASES = {int(phase): phase for phase in Phase}
 
 
@@ -127,7 +130,7 @@ def main(host: str, port: int, topic: bytes) -> None:
 def run() -> None:
     """Run the listener process. ``PROGRAM`` calls this."""
     WIRE.prepare(NoticeBatch)
-    gc.freeze()  # scanning the imported objects could delay a notification by 2 ms
+    gc.freeze()  # a garbage collection that scans the imported objects could delay a notification by 2 ms
     host, port, family, topic = sys.argv[2:]
     if family:
         answered_over_ipv6[host, int(port)] = family == "6"

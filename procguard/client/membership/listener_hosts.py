@@ -61,10 +61,11 @@ class ListenerProcess:
     """A listener in a separate process, which monitors this one through the descriptors of ``watched``.
 
     Args:
-        program, arguments: Python source and its ``sys.argv[2:]``, to which a topic is appended. It inherits
-            the link, the descriptors of ``watched`` and the secret (``spawn.inherited_fds``).
-        secret: passed through a pipe, if not empty. Other processes could read an argument or environment
-            variable, and a file may have changed since the trainer read it.
+        program, arguments: Python source and its ``sys.argv[2:]``, to which a topic is appended. The new
+            process inherits the link, the descriptors of ``watched`` and the secret's pipe (see
+            ``spawn.inherited_fds``).
+        secret: passed through a pipe, if not empty. A pipe is used because other processes could read an
+            argument or environment variable, and a file may have changed since the trainer read it.
 
     Raises:
         OSError: the process could not be started.

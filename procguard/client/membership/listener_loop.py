@@ -121,7 +121,9 @@ class ListenerLoop:
                 self._perform(self._session.receive_published(message, now))
         if now >= self._session.next_deadline():
             self._perform(self._session.time_passed(self._poll_trainer(now), now))
-        if self._session.is_left_behind:  # the trainer may be unable to report that itself
+        # Notify the local supervisor that the peers continued without this replica. The stalled trainer may
+        # be unable to report that itself.
+        if self._session.is_left_behind:
             ProgressChannel().send(Report(os.getpid(), is_left_behind=True))
 
     def _poll_trainer(self, now: float) -> TrainerStatus:

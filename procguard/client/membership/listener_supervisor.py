@@ -88,7 +88,10 @@ class ListenerSlot:
         self.is_starting, self._since = True, now
 
     def back_off(self, now: float) -> None:
-        """Schedule a restart: first immediately, then with exponential backoff until one is stable."""
+        """Schedule a restart: immediately the first time, then with exponential backoff.
+
+        The backoff is reset once a listener has run for ``STABLE_S``.
+        """
         if now - self._since > STABLE_S:
             self._delay_s = RESPAWN_FIRST_S
         self.due_at = now + self._delay_s

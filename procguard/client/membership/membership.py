@@ -229,7 +229,10 @@ class Membership:
 
     @property
     def can_stand(self) -> bool:
-        """Whether this replica may reuse a standing quorum, which requires receiving its invalidation."""
+        """Whether this replica may reuse a standing quorum.
+
+        That requires proactive recovery, without which the replica is not notified of an invalidation.
+        """
         return self._proactive
 
     @property
@@ -243,7 +246,7 @@ class Membership:
 
     @property
     def is_lighthouse_unreachable(self) -> bool:
-        """Whether the listener has received nothing from the lighthouse for seconds."""
+        """Whether the listener has received nothing from the lighthouse for at least ``SILENCE_FIRST_S``."""
         return self._supervisor.is_lighthouse_unreachable
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
@@ -282,7 +285,10 @@ class Membership:
         self.status.write_vitals(compute_us, nonfinite_steps)
 
     def report_uncaught(self, error: BaseException, exit_code: int | None = None) -> None:
-        """Send an uncaught exception to the listener. With ``exit_code``, it reports the exit now."""
+        """Send an uncaught exception to the listener.
+
+        With ``exit_code``, the listener reports the exit immediately instead of waiting for it.
+        """
         text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         text = text.encode(errors="replace").decode()  # file names may contain invalid UTF-8
         self._supervisor.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
@@ -315,9 +321,11 @@ class Membership:
         self._observer.on_peers_failed(epoch, notices)
 
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
-        """Handle the end of this replica's incarnation. It rejoins in place, unless another rank is gone.
+        """Handle the end of this replica's incarnation.
 
-        If that rank left gracefully, the last step may be complete, and this rank may still have to save it.
+        The replica rejoins without a restart, unless another of its ranks has exited or left. If that rank
+        left gracefully, nothing is aborted: the last step may be complete, and this rank may still have to
+        save it.
         """
         if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
             self._group.evicted(incarnation, cause)
@@ -364,7 +372,8 @@ class Membership:
 
     def _start_thread(self) -> Listener:
         transport, topic = self._connect(), new_topic()
-        if not self._topic:  # the first listener subscribes before the Hello that names its topic
+        # The first listener must subscribe before the trainer sends the Hello that names the topic.
+        if not self._topic:
             transport.listen(self._notice_port, (topic,))
             self._topic = topic
         return ListenerThread(transport, self.status, self._open_server, topic, pass_notices=self._proactive)
@@ -400,7 +409,8 @@ def _report_uncaught(
 ) -> None:
     assert _previous_hook is not None
     try:
-        for membership in [] if kind is KeyboardInterrupt else list(_memberships):  # reported as SIGINT
+        # A KeyboardInterrupt is not sent, because the listener reports it as an exit by SIGINT.
+        for membership in [] if kind is KeyboardInterrupt else list(_memberships):
             membership.report_uncaught(error)
     finally:
         _previous_hook(kind, error, traceback)

@@ -282,7 +282,7 @@ class ProcessWatcher:
             if stat.exiting:
                 return ProcessState(stat.letter, death=Death.of_exit_status(self._exit_status_of(stat)))
             if self._entry.core_dumping():
-                # The first reading may be older than the signal: read again.
+                # Read the status again, because the first read may have preceded the fatal signal.
                 status = self._exit_status_of(self._entry.stat())
                 return ProcessState(stat.letter, True, _death_of_dump(status, self._entry.may_leave_core()))
         except ProcessLookupError:

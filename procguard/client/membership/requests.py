@@ -89,16 +89,19 @@ class Requests:
         self.hello = hello
         self.welcome: Welcome | None = None
         self.epoch = 0
-        """The highest epoch seen. A lighthouse with a lower one is ignored until a Hello raises it."""
+        """The highest epoch seen.
+
+        A lighthouse with a lower epoch is ignored until a Hello has made it raise its epoch.
+        """
         self.quorum: Quorum | None = None
         self._last_quorum: Quorum | None = None
         self.waiting: QuorumWaiting | None = None
         self.drain: Drain | None = None
-        """The drain order that arrived in place of a quorum."""
+        """An operator's request to stop, if one arrived in place of a quorum."""
         self.group_address = ""
         """The address of the group's server on rank 0, found by ``lookup``."""
         self.peer_step: int | None = None
-        """The peers' step from the last ``lookup``, or None if it was not answered."""
+        """``LookedUp.peer_step`` from the last ``lookup``, or None if the lookup was not answered."""
         self.group_end: Cause | None = None
         """Why the replica group cannot rejoin: one of its ranks has exited or left."""
         self.refusal: Rejected | None = None
@@ -134,7 +137,7 @@ class Requests:
 
     @property
     def is_silent(self) -> bool:
-        """Whether the lighthouse has been silent for seconds."""
+        """Whether the lighthouse has been silent for at least ``SILENCE_FIRST_S``."""
         return self._silence_s > SILENCE_FIRST_S
 
     @property
@@ -154,9 +157,10 @@ class Requests:
         """Send Hello until a Welcome arrives. For an existing member, this renews the lease.
 
         Args:
-            topic: a listener's subscription, by which the lighthouse detects this process's exit. Only the
-                first Hello names it: the lighthouse delays its reply until it sees the subscription, which
-                may have gone to the wrong port.
+            topic: the topic to which a listener subscribes. The lighthouse detects this process's exit when
+                that subscription ends. Only the first Hello names the topic, because the lighthouse delays
+                its reply until it sees the subscription, and the listener may have subscribed at the wrong
+                port.
         """
         self.pending = RequestKind.JOIN
         self._topic = topic
@@ -173,7 +177,7 @@ class Requests:
     def withdraw(self, stops: StopScope, now: float) -> tuple[Effect, ...]:
         """Withdraw the quorum request, so that no quorum forms with this replica. Retried until acknowledged.
 
-        A quorum that was already sent still counts, because the peers train in it.
+        A quorum that the lighthouse has already sent is still accepted, because the peers train in it.
 
         Args:
             stops: the scope of the stop. Peers do not wait for a replica that is leaving.
@@ -301,7 +305,10 @@ class Requests:
         self._retry.schedule(now)
 
     def _send_hello(self, *, force_claim: bool = False) -> None:
-        """Send a Hello that claims the current incarnation. An ended one needs ``force_claim``."""
+        """Send a Hello that claims the current incarnation.
+
+        An incarnation that has ended is claimed only with ``force_claim``.
+        """
         hello = self.hello._replace(epoch=self.epoch, topic=self._topic)
         self._topic = b""
         if self.welcome is not None and (force_claim or not self._has_ended):
@@ -315,7 +322,8 @@ class Requests:
             return
         if known is not None and welcome.incarnation < known.incarnation:
             if welcome.epoch > max(known.epoch, self._ended_in_epoch):
-                self._send_hello(force_claim=True)  # a delayed Hello registered an earlier incarnation
+                # A delayed Hello made the lighthouse register an earlier incarnation. Claim the latest one.
+                self._send_hello(force_claim=True)
             return
         is_revived = self._has_ended and known is not None and welcome.incarnation == known.incarnation
         if is_revived and welcome.epoch <= self._ended_in_epoch:
@@ -366,7 +374,8 @@ class Requests:
         if self.pending not in _QUORUM_KINDS or self.welcome is None:
             return
         if formed.epoch < self.epoch:
-            self._send_hello()  # raise the lighthouse's epoch, which came from the listener and is outdated
+            # The listener registered with an outdated epoch. A Hello makes the lighthouse raise its epoch.
+            self._send_hello()
             return
         assert self._participant is not None
         own_entry = (self.hello.replica_id, self.welcome.incarnation, self._participant.round)

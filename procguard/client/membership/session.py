@@ -75,7 +75,10 @@ BEACON_TIMEOUT_S = 1.0
 A reply shows that the request connection works, which avoids a reconnect while only broadcasts are lost.
 """
 ALIGNED_INTERVAL_S_MAX = 0.25
-"""Half the beacon interval. Aligning longer intervals with beacons would add too many heartbeats."""
+"""The longest heartbeat interval that is aligned with beacons: half the beacon interval.
+
+Aligning longer intervals would add too many heartbeats.
+"""
 RENEWALS_PER_LEASE = 8
 """How many times a standing quorum's lease is renewed within its duration."""
 NOTICES_TIMEOUT_S = 10.0
@@ -183,9 +186,10 @@ class HeartbeatSender:
                 yield ToLighthouse(vitals)
 
     def align_with_beacon(self, now: float) -> None:
-        """Move the next heartbeat up to a beacon, so that all members' heartbeats wake the lighthouse once.
+        """Send the next heartbeat early, because a beacon (the lighthouse's periodic broadcast) arrived.
 
-        This never delays a heartbeat, or repeats one that was just sent.
+        All members receive a beacon together, so their heartbeats arrive in one burst and wake the lighthouse
+        only once. This never delays a heartbeat, or repeats one that was just sent.
         """
         was_just_sent = now - self._sent_at < self.interval_s / 10
         if self.due_at < inf and not was_just_sent and self.interval_s <= ALIGNED_INTERVAL_S_MAX:
@@ -291,7 +295,8 @@ class Session:
     """The protocol state of one listener.
 
     Args:
-        threaded: it runs in a thread of the trainer, so the longer lease applies.
+        threaded: the listener runs in a thread of the trainer, so the lighthouse allows a longer gap between
+            its heartbeats.
         topic: the topic to which only this listener subscribes.
         pass_notices: forward notifications about peers. False if proactive recovery is off. The session still
             subscribes, because the beacons distinguish a dead connection from an idle one.
@@ -336,7 +341,8 @@ class Session:
                 yield _log(logging.INFO, text)
                 yield self._register(now)
             case HelloWanted() if self.state is SessionState.REPORTING_EXIT and report is not None:
-                yield ToLighthouse(self._hello_with_claim())  # reports of unknown members are not accepted
+                # Register first, because the lighthouse does not accept exit reports from unknown members.
+                yield ToLighthouse(self._hello_with_claim())
                 yield ToLighthouse(report)
             case Rejoin() if message.incarnation == self._claim.incarnation:
                 yield from self._end_incarnation(message.cause)
@@ -361,7 +367,7 @@ class Session:
         if not isinstance(message, Beacon | NoticeBatch):
             return
         if message.epoch < notices.epoch:
-            # The trainer registered this member with an outdated epoch. A Hello raises the lighthouse's.
+            # The trainer registered with an outdated epoch. A Hello makes the lighthouse raise its epoch.
             if self.state is SessionState.ACTIVE:
                 yield self._register(now)
             return
@@ -379,7 +385,8 @@ class Session:
         """Handle a message from the trainer."""
         match message:
             case Joining() if self.state is SessionState.NEW:
-                self._hello = message.hello  # the trainer may crash as soon as the lighthouse has its Hello
+                # Keep the Hello for the exit report: the trainer may crash right after sending it.
+                self._hello = message.hello
             case Joined() if self.state is not SessionState.REPORTING_EXIT:
                 yield from self._start_incarnation(message, now)
             case InQuorum():
@@ -391,7 +398,9 @@ class Session:
                 if message.exit_code is not None and self.state is not SessionState.REPORTING_EXIT:
                     cause = Cause(CauseKind.PROCESS_EXIT, message.exit_code)
                     yield from self.trainer_died(cause, self._step, now)
-                    self._report_until = inf  # the trainer would replace a listener that exits before it
+                    # Keep running until the trainer has exited. Otherwise the trainer would start a new
+                    # listener.
+                    self._report_until = inf
             case Diagnosis():
                 yield ToLighthouse(message)
             case StopListener():
@@ -401,7 +410,8 @@ class Session:
     def trainer_died(self, cause: Cause, step: int, now: float) -> Effects:
         """Report the trainer's exit or ``exec`` at this step.
 
-        The report is repeated until acknowledged, because one sent just before the listener exits is lost.
+        The report is repeated until acknowledged, because a message that is sent just before the listener
+        exits can be lost.
         """
         if self._hello is None:
             self.state = SessionState.DONE
@@ -467,7 +477,10 @@ class Session:
         yield self._register(now)
 
     def _end_incarnation(self, cause: Cause) -> Effects:
-        """Stop the heartbeats. Notify the trainer, unless it is the only rank and has announced its leave."""
+        """Stop the heartbeats and notify the trainer.
+
+        A trainer that has announced its own departure is not notified if it is its replica's only rank.
+        """
         if self.state in (SessionState.INACTIVE, SessionState.REPORTING_EXIT):
             return
         self.state, self.is_left_behind = SessionState.INACTIVE, cause.kind is CauseKind.STALLED

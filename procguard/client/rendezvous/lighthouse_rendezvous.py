@@ -71,7 +71,7 @@ class NodeOptions(NamedTuple):
     needs_node_0: bool = False
     """The node that requested rank 0 must be the workers' master, so a round without it is not used."""
     keep_alive_s: float = 0.0
-    """Sent to the lighthouse as ``NodeOffer.keep_alive_s``."""
+    """How long a node may be silent before it is evicted. 0 selects the lighthouse's own timeouts."""
     replica: HostedReplica | None = None
 
 
@@ -106,7 +106,7 @@ class LighthouseRendezvous:
         self._has_left = False
         self._is_ready = False
         self._supports_notes: bool | None = None
-        """Whether the lighthouse supports notes. None until it has answered."""
+        """Whether the lighthouse supports the notes of ``share``. None until it has answered."""
         self._notes_lock = threading.Lock()
         self._observer = EvictionObserver(self._on_evicted)
         self._membership = become_member(self._observer)
@@ -291,7 +291,8 @@ class LighthouseRendezvous:
 
     def _on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the listener's report that the lighthouse has evicted this node."""
-        if self._is_ready:  # an eviction during __init__ arrives with the reply to the first report
+        # An eviction during __init__ is ignored here. The reply to this node's first report repeats it.
+        if self._is_ready:
             with self._changed:
                 self._session.is_over(incarnation, cause)
             self._session_thread.wake()

@@ -92,7 +92,10 @@ class Rendezvous(Protocol):
         ...
 
     def workers_failed(self, text: str) -> bool:
-        """Report a worker failure, counted once across nodes. Return False if no restart remains."""
+        """Report a worker failure, and return False if no restart remains.
+
+        Failures on several nodes in the same round count as one.
+        """
         ...
 
     def finished(self) -> None:

@@ -149,7 +149,10 @@ class NodeSession:
 
     @property
     def should_stop_waiting(self) -> bool:
-        """Whether to stop waiting for the other nodes: a restart, an eviction or a failed run intervened."""
+        """Whether to stop waiting for the other nodes to finish.
+
+        That is the case if the workers must restart, this node was evicted, or the run has failed.
+        """
         runs_again = bool(self.called_off) and self._report.finish is not Finish.FOR_GOOD
         return runs_again or self.gone is not None or self.end is RunEnd.FAILED
 

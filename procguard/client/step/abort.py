@@ -108,8 +108,8 @@ class FencedAbort:
             self._aborted_id = quorum_id.packed
             if self._transport is not None and not keep_transfers:
                 self._transport.abort()
-        # The abort runs callbacks that reenter this object, so it must be outside the lock. That is safe
-        # because it names its quorum.
+        # ``pg.abort`` runs callbacks that reenter this object, so it must be called outside the lock. That is
+        # safe because the call names its quorum and cannot affect a newer one.
         try:
             self._pg.abort(quorum_id.packed)
         except Exception:  # noqa: BLE001 - the failure thread must survive a backend error
@@ -121,8 +121,9 @@ class FencedAbort:
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         """Handle failures and departures of peers.
 
-        Callbacks run before the abort, because the threads that it unblocks would delay them. Only a step
-        that has not used its quorum yet requests a new one first, before it can use the invalid one.
+        The ``on_failure`` callbacks run before the abort, because the threads that the abort unblocks would
+        delay them. If the current step has not used its standing quorum yet, nothing is aborted. A new quorum
+        is requested instead, ahead of the callbacks, so that the step cannot use the invalid one.
         """
         for notice in notices:
             kind = "Peer departure" if notice.left else "Peer failure"
@@ -139,7 +140,8 @@ class FencedAbort:
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the eviction of this replica.
 
-        Rejoining is left to the training loop's next step, because a hung loop may be the cause.
+        The replica rejoins only when the training loop starts its next step, because a hung loop may have
+        caused the eviction.
         """
         reason = f"this replica's incarnation {incarnation} has ended: {cause}"
         self._was_left_out = True
@@ -157,7 +159,7 @@ class FencedAbort:
             self.end(current.quorum_id, "a quorum formed without this replica")
 
     def aborted(self, abort: Abort) -> None:
-        """Abort a quorum whose step the lighthouse has found cannot complete."""
+        """Abort a quorum because the lighthouse has determined that its step cannot complete."""
         if not self.has_ended(abort.quorum_id.packed):
             _log.warning("The lighthouse aborted quorum %s: %s", abort.quorum_id, abort.reason)
         self.end(abort.quorum_id, abort.reason)
@@ -165,8 +167,9 @@ class FencedAbort:
     def regroup(self, regroup: Regroup) -> None:
         """Handle the invalidation of a standing quorum.
 
-        If this replica has already used it for a step that its peers will not join, abort that step after a
-        grace period. The peers may instead be about to finish it.
+        If this replica has already used the quorum for a step that its peers will not join, abort that step.
+        The abort follows a grace period, because the peers may have joined the step after all and be about to
+        finish it.
         """
         with self._lock:
             quorum = self._fence.regroup(regroup, self._own_step())
@@ -176,8 +179,8 @@ class FencedAbort:
     def _asks_instead_of(self, quorum_id: QuorumId) -> bool:
         """Request another quorum for the current step, and return whether that was possible.
 
-        It is not possible after an abort: this replica may have been evicted because its training loop hangs,
-        and its peers would wait for it again.
+        No quorum is requested if ``quorum_id`` was aborted. This replica may have been evicted because its
+        training loop hangs, and a new request would make its peers wait for it again.
         """
         return not self.has_ended(quorum_id.packed) and self._request_replacement()
 

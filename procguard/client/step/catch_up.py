@@ -1,11 +1,10 @@
 """Plans how a starting replica gets the job's state and warms up while its peers keep training. Pure.
 
-::
-
-    transfer quorum     it fetches the state as an observer, and no quorum waits for it afterward
-    the script's setup  sees the job's state, step and epoch
-    rehearsal           one step that is not sent anywhere, in which it compiles and starts its data loader
-    first quorum        begins as the rehearsal ends, so the loop's next iteration sees the job's current step
+1. Transfer quorum: the replica fetches the state as an observer. Later quorums do not wait for it.
+2. Setup: the script's setup code sees the job's state, step and epoch.
+3. Rehearsal: the replica runs one step alone and uncommitted, to compile and to start its data loader.
+4. First quorum: it is requested as the rehearsal ends, so that the next iteration of the training loop
+   sees the job's current step.
 """
 
 from __future__ import annotations
@@ -35,9 +34,10 @@ def peers_of(quorum: Quorum) -> list[Participant]:
 
 
 def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer | None:
-    """Return None if this replica has nothing to send or fetch.
+    """Plan this replica's part in a transfer quorum. Return None if it has nothing to send or fetch.
 
-    An observer with another model or layout is left out. Its first step reports the difference.
+    An observer whose model or layout differs from the sources' is left out. It reports the difference in its
+    first step.
     """
     sources = [each for each in peers_of(quorum) if each.ranks]
     if not sources:
@@ -55,7 +55,7 @@ def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer 
 
 
 def plan_rehearsal(quorum: Quorum, replica_id: str, step: int) -> tuple[Quorum, RecoveryPlan]:
-    """Return a stand-in for ``quorum``, in which this replica is behind and contributes nothing."""
+    """Return a placeholder quorum and a plan in which this replica is behind and contributes nothing."""
     absent = tuple({replica_id, *observers_of(quorum)})
     names = [each.replica_id for each in quorum.participants]
     peers = tuple([rank for rank, name in enumerate(names) if name not in absent])

@@ -54,7 +54,10 @@ _log = logging.getLogger(__name__)
 CLOSE_TIMEOUT_S = 5.0
 STOP_POLL_S = 0.25
 VOTE_TIMEOUTS = 2
-"""The wait for a vote, in collective timeouts: a rank may reach a collective late and then time out in it."""
+"""How long a rank waits for the other ranks' votes, as a multiple of the collective timeout.
+
+Another rank may reach a collective late and then time out in it.
+"""
 
 
 class StepDriver:
@@ -62,7 +65,7 @@ class StepDriver:
 
     Args:
         host: the address at which peers reach this machine.
-        join: joins the lighthouse, and sends failure notifications to its argument.
+        join: joins the lighthouse, given the observer that is to receive failure notifications.
         start_worker: starts the quorum thread, given its name.
         state_check: compares this replica's state with its peers'. Default: no comparison.
     """
@@ -91,7 +94,7 @@ class StepDriver:
         self.set_state_dict_fns(load_state_dict, state_dict)
         self._state_check = state_check or StateCheck()
         self.abstains = False
-        """Take the next steps without contributing gradients, if enough other replicas do."""
+        """Take the next steps without contributing gradients, unless too few contributors would remain."""
         self._heal_check: HealCheck | None = None
         self._observed: Quorum | None = None
         """The transfer quorum of ``catch_up``, until the first step."""
@@ -218,7 +221,8 @@ class StepDriver:
         if not current.standing:
             current.formed = self._request(current)
         machine.begin(current, self._clock())
-        if current.standing and not self._abort.can_reuse(step):  # invalidated before this round was current
+        # The quorum may have been invalidated just before this round became the current one.
+        if current.standing and not self._abort.can_reuse(step):
             self._reopen()
         self._phases.expect_steps(True)
         self._phases.progressed()
@@ -403,7 +407,10 @@ class StepDriver:
         return current.plan
 
     def _expects_healing(self, current: Round) -> bool:
-        """Return whether to read the state before this step. Unexpected healing waits for the next one."""
+        """Return whether healing is likely in this step, so that the state must be read before the step.
+
+        Healing that was not expected is deferred to the next step.
+        """
         return current.expects_healing or self._abort.expects_healing(self._options.min_replica_size)
 
     def _request(self, current: Round) -> Future[None]:
@@ -411,7 +418,7 @@ class StepDriver:
         return self._quorum_thread.submit(partial(self._formation.run, current))
 
     def _reopen(self) -> bool:
-        """Request a quorum for the current step, unless it has used the standing one."""
+        """Request a new quorum for the current step, unless the step has already used the standing quorum."""
         current = self._round
         return current is not None and current.reopen(self._request)
 
@@ -492,7 +499,7 @@ class StepDriver:
         self._state_replaced()
 
     def _reload(self, held: Round | None) -> None:
-        """Undo what the script did to a state that was loaded ahead of the step."""
+        """Reload the peer's state that was loaded ahead of the step, undoing the script's changes to it."""
         try:
             self._state.reload()
         except CheckpointError as error:
@@ -539,13 +546,17 @@ class StepDriver:
 
     def _request_stop(self, scope: StopScope, reason: str) -> None:
         stop = self._machine.stop
-        if not stop.requested[0]:  # call_later takes a lock, which a signal handler must not
+        # Go through the quorum thread, because call_later takes a lock, which a signal handler must not do.
+        if not stop.requested[0]:
             self._quorum_thread.submit(partial(self._call_later, 0.0, partial(self._watch_stop, None, 0.0)))
         stop.request(scope, reason)
         self._membership.update_status(stops=stop.requested[0])
 
     def _watch_stop(self, seen: Round | None, waited_s: float) -> None:
-        """Until the stop is agreed on, time the pending collectives. Runs on the failure thread."""
+        """Fail the step if its collectives delay a requested stop for too long.
+
+        Runs periodically on the failure thread until the stop is agreed on.
+        """
         current = self._round if self._round is not None and self._round.pending else None
         waited_s = waited_s + STOP_POLL_S if current is seen else 0.0
         if current is not None and self._machine.abandons(current, waited_s):

@@ -51,7 +51,7 @@ class Fence:
         self._regroup: Regroup | None = None
         """The most recent invalidation of a standing quorum."""
         self._reformed: tuple[int, int] | None = None
-        """The last formation that the lighthouse ended without a failure, for example to admit a replica."""
+        """The last standing quorum that was invalidated without a failure, for example by a new replica."""
         self._ends: dict[str, EndedIncarnation] = {}
         self._told: dict[tuple[str, Incarnation], None] = {}
         """The incarnations already reported. Every resync delivers their notifications again."""
@@ -89,7 +89,7 @@ class Fence:
         return self.current if is_abandoned else None
 
     def can_reuse(self, step: int) -> bool:
-        """Return whether the current quorum is standing and valid for the step after ``step``."""
+        """Return whether the current quorum is a valid standing quorum for the step after ``step``."""
         current = self.current
         if current is None or not current.formation or self._is_invalidated:
             return False

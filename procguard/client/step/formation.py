@@ -48,8 +48,8 @@ _log = logging.getLogger(__name__)
 STALL_FRACTION = 0.5
 """The fraction of the timeout for which a transfer may stall.
 
-Peers wait for a healing replica in a collective, for one timeout. They need the remainder to finish the step
-without it.
+Peers wait for a healing replica in a collective, for one timeout. If the transfer stalls, they need the rest
+of that timeout to finish the step without the replica's gradients.
 """
 OBSERVER_STALL = timedelta(seconds=10)
 """How long a source waits for an observer's transfer to begin or continue. The job is paused meanwhile."""
@@ -100,7 +100,8 @@ class Formation:
         self._rank = membership.group_rank
         self.supports_observers = hasattr(transport, "await_transfers")
         self._is_in_transfer = False
-        if self.supports_observers:  # a transfer quorum is not fenced
+        # The fence does not track transfer quorums, so abort their transfers on any peer failure.
+        if self.supports_observers:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
     def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
@@ -133,7 +134,8 @@ class Formation:
                 return
         self._machine.adopt(current, quorum, plan)
         self._diverged(plan.divergence)
-        if current.error is not None:  # reported before there was a quorum to abort, or by configure
+        # The error was reported before there was a quorum to abort, or came from _configure.
+        if current.error is not None:
             self._abort.end(quorum.quorum_id, str(current.error))
         elif current.terms.allow_heal:
             try:
@@ -143,7 +145,7 @@ class Formation:
                 self._abort.end(quorum.quorum_id, f"its state cannot be shared: {error}")
                 raise
         if not current.behind:
-            current.snapshot = None  # it may hold copies
+            current.snapshot = None  # free any copies of tensors that it holds
 
     def observe(self, current: Round) -> None:
         """Fetch the job's state into ``current`` without joining a quorum. A stop request cuts it short."""
@@ -157,7 +159,7 @@ class Formation:
             self._transfer(current, current.quorum)
 
     def _request_for_step(self, current: Round) -> Quorum:
-        """Request a quorum, and serve any observers that the lighthouse puts first."""
+        """Request a quorum for this step, first serving any transfer quorums that the lighthouse sends."""
         while observers_of(quorum := self._request(current)):
             current.reuses = False
             self._transfer(current, quorum)
@@ -205,7 +207,8 @@ class Formation:
     def _forgo(self, current: Round, error: QuorumForgone) -> None:
         _log.info("%s", error)
         current.fail(error)
-        self._machine.stop.request(StopScope(error.stops), error.reason)  # it may come from an operator
+        # Record the stop, which this rank does not know of yet if an operator requested it.
+        self._machine.stop.request(StopScope(error.stops), error.reason)
         knows_peers = error.all_wait and self._membership.can_stand
         self._machine.forgo(
             current, self._participant(current), self._abort.failures() if knows_peers else None
@@ -226,7 +229,8 @@ class Formation:
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
-        # An older lighthouse cannot parse this digest, and would allow a standing quorum during healing.
+        # Request no standing quorum while a heal is being verified: an older lighthouse cannot parse this
+        # digest, and would allow one during healing.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,
@@ -265,7 +269,8 @@ class Formation:
                 _log.info("%s; requesting a new quorum", error)
                 return False
             except CollectiveError as error:
-                if isinstance(error, DeviceConflict) and plan.is_behind:  # the others could never continue
+                # The joining replica must exit, or the up-to-date replicas could never continue.
+                if isinstance(error, DeviceConflict) and plan.is_behind:
                     raise UsageError(str(error)) from None
                 self._failed_to_connect(current, quorum, error)
             else:

@@ -1,8 +1,8 @@
 """Decides when replicas compare their states to verify a heal or a resume. Pure.
 
-Healing copies only what is registered. State that the script keeps elsewhere shows as soon as it affects the
-training: within a step or two, or when the next epoch begins. Every member of a quorum sees which replicas
-heal or have resumed in it, so all members derive the same steps to compare.
+Healing copies only the registered state. Any other state that the script keeps makes the replicas diverge as
+soon as it affects training: within a step or two, or when the next epoch begins. Every member of a quorum
+sees which replicas heal or have resumed in it, so all members derive the same steps at which to compare.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from procguard.wire.divergence import split_checksum
 from procguard.wire.messages import Quorum
 
 STEPS = 2
-"""Comparisons after a heal, and again from the next epoch boundary."""
+"""The number of steps that are compared after a heal, and again after the next epoch boundary."""
 
 
 class Comparison(NamedTuple):
@@ -37,7 +37,7 @@ class HealCheck:
         self._is_loaded = False
         self._due = range(0)
         self._awaited_epoch: int | None = None
-        """The epoch of the last heal in the job, until it ends."""
+        """The data epoch in which a replica of the job last healed. None once that epoch has ended."""
         self._healed_at = 0
         self._has_failed = self._is_harmless = False
         self._has_rechecked = False
@@ -48,7 +48,7 @@ class HealCheck:
         self._is_loaded = True
 
     def comparison(self, step: int) -> Comparison | None:
-        """Return None unless a comparison is due before the step that follows ``step``."""
+        """Return the comparison that is due after ``step`` committed steps, or None."""
         if self._is_loaded and step:
             self._suspect_from(step)
             return Comparison(True, step)
@@ -63,7 +63,7 @@ class HealCheck:
         return None
 
     def observe(self, quorum: Quorum, plan: RecoveryPlan, *, has_healed: bool) -> None:
-        """Record a new quorum, after this replica has healed in it if it had to."""
+        """Record a new quorum. If this replica heals in that quorum, call this after the heal."""
         self._is_loaded = False
         digests = [split_checksum(each.data)[1] for each in quorum.participants]
         if plan.step and (plan.has_healers or any(each and each.healed_at == plan.step for each in digests)):

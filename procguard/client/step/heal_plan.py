@@ -4,19 +4,20 @@ A replica is up to date if it has the greatest ``(step, committed_in)``. The ste
 replica that committed a step that its peers aborted has different weights than they have after repeating it,
 so one side must heal from the other.
 
-A replica whose state differs from the majority's (``divergence``) and that has requested healing in that case
-is not up to date, whatever its step.
+A replica whose state differs from the majority's (``divergence``) is not up to date, whatever its step,
+provided that it has requested to heal on divergence.
 
 Healing replicas are spread over the sources. A replica whose steps keep failing rotates to the next source,
 because the network path to the previous one may be broken.
 
-One source cannot serve a thousand replicas within a step. Single-rank replicas that succeed become sources in
-the next step, but a group heals only if all its ranks succeed, which is unlikely under contention. The more
-steps have failed, the fewer groups therefore heal at a time, and the others wait for their turn.
+One source cannot serve a thousand replicas within a step. Single-rank replicas that heal become sources in
+the next step, but a multi-rank group heals only if all its ranks do, which is unlikely under contention. The
+number of groups that heal at a time therefore shrinks with each failed step, and the other groups wait for
+their turn.
 
-With an asynchronous quorum, a rank can only send or load a state if it read its own before the step, which it
-does when it expects healing. Otherwise its request is marked ``DEFERRED``, and healing waits for the next
-step.
+With an asynchronous quorum, a rank can send or load a state only if it has read its own state before the
+step. It does so when it expects healing. Otherwise its request is marked ``DEFERRED``, and healing waits for
+the next step.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from procguard.wire.divergence import divergence_among
 from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Quorum
 
 HEALERS_MAX, HEALERS_MIN = 64, 4
-"""Groups per source and step: at most its connection limit, at least its number of concurrent transfers."""
+"""Bounds on the number of groups that may heal from one source in a step.
+
+The maximum is a source's connection limit, and the minimum is its number of concurrent transfers.
+"""
 DEFERRED = "procguard:deferred"
 """Replaces the checkpoint metadata of a rank that can neither send nor load a state in this step."""
 
@@ -53,7 +57,7 @@ class RecoveryPlan(NamedTuple):
     divergence: Divergence | None = None
     """Describes the replicas whose states should be identical but differ."""
     is_deferred: bool = False
-    """A replica is behind, but it or all of its sources cannot heal before the next step."""
+    """Healing waits for a later step, because a replica that is behind, or every source, is ``DEFERRED``."""
 
     @property
     def has_healers(self) -> bool:

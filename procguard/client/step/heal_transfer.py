@@ -11,7 +11,7 @@ from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum
 
 SHARING_RANKS_MAX = 16
-"""Each of them connects to all the others."""
+"""The maximum number of ranks that fetch together. Each of them connects to all the others."""
 SEPARATE_EVERY = 3
 """In every third consecutive attempt the ranks fetch separately, in case they cannot reach one another."""
 

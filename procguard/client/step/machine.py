@@ -28,7 +28,7 @@ from procguard.wire.divergence import StateSum
 from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum, QuorumId, StopScope
 
 MISMATCHES_MAX = 3
-"""Mismatched collectives without a commit in between, after which the training loop is considered wrong."""
+"""Raise ``UsageError`` once this many steps have had mismatched collectives since the last commit."""
 LOADS_MAX = 3
 """Consecutive failures of the user's ``load_state_dict``, after which the error is raised."""
 
@@ -85,18 +85,21 @@ class Round:
     reuses: bool = False
     """This rank can reuse the last quorum. The ranks of a group must still agree on that."""
     may_stand: bool = True
-    """A standing quorum would be reusable, judging by the last step."""
+    """The last step does not rule out a standing quorum.
+
+    False if the last step committed without an all-reduce, in a quorum of several replicas.
+    """
     blocks: bool = False
     """The training loop waits for the quorum and heals before it computes."""
     may_read_state: bool = True
-    """The training loop is blocked, or guards its state itself, so the quorum thread may read the state."""
+    """The quorum thread may read the state: the training loop is blocked, or locks the state itself."""
     expects_healing: bool = False
     """The last quorum had a replica that was behind, or this replica's state is new or under comparison."""
     began_at: float = 0.0
     is_rehearsal: bool = False
     """The step runs outside any quorum, and does not commit."""
     is_held: bool = False
-    """The round began ahead of the training loop, whose next ``start_quorum`` adopts it."""
+    """The round began before the training loop called ``start_quorum``. That call continues this round."""
     queued: Any = None
     """The ``QueuedWork`` that must finish before the state is read."""
 
@@ -104,7 +107,7 @@ class Round:
     number: int = 0
     """The sequence number of the quorum request, which is the same on all ranks of a group."""
     broken: int = 0
-    """Quorums of this round that failed before their use."""
+    """The number of quorums in this round that failed before they were used."""
     quorum: Quorum | None = None
     plan: RecoveryPlan | None = None
     behind: bool = False
@@ -112,7 +115,7 @@ class Round:
     snapshot: dict[str, Any] | Exception | None = None
     """This replica's state as read at the start of the step."""
     state: Any = None
-    """Fetched and verified, not yet loaded."""
+    """A peer's state that was fetched and verified, but is not loaded yet."""
 
     # Written by the training loop, including its backward pass.
     is_known: bool = False
@@ -135,7 +138,7 @@ class Round:
 
     @property
     def is_trial(self) -> bool:
-        """This replica is quarantined or rehearses, and runs the step on its own without committing it."""
+        """Whether this replica runs the step alone and uncommitted, in quarantine or as a rehearsal."""
         return self.quorum is not None and self.quorum.is_trial
 
     @property
@@ -157,13 +160,13 @@ class Round:
             return True
 
     def use(self) -> Future[None]:
-        """Return the future of the quorum, which cannot be replaced from now on."""
+        """Mark the quorum as used, so that ``reopen`` cannot replace it, and return its future."""
         with self._lock:
             self.in_use = True
             return self.formed
 
     def reopen(self, request: Callable[[Round], Future[None]]) -> bool:
-        """Request a quorum in place of the standing one, unless that has been used."""
+        """Request a quorum in place of the standing quorum, unless the step has already used that one."""
         with self._lock:
             if not self.standing or self.in_use or self.concluded or self.error is not None:
                 return False
@@ -195,7 +198,7 @@ class StepMachine:
         self._mismatches = self._failed_loads = 0
         self._heals_first = self._has_new_state = False
         self._was_deferred = False
-        """Healing was deferred since the last commit. That step does not count toward ``max_retries``."""
+        """Healing was deferred since the last commit, so ``max_retries`` allows one more failed step."""
         self._step_times_s = (0.0, 0.0)
         """The durations of the last two committed steps."""
         self._last: tuple[Quorum, RecoveryPlan] | None = None
@@ -208,8 +211,8 @@ class StepMachine:
     ) -> Round:
         """Plan the next step. Unless the result is ``standing``, the caller must request a quorum.
 
-        A quorum is reused only after a step that committed in it and needed every member. Otherwise nothing
-        shows that the other members will join the next step.
+        A quorum is reused only after a step that committed in it and, unless it has a single member, ran an
+        all-reduce. Without an all-reduce, nothing shows that the other members will join the next step.
 
         Args:
             is_valid: the last quorum's lease holds, and no notification has invalidated it.
@@ -256,8 +259,8 @@ class StepMachine:
     def replaces(self, current: Round, broken: Quorum) -> bool:
         """Return whether to request another quorum in place of one that failed before its use.
 
-        That costs no step, because nothing has been computed in it. The ranks of a group cannot do so
-        independently, and vote the step down together instead.
+        Replacing it costs no step, because nothing has been computed in it. The ranks of a multi-rank group
+        cannot replace a quorum independently of one another, so they all vote against the commit instead.
         """
         current.broken += 1
         if self.is_grouped:
@@ -291,16 +294,22 @@ class StepMachine:
         """Run the round in this quorum."""
         self._last = quorum, plan
         current.plan, current.behind = plan, plan.is_behind
-        # Set this before the caller reads ``error``: other threads set ``error``, then read this.
+        # Set ``quorum`` before the caller reads ``error``. Other threads set ``error`` and then read
+        # ``quorum``, so at least one side sees both and aborts the quorum.
         current.quorum = quorum
 
     def forgo(self, current: Round, ours: Participant, failures: Sequence[Notice] | None) -> None:
-        """Make this round the last one, in a stand-in quorum, because a stop cannot wait for a real one.
+        """Make this round the last one, because a stop was requested and no quorum formed in time.
+
+        The round gets a local placeholder quorum, whose members determine which replica saves the final
+        checkpoint.
 
         Args:
-            failures: all failures so far, if every live peer is waiting too. The peers that have the last
-                step's state then count as members, so that only the first of them saves it. Otherwise each
-                replica saves: two checkpoints are better than none.
+            failures: the failure notifications so far, or None unless all live peers are known to be waiting
+                for a quorum too. If given, and only this group is stopping, the surviving peers that have the
+                last step's state count as members, so that only the first member saves that state. Otherwise
+                this replica is the only member and saves its own state: a duplicate checkpoint is better than
+                none.
         """
         members = [ours]
         if failures is not None and self._last is not None and ours.stops is StopScope.GROUP:
@@ -315,7 +324,7 @@ class StepMachine:
         current.quorum = quorum
 
     def adopt_trial(self, current: Round, trial: Quorum) -> None:
-        """Run the round as a trial step.
+        """Run the round as a trial step, which a quarantined replica runs alone and does not commit.
 
         If it is the last step, the former peers count as members that are ahead, so that this replica does
         not save its outdated state in their place.
@@ -350,7 +359,8 @@ class StepMachine:
             plan, options = current.plan, self.options
             assert plan is not None
             ranks = plan.contributors
-            if current.terms.allow_heal and not options.use_async_quorum:  # they have healed before the step
+            # With a synchronous quorum, replicas heal before the step and can contribute to it.
+            if current.terms.allow_heal and not options.use_async_quorum:
                 ranks = tuple(sorted({*range(plan.replica_world_size)} - {*plan.waiting}))
             if current.quorum is not None and not current.quorum.formation:
                 willing = tuple([rank for rank in ranks if not abstains(current.quorum.participants[rank])])
@@ -389,7 +399,7 @@ class StepMachine:
 
     @property
     def step_s(self) -> float:
-        """The longer of the last two committed steps, or 0 before the first."""
+        """The duration of the longer of the last two committed steps, or 0 before the first commit."""
         return max(self._step_times_s)
 
     def check_retries(self, current: Round, failures: int) -> None:
@@ -418,5 +428,5 @@ class StepMachine:
 
 
 def is_same_formation(one: Quorum, other: Quorum) -> bool:
-    """Return whether both are the same formation of a standing quorum."""
+    """Return whether both are the same standing quorum, with equal IDs and formation numbers."""
     return one.formation > 0 and (one.quorum_id, one.formation) == (other.quorum_id, other.formation)

@@ -16,7 +16,10 @@ SILENT_PEERS_MAX = 8
 
 
 def failure_of(error: Exception, *, is_reported: bool) -> Failure:
-    """Classify an error. Only one that the training loop reports can be local, never a collective's."""
+    """Classify an error as a timeout, a local failure or a peer's failure.
+
+    An error is local only if the training loop reported it and it is not a ``CollectiveError``.
+    """
     if isinstance(error, CollectiveTimeout):
         return Failure.TIMEOUT
     return Failure.LOCAL if is_reported and not isinstance(error, CollectiveError) else Failure.PEER
@@ -30,7 +33,7 @@ def describe(error: Exception) -> str:
 
 
 class StepRecorder:
-    """The evidence about one rank's steps.
+    """Collects the errors and timings of one rank's steps for the lighthouse.
 
     Attributes:
         report: describes the last step that ended.
@@ -62,9 +65,9 @@ class StepRecorder:
         self._phase, self._since = phase, now
 
     def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
-        """Record an error, from any thread. The first of the most specific kind is kept.
+        """Record an error, from any thread. Of the errors of the most specific kind, the first is kept.
 
-        After a failed transfer, local errors are only a consequence of the missing state.
+        The error of a failed state transfer is never replaced: later errors result from the missing state.
         """
         with self._lock:
             if failure > self._failure and self._failure is not Failure.HEAL:
@@ -86,9 +89,10 @@ class StepRecorder:
         """End a step. Call ``enter`` first, so that the compute time is up to date.
 
         Args:
-            quorum: its packed quorum ID.
-            batch: its batch number if the step did not commit.
-            counts: this rank contributed to a commit, or ran a trial step.
+            quorum: the step's packed quorum ID.
+            batch: this rank's batch number if the step did not commit.
+            counts: include the step in the compute time and the non-finite count. True if this rank
+                contributed to a commit, or ran a trial step.
         """
         compute_s, waited_s, self._compute_s, self._waited_s = self._compute_s, self._waited_s, 0.0, 0.0
         if has_healed:

@@ -111,8 +111,9 @@ class Replica(StepDriver):
     def reduce_between_steps(self, buffer: Any, op: str, timeout: timedelta | None = None) -> bool:
         """Reduce in place among the replicas of the last step, and return whether that succeeded.
 
-        It begins no step and never raises. Inside a step, that step's quorum is used. All replicas must make
-        the call at the same point of the loop; one that has joined since the last step takes no part.
+        This begins no step and never raises. Inside a step, that step's quorum is used. All replicas must
+        make the call at the same point of the loop. A replica that has joined since the last step does not
+        participate.
         """
         current, limit = self._round, timeout or self._options.timeout
         if (
@@ -125,7 +126,9 @@ class Replica(StepDriver):
             return False
         if current.formed.exception() is not None or current.quorum is None:
             return False
-        if current.concluded and not current.has_committed:  # peers that did commit must not wait
+        # This replica did not commit and cannot participate. Abort, so that peers that did commit do not
+        # wait.
+        if current.concluded and not current.has_committed:
             self._abort.end(current.quorum.quorum_id, "this replica has no part in an exchange between steps")
         if self._abort.has_ended(current.quorum.quorum_id.packed):
             return False
@@ -155,13 +158,17 @@ class Replica(StepDriver):
         self._current_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
     def sit_out(self) -> None:
-        """Make the next step a rehearsal. The other replicas wait for the one after it."""
+        """Make the next step a rehearsal (see ``catch_up``). Peers wait for this replica's following step."""
         quorum = self._last_round("sit_out").quorum
         if quorum is not None and len(quorum.participants) > 1:
             self._rehearses_for = quorum
 
     def _screen(self, buffers: Sequence[Any]) -> Any:
-        """Apply ``on_nonfinite``. With "exclude", returns a buffer whose sum counts the included replicas."""
+        """Apply ``on_nonfinite`` to the buffers.
+
+        With "exclude", return a counter to reduce along with them. Its sum is the number of included
+        replicas.
+        """
         checked = floating(buffers)
         is_included = all(map(is_finite, checked))
         excludes = self.on_nonfinite == "exclude"
@@ -376,7 +383,10 @@ class Replica(StepDriver):
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
-        """Register additional state for healing under ``key``. After ``catch_up``, it is loaded now."""
+        """Register additional state for healing under ``key``.
+
+        If ``catch_up`` has fetched a peer's state, the part under ``key`` is loaded immediately.
+        """
         self._state.register(key, load_state_dict, state_dict)
         self._state.load_registered()
 

@@ -92,7 +92,8 @@ class StateCheck:
         is_known = (
             self._reported and self._reported[-1].odd == divergence.odd and not self.is_due(divergence.step)
         )
-        level = logging.INFO if is_known else logging.WARNING  # a heal is verified in several steps
+        # Warn only once about the same replicas, because verifying a heal compares them in several steps.
+        level = logging.INFO if is_known else logging.WARNING
         _log.log(level, "Replicas have diverged: %s%s", divergence, "" if self._reported else HINT)
         self._reported.append(divergence)
         for callback in tuple(self._callbacks):

@@ -51,7 +51,10 @@ class StopAgreement:
 
     @property
     def requested(self) -> tuple[StopScope, str]:
-        """The scope and reason of the pending request. Empty once agreed, in case training continues."""
+        """The scope and reason of the pending request.
+
+        Empty once the stop is agreed, so that the request is not sent again if training continues.
+        """
         return _NO_REQUEST if self.is_agreed else max(self._requests)
 
     def step_over(self, quorum: Quorum, is_alone: bool) -> bool:

@@ -57,7 +57,7 @@ class TrainState:
         self.order_seed: int | None = None
         """The seed of the sample order, if it came from a generator and so is part of the job's state."""
         self._kept: dict[str, Any] | None = None
-        """A peer's state that was loaded ahead of the step, while the script could still modify it."""
+        """A peer's state that was loaded ahead of the step, with which ``reload`` undoes later changes."""
         self._unloaded: set[str] = set()
 
     def register(self, key: str, load: Callable[[Any], None], save: Callable[[], Any]) -> None:
@@ -94,8 +94,8 @@ class TrainState:
     def export_progress(self) -> dict[str, int]:
         """Like ``save_progress``, but always with the same keys, as ``torch.distributed.checkpoint`` needs.
 
-        The seed takes the place of ``committed_in``. Without that, a resumed replica merely heals from a peer
-        that is still running at the same step.
+        If there is an order seed, it is stored under the key ``committed_in``, whose own value is dropped.
+        The only cost is that a resumed replica heals from any peer that is still running at the same step.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
@@ -123,7 +123,7 @@ class TrainState:
 
     @property
     def is_guarded(self) -> bool:
-        """Whether the training loop has disallowed reads, and so decides when the next one is safe."""
+        """Whether the training loop has called ``disallow_read``, and so controls when the state is read."""
         return self._is_disallowed
 
     def snapshot(self) -> Snapshot:
@@ -134,7 +134,10 @@ class TrainState:
             return without_frames(error)
 
     def assigned_since(self, snapshot: Snapshot | None) -> str | None:
-        """Return the name of a shared scalar that the training loop has assigned since the snapshot."""
+        """Return the name of a scalar that the training loop has assigned since the snapshot, or None.
+
+        Keys in ``may_differ`` are ignored.
+        """
         if not isinstance(snapshot, dict):
             return None
         parts = {key: part for key, part in self.parts().items() if key in snapshot}
@@ -188,7 +191,7 @@ class TrainState:
         self.load_progress(state["procguard"])
 
     def load_registered(self) -> None:
-        """Load the parts of the state from ``load_early`` that were registered since."""
+        """Load those parts of the ``load_early`` state that are now registered and not loaded yet."""
         for key in [key for key in self._parts if key in self._unloaded]:
             assert self._kept is not None
             self._unloaded.remove(key)

@@ -93,7 +93,10 @@ class AwaitedFuture(Future[Any], ABC):
         return not self.done()
 
     def _await_own_device(self, limit: timedelta) -> timedelta:
-        """Do the part of a wait that counts as computation, and return what is left of ``limit``."""
+        """Wait for this rank's own device work, and return what is left of ``limit``.
+
+        Unlike the wait for peers, this time counts as computation.
+        """
         return limit
 
     @abstractmethod

@@ -59,7 +59,8 @@ def keep_alive(*, may_begin: bool) -> bool:
     """Send a heartbeat, leaving commands for ``Heart.beat``. Returns whether there is a guard.
 
     Args:
-        may_begin: send it even if it is the first, after which the guard expects more.
+        may_begin: send the heartbeat even if it is this process's first. After the first one, the guard
+            expects regular heartbeats.
     """
     for heart in _hearts[-1:]:
         if heart._process == os.getpid():
