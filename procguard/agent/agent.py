@@ -157,7 +157,7 @@ class LocalElasticAgent:
         self._run_id = self._rendezvous.run_id if self._rendezvous else run_id or f"run-{uuid4().hex[:12]}"
         self._is_forwarded = {signal_number(name, "signals_to_handle"): False for name in signals_to_handle}
         self._is_forwarded |= {signal_number(name, "forward_signals"): True for name in forward_signals}
-        """By handled signal, whether it is only forwarded to the workers."""
+        """Maps each handled signal to True if it is forwarded to the workers without stopping the agent."""
         self._steps = StepWatch(
             progress_timeout, stalled_restarts, follows_rollbacks=self._supervisor.is_present
         )
@@ -338,7 +338,10 @@ class LocalElasticAgent:
                 self._step(event)
 
     def _check_restart(self, round_: Round) -> str:
-        """Reset the hang timers for a new round. Return why it must not start, or an empty string."""
+        """Reset the hang timers for a new round, and check whether its workers may start.
+
+        Returns the reason if they must not start, or else an empty string.
+        """
         group, has_stepped = self._state.group, self._steps.last_step is not None
         ranks = {worker.id: worker.global_rank for worker in group.workers if worker.id}
         next_ranks = [worker.global_rank for worker in assign_ranks(round_, group.spec.local_world_size)]
@@ -370,7 +373,8 @@ class LocalElasticAgent:
             case core.StopWorkers():
                 self._stop(effect)
             case core.KillWorkers() if not self._supervisor.is_present:
-                # With a supervisor, a scheduler's signal arrives twice: directly and forwarded.
+                # With a supervisor, a scheduler's signal arrives twice: from the scheduler, and again when
+                # the supervisor forwards it. A second signal then does not kill the workers.
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )
@@ -411,5 +415,8 @@ class LocalElasticAgent:
 
 
 def _run_logs(logs: DefaultLogsSpecs) -> DefaultLogsSpecs:
-    """Return the settings of the run directory. torch's ``LogsSpecs`` places only the workers' files."""
+    """Return the log settings that determine the run directory.
+
+    A torch ``LogsSpecs`` only specifies where the workers' files go, so the defaults apply in that case.
+    """
     return DefaultLogsSpecs() if hasattr(logs, "reify") else logs

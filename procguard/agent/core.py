@@ -214,7 +214,7 @@ class CountFailure:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Notify the other nodes that this one is leaving, before their workers lose its workers."""
+    """Notify the other nodes that this node is leaving, before its workers disconnect from theirs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,7 +335,8 @@ class AgentCore:
             self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
             yield Join()
         elif self.phase is Phase.RUNNING:
-            yield Log(f"Stopping all workers: {why}")  # whether a restart is left is not known yet
+            # The message does not announce a restart, because the restart limit may have been reached.
+            yield Log(f"Stopping all workers: {why}")
             self.phase = Phase.STOPPING
             yield StopWorkers(why)
 
@@ -345,7 +346,9 @@ class AgentCore:
         self.phase, self.state, self._failure = Phase.STOPPING, state, text
         if may_restart:
             self._may_restart = None
-            yield CountFailure(text)  # first, because other nodes are blocked in a collective
+            # Report the failure before stopping the workers, because workers on other nodes are blocked in a
+            # collective until the round is canceled.
+            yield CountFailure(text)
         else:
             self._outcome = Outcome(Ending.FAILED, text)
         yield StopWorkers(text, is_final=not may_restart)

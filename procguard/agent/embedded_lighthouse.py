@@ -98,7 +98,10 @@ class EmbeddedLighthouse:
 
 
 def accepts_nodes(host: str, port: int, job_id: str) -> bool:
-    """Whether a lighthouse answers there and is not about to exit with a previous job of this ID."""
+    """Whether a lighthouse answers at this address, and has no finished run with this job ID.
+
+    The embedded lighthouse of a finished run is about to exit, so new nodes must not join it.
+    """
     found = _snapshot(host, port, job_id, 2.0)
     return found is not None and all(job.run.status.end is RunEnd.OPEN for job in found.jobs if job.run)
 

@@ -48,7 +48,10 @@ class RendezvousOptions(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """A rendezvous mode and its address. For SINGLE and STATIC, rank 0 listens there; port 0 means any."""
+    """A rendezvous mode and its address.
+
+    For SINGLE and STATIC, rank 0 listens at this address. Port 0 means any free port.
+    """
 
     mode: Mode
     host: str = ""
@@ -111,8 +114,8 @@ def split(endpoint: str, default_port: int) -> tuple[str, int]:
 def lighthouse_ports(port: int) -> tuple[int, ...]:
     """The ports at which a job's own lighthouse may listen, in order of preference.
 
-    A lighthouse also uses the next port, so the first choices of adjacent jobs overlap. Their second choices
-    are distinct even numbers.
+    A lighthouse uses two consecutive ports, so the first choices of two jobs conflict if their values of
+    ``port`` differ by 1. The second choices are distinct even numbers, so they do not conflict.
     """
     offsets = PORT_OFFSET, 2001 if port % 2 else 1000
     return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

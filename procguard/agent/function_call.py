@@ -34,7 +34,8 @@ PROGRAM = (
 _SPAWNING: Any = SimpleNamespace(duplicate_for_child=lambda fd: fd, DupFd=resource_sharer.DupFd)
 """Queues and locks can be pickled only while a process is being spawned.
 
-This stands in for that process, and makes the worker fetch their file descriptors from the agent.
+This object replaces the ``Popen`` object of ``multiprocessing`` for that process. It makes the worker fetch
+the file descriptors of queues and locks from the agent.
 """
 
 

@@ -171,7 +171,11 @@ def _run(
 
 
 def raise_if_failed(agent: LocalElasticAgent, result: RunResult) -> None:
-    """Raise ``ChildFailedError`` with a report if the run failed, or ``AgentError`` if no worker did."""
+    """Raise an error if the run failed.
+
+    The error is ``ChildFailedError`` with a report if one of this node's workers failed, or else
+    ``AgentError``.
+    """
     if not result.is_failed():
         return
     if not (result.failures or agent.diagnosis.summary):

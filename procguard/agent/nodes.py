@@ -38,8 +38,10 @@ ZMQ_GREETING = b"\xff"
 def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
     """Decide how to meet the other nodes. A lighthouse that listens at the endpoint takes precedence.
 
-    A static endpoint is ambiguous: for torchrun it is the address of rank 0. Node 0 decides by whether the
-    address is its own and unused, and the other nodes follow whichever lighthouse appears.
+    A static endpoint is ambiguous: it may be a lighthouse that has not started yet or, as in torchrun, the
+    address of rank 0. Node 0 treats it as the address of rank 0 if it can bind that address after
+    ``STARTUP_GRACE_S``. The other nodes wait for either a lighthouse at the endpoint or the one that node 0
+    starts.
     """
     plan = endpoints.resolve(job, has_keys=bool(environment.get(KEYS_VARIABLE)))
     if plan.mode is Mode.EXTERNAL or not job.endpoint:
@@ -82,7 +84,9 @@ def joined(
             port = find_or_host(job, plan, found.join_timeout_s, stack)
             where_set = "--rdzv-endpoint" if job.endpoint else "--master-addr and --master-port"
             found = found._replace(lighthouse=str(Address(plan.host, port)), where_set=where_set)
-            if not address and _can_bind(plan.host):  # the name may resolve to loopback only on this host
+            # On the endpoint's host, advertise the endpoint's name. The name may resolve to loopback here,
+            # although other nodes can reach this host by it.
+            if not address and _can_bind(plan.host):
                 address = plan.host
         rendezvous = connect(
             found.lighthouse,
@@ -171,7 +175,10 @@ def _should_host(job: RendezvousOptions, plan: Plan) -> bool:
 
 
 def _win_election(port: int, stack: ExitStack) -> bool:
-    """Choose one of the agents on this host. Abstract socket names have the same scope as ports."""
+    """Return True for only one of the agents on this host that try to start a lighthouse on ``port``.
+
+    The lock is an abstract Unix socket name, which is scoped to the network namespace, as ports are.
+    """
     lock = socket.socket(socket.AF_UNIX)
     try:
         lock.bind(f"\0procguard-lighthouse-{port}")
@@ -186,7 +193,8 @@ def _host(host: str, ports: Sequence[int]) -> EmbeddedLighthouse:
     bind = "::" if any(family == socket.AF_INET6 for family, _ in _addresses(host, 0)[:1]) else "0.0.0.0"
     for port in ports[:-1]:
         if _can_bind(bind, port) and _can_bind(bind, port + 1):
-            with suppress(UsageError):  # another job may have taken one of them since
+            # Another job may have taken one of the two ports since the check.
+            with suppress(UsageError):
                 return EmbeddedLighthouse(port, bind)
     return EmbeddedLighthouse(ports[-1], bind)
 

@@ -105,7 +105,8 @@ class GpuMemory:
                 _log.warning(
                     "GPU memory from the previous attempt is still in use after %.0f s: %s", TIMEOUT_S, held
                 )
-                self._before = used  # assume that another process holds it
+                # Assume that an unrelated process holds the memory, and use this as the new baseline.
+                self._before = used
                 return
             self._commands.sleep(INTERVAL_S)
             used = self._used()

@@ -91,7 +91,9 @@ class RoundCalls:
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
             self._post(core.Joined(joined))
-            if why := self._rendezvous.called_off():  # an earlier cancellation was ignored while joining
+            # AgentCore ignores cancellations while it is joining. If this round has already been canceled,
+            # post the cancellation again.
+            if why := self._rendezvous.called_off():
                 self._post(core.RoundCanceled(why))
         except RendezvousClosed as error:
             self._post(core.NotJoined(str(error), Ending.SUCCEEDED if error.succeeded else Ending.FAILED))

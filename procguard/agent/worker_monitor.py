@@ -123,7 +123,8 @@ class WorkerMonitor:
 class OtherNodes:
     """Shares progress and pauses among the nodes of a round, through notes on the lighthouse.
 
-    A node posts a note only while some node is late, so the usual cost is linear in the node count.
+    A node posts a note only while some node has been idle for a quarter of the progress timeout. The notes
+    are therefore usually empty, and the total traffic is linear in the node count.
     """
 
     def __init__(self, steps: StepWatch, share: Share) -> None:
@@ -145,7 +146,9 @@ class OtherNodes:
         note = NOTE.pack(round_number, idle_s, is_requesting) if is_requesting or self._is_requested else b""
         values = self._share("progress", note)
         if values is None:
-            if self._was_answered:  # during an outage, another node may be paused
+            # The lighthouse is unreachable. Another node may be paused without this one knowing, so do not
+            # count this time as idle.
+            if self._was_answered:
                 self._steps.on_other_nodes(0.0)
             return
         notes = [NOTE.unpack_from(value) for value in values if len(value) >= NOTE.size]

@@ -92,7 +92,8 @@ class WorkerRunner:
 
     def start(self, from_rendezvous: Mapping[str, str], from_monitor: Mapping[str, str]) -> None:
         """Start the round's workers with these environment variables. Post ``NotStarted`` if that fails."""
-        if any(name in os.environ for name in from_rendezvous):  # the user set a lighthouse or job ID
+        # If the user set a lighthouse or a job ID in the environment, use none of the rendezvous's variables.
+        if any(name in os.environ for name in from_rendezvous):
             from_rendezvous = {}
         variables = {SIGNALS: self._options.signal_names, **from_rendezvous, **from_monitor}
         variables |= self.snapshots.environment

@@ -59,7 +59,11 @@ def _steps(expected: Incident, reported: IncidentView) -> list[str]:
 def _times(
     expected: Incident, reported: IncidentView, final_snapshot: FinalSnapshot, proactive: bool
 ) -> list[str]:
-    """Check the order: fault, notification, receipt. The lighthouse also cannot see a step early."""
+    """Check that the times that the lighthouse reports are in a possible order.
+
+    The lighthouse must send its notification after the fault and before a survivor receives it. It also must
+    not report the next step or the heal earlier than the journals do.
+    """
     earliest, latest = (
         final_snapshot.requested_at - reported.age_s - SLACK_S,
         final_snapshot.answered_at - reported.age_s + SLACK_S,

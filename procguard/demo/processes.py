@@ -174,7 +174,7 @@ class Processes:
         return at
 
     def request_finish(self, replica_id: str) -> None:
-        """Ask one replica to finish. Each of its ranks relays that to the same rank of the others."""
+        """Ask one replica to finish. Each rank forwards the request to its peers in the other replicas."""
         for rank_process in self.group(replica_id):
             os.kill(rank_process.process.pid, signal.SIGUSR1)
 

@@ -31,7 +31,10 @@ class Result(NamedTuple):
 
     @property
     def weights(self) -> set[str]:
-        """The distinct final weights, each as the digests of one replica's finished ranks in order."""
+        """The distinct fingerprints of the replicas' final weights.
+
+        A replica's fingerprint joins the weight digests of its finished ranks, in rank order.
+        """
         ends = self.history.ends
         groups = [self.history.names_of(replica_id) for replica_id in self.history.replica_ids]
         return {" ".join([ends[name].digest for name in group if name in ends]) for group in groups}

@@ -49,7 +49,7 @@ class _Aborted(Exception):
 
 
 def run_scenario(options: DemoOptions, directory: Path, view: View) -> Result:
-    """Run the scenario for the setting's seed. No process outlives this call, even if it raises."""
+    """Run the scenario for ``options.seed``. No process outlives this call, even if it raises."""
     replica_ids = [str(number) for number in range(options.replicas)]
     faults = draw(Random(options.seed), replica_ids, options.kills, options.ranks)
     history = RunHistory(replica_ids, proactive=options.proactive, ranks=options.ranks)

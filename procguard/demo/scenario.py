@@ -16,7 +16,7 @@ from procguard.demo.timeline import Incident, RunHistory
 STEPS_WITHOUT_VICTIM = {Kind.KILL: 3, Kind.STOP: 40}
 """How many steps the survivors train before the failed replica returns."""
 STEPS_BEFORE_OUTAGE = 20
-"""Leaves time for the extra quorum request in the step after a heal."""
+"""Steps to train before the outage. The step after a heal needs the lighthouse for a new quorum."""
 LAST_STEPS = 60
 """How many steps all replicas train together at the end."""
 END_EVERY_STEPS = 50

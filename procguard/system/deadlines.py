@@ -73,7 +73,7 @@ class Deadlines(Generic[K]):
             self._drop_stale()
 
     def _drop_stale(self) -> None:
-        """Drop entries of removed keys, and those that an earlier one has replaced."""
+        """Drop the heap entries of removed keys, and entries that were replaced by an earlier deadline."""
         self._queued = {key: when for key, when in self._queued.items() if key in self._ends}
         self._heap = [entry for entry in self._heap if self._queued.get(entry[2]) == entry[0]]
         heapq.heapify(self._heap)
@@ -96,9 +96,10 @@ class Timeouts(Deadlines[K]):
         self._ends[key] = now + self._lengths[key]
 
     def prolong_all(self, now: float, lost_s: float) -> None:
-        """Extend every timeout by twice ``lost_s``, up to its full duration from now.
+        """Extend every timeout after the caller has stalled for ``lost_s`` seconds.
 
-        A full reset would let many short stalls keep a long timeout from ever expiring.
+        Each is extended by twice ``lost_s``, up to its full duration from now. If the timeouts were reset
+        instead, frequent short stalls could keep a long timeout from ever expiring.
         """
         for key, ends_at in self._ends.items():
             self._ends[key] = min(ends_at + 2 * lost_s, now + self._lengths[key])

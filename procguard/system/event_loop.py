@@ -113,7 +113,11 @@ class EventLoop:
     # --- from the loop's thread ---
 
     def call_at(self, key: Hashable, deadline: float, call: Call) -> None:
-        """Call once at ``deadline`` (monotonic seconds), replacing the key's last one. ``inf`` cancels."""
+        """Run ``call`` once at ``deadline``, in monotonic seconds.
+
+        This replaces any call that is scheduled under the same key. A deadline of ``inf`` only cancels that
+        call.
+        """
         if deadline < inf:
             self._due[key] = (deadline, call)
         else:

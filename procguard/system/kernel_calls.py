@@ -57,7 +57,8 @@ def pidfd_from_parent(pidfd: int) -> int:
     if _is_substitute(pidfd):
         with contextlib.suppress(ProcessLookupError):
             reopened = _poller().open(os.getppid())
-            # End of file means that the parent has exited, so getppid() named another process.
+            # If the inherited descriptor is readable, the parent has already exited, and getppid() returned
+            # the PID of another process.
             if not select.select([pidfd], [], [], 0)[0]:
                 os.dup2(reopened, pidfd, inheritable=False)
             os.close(reopened)

@@ -30,7 +30,10 @@ def candidate_ports(port: int = 0) -> Sequence[int]:
 
 
 def bind_address(advertised: str | None) -> str:
-    """Return the advertised address if it is loopback, else "" for all interfaces, which NAT requires."""
+    """Return the address to bind: the advertised one if it is loopback, or else "" for all interfaces.
+
+    Behind NAT, the advertised address belongs to no local interface, so it could not be bound.
+    """
     if advertised == "localhost":
         return "127.0.0.1"
     host = (advertised or "").strip("[]")

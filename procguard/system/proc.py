@@ -168,7 +168,10 @@ def parse_core_dumping(content: bytes) -> bool:
 
 
 def catches(pid: int, signal_number: int, mask: bytes = b"SigCgt") -> bool:
-    """Whether the process has a handler for this signal, or has it in another mask of its ``status``."""
+    """Whether the signal is in the given signal mask of ``/proc/PID/status``.
+
+    The default mask, ``SigCgt``, holds the signals for which the process has a handler.
+    """
     for line in (read_entry(f"{pid}/status") or b"").splitlines():
         name, _, value = line.partition(b":")
         if name == mask:

@@ -18,7 +18,10 @@ STEP_TIMES, GAP_TIMES = 10.0, 2.0
 """The learned timeout is at least these multiples of the median step time and of the longest regular gap."""
 LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
 PERIODS_MISSED_MAX = 3
-"""A long gap counts as regular from its second occurrence until it is absent for this many periods."""
+"""A long gap between steps counts as regular once it has occurred twice.
+
+It stops counting after it has failed to recur for this many times its usual interval.
+"""
 SAMPLE_S, SAMPLES_MAX = 1.0, 31
 
 
@@ -107,7 +110,10 @@ class Pace:
         self._regular_s = 0.0
 
     def observe(self, gap_s: float, steps: int, *, is_first: bool = False) -> None:
-        """Record that ``steps`` were completed in ``gap_s``. First steps never count as long gaps."""
+        """Record that ``steps`` steps were completed in ``gap_s`` seconds.
+
+        ``is_first`` marks the warm-up steps after a start, which never count as long gaps.
+        """
         self.steps += steps
         self.observed_s += gap_s
         if not is_first:
@@ -119,7 +125,8 @@ class Pace:
             return
         self._sample_s += gap_s
         self._sample_steps += steps
-        if self._sample_s >= SAMPLE_S and steps:  # reports are too coarse to time a single short step
+        # Average over at least SAMPLE_S, because report times are too coarse to measure one short step.
+        if self._sample_s >= SAMPLE_S and steps:
             self._add_sample(self._sample_s / self._sample_steps)
             self._sample_s, self._sample_steps = 0.0, 0
 

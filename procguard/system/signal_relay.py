@@ -25,9 +25,13 @@ class SignalRelay:
         ).start()
 
     def close(self) -> None:
-        """Restore the previous descriptor. Off the main thread, this only raises ``ValueError``."""
+        """Restore the previous wakeup descriptor.
+
+        If called from a thread other than the main thread, this raises ``ValueError`` and changes nothing.
+        """
         current = signal.set_wakeup_fd(-1)
-        with suppress(OSError, ValueError):  # its owner has closed it
+        # The descriptor that is being restored may have been closed by its owner.
+        with suppress(OSError, ValueError):
             signal.set_wakeup_fd(self._previous if current == self._writer else current)
         os.close(self._writer)
 

@@ -32,7 +32,8 @@ LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
     status = DONE
-    # By default, a scheduler's SIGUSR1 would kill the agent before it has written the snapshots.
+    # Handle a scheduler's SIGUSR1 like SIGTERM. Its default action would kill the agent before the agent has
+    # written the workers' snapshots.
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
     try:

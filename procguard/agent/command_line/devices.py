@@ -81,7 +81,7 @@ def _has_cores(node: Path) -> bool:
 
 
 def _select(installed: int, listed: str | None) -> list[str]:
-    """Apply a device list like CUDA does: the first invalid entry ends it."""
+    """Return the devices that ``listed`` selects. As in CUDA, the list is cut at its first invalid entry."""
     ordinals = [str(index) for index in range(installed)]
     if listed is None:
         return ordinals

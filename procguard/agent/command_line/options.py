@@ -26,7 +26,10 @@ ABBREVIATIONS = {
     "--re": "--redirects",
     "--w": "--workers-stop-timeout",
 }
-"""Prefixes that would be ambiguous because of options that torchrun or an earlier release does not have."""
+"""Maps abbreviations to their options, where ``argparse`` would reject them as ambiguous.
+
+They are unambiguous in torchrun or in an earlier release, which have fewer options.
+"""
 DESCRIPTION = """\
 Launch distributed workers, restart them together after a failure, and report the first failure.
 Accepts torchrun's options and does not require PyTorch."""
@@ -60,7 +63,11 @@ class _Parser(argparse.ArgumentParser):
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    """The parsed command line. ``options`` is keyed by Python name, and ``given`` names those set."""
+    """The parsed command line.
+
+    ``options`` is keyed by each option's Python name. ``given`` holds the names of the options that were set
+    explicitly.
+    """
 
     script: str
     arguments: tuple[str, ...]

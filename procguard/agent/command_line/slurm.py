@@ -97,7 +97,7 @@ def variables(
         and not options.get("replicas")
         and not (environment.get("REPLICA_GROUP_ID") or environment.get("REPLICA_ID"))
     ):
-        # Each task is a replica group. Its number is unique only within this job, so set a job ID too.
+        # Each task is a replica group. Task numbers are unique only within a Slurm job, so set a job ID too.
         found["REPLICA_GROUP_ID"] = environment["SLURM_PROCID"]
         found["PROCGUARD_JOB_ID"] = f"slurm-{environment['SLURM_JOB_ID']}"
     if options["stop_before_end"] and (end := _end_of_job(environment, now, run_command)):
@@ -124,8 +124,8 @@ def exit_with_step() -> None:
 def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = run_command) -> None:
     """Requeue the job if it loses its first node, where its batch script and ``srun`` run.
 
-    With ``--no-kill``, Slurm would leave such a job running indefinitely. Only two tasks poll, regardless of
-    the job's size.
+    With ``--no-kill``, Slurm would leave such a job running indefinitely. Regardless of the job's size, only
+    two tasks poll Slurm: the first ones on nodes 1 and 2.
     """
 
     def watch() -> None:
@@ -144,7 +144,8 @@ def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = r
 def has_lost_first_node(job: str, run_command: RunCommand) -> bool:
     """Return whether the batch script ran on a node that is no longer part of the job.
 
-    Without a batch script, Slurm reports the host on which ``salloc`` or ``srun`` was run.
+    The result is False for a job without a batch script. Slurm then reports the host on which ``salloc`` or
+    ``srun`` was run, which need not be one of the job's nodes.
     """
     is_batch, batch_host, nodes = run_command(("squeue", "-h", "-j", job, "-O", BATCH_COLUMNS)).split()
     return is_batch != "0" and batch_host not in run_command(("scontrol", "show", "hostnames", nodes)).split()

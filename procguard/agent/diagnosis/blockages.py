@@ -55,7 +55,10 @@ def find_blockages(states: States) -> list[Blockage]:
 
 
 def group_members(states: States) -> dict[str, tuple[int, ...]]:
-    """Return the members of each group, for ranks that destroyed it before they could look them up."""
+    """Return the members of each process group, combined from the states of all ranks.
+
+    A rank reports no members for a group that it destroyed before its hook could look them up.
+    """
     known: dict[str, tuple[int, ...]] = {}
     seen: dict[str, list[int]] = {}
     for state in states.values():
@@ -66,7 +69,10 @@ def group_members(states: States) -> dict[str, tuple[int, ...]]:
 
 
 def blocked_calls(states: States) -> Iterator[tuple[int, str, Call]]:
-    """Yield the first collective of each group that a rank could not complete, with rank and group name."""
+    """Yield ``(rank, group name, call)`` for the first collective that each rank could not complete.
+
+    There is at most one result per rank and process group.
+    """
     for state in (state for state in states.values() if state.is_waiting or not state.is_exiting):
         for name, group in (state.groups or {}).items():
             if pending := next((call for call in group.calls if call.is_pending), None):

@@ -19,7 +19,7 @@ from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
 
 OTHER_NODES_S = 8.0
-"""How long to wait for the other nodes' notes. Restarts do not wait for them."""
+"""How long to wait for the other nodes' evidence (``NodeNote``). This wait does not delay a restart."""
 FIRST_PAUSE_S, LAST_PAUSE_S = 0.05, 1.0
 PROBES_MAX = 32
 TRACEBACK_CHARS_MAX = 8_000
@@ -76,7 +76,11 @@ class Collector:
             return True
 
     def stop_begins(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
-        """Query the workers for the last time. Workers that are disconnecting keep their earlier state."""
+        """Query the workers for the last time.
+
+        A worker keeps its earlier state if the query yields nothing, or if it was already seen waiting for
+        other ranks during the stall.
+        """
         if self._is_stopping:
             return
         self._is_stopping, self._is_stalled = True, is_stalled
@@ -111,7 +115,11 @@ class Collector:
     def diagnose(
         self, *, wait: bool = True, should_stop_waiting: Callable[[], bool] = lambda: False
     ) -> Diagnosis:
-        """Combine the notes of all nodes, and wait for missing ones until ``should_stop_waiting()``."""
+        """Diagnose the round from the notes of all nodes.
+
+        With ``wait``, missing notes are awaited for up to ``OTHER_NODES_S``, or until
+        ``should_stop_waiting()`` returns True.
+        """
         is_final, pause_s = self._is_final, FIRST_PAUSE_S
         deadline = time.monotonic() + (OTHER_NODES_S if wait else 0.0)
         notes: list[NodeNote] = []
@@ -124,7 +132,8 @@ class Collector:
             pause_s = min(2 * pause_s, LAST_PAUSE_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
-        # An expired timer or an exit identifies its rank. The progress timeout expires for all ranks.
+        # The progress timeout expires for all ranks together, so describe the stall if no rank was blamed. A
+        # worker timer or an exit already identifies one rank.
         has_timed_out = self._is_late and (self._is_stalled or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found

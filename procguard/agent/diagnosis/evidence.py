@@ -48,7 +48,11 @@ Stack = tuple[Frame, ...]
 
 
 class Call(msgspec.Struct, frozen=True):
-    """One collective, as one rank called it. ``is_unusual`` means that it differs from all earlier ones."""
+    """One collective, as one rank called it.
+
+    ``is_unusual`` means that its name and tensors match none of the rank's earlier recorded calls in the
+    group.
+    """
 
     number: int
     name: str
@@ -184,14 +188,16 @@ class RankState(msgspec.Struct, frozen=True):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether it is blocked on other ranks, or failed while it was."""
+        """Whether the rank is waiting for other ranks, or failed with a communication error."""
         if self.lost_peer or self.has_succeeded:
             return self.lost_peer
         stack = next((helper.stack for helper in self.helpers if helper.is_blocking), self.stack)
         if self.is_exiting and not stack:
             return False
         below = library_frames(stack)
-        is_pending = self.has_pending_call and not self.is_exiting  # Gloo retires completed calls late
+        # Gloo marks calls as completed with a delay, so the last call of an exiting rank may still look
+        # pending.
+        is_pending = self.has_pending_call and not self.is_exiting
         return is_pending or self.wait is not None or any(_WAITS.search(f.file) for f in below)
 
     @property
@@ -203,7 +209,9 @@ class RankState(msgspec.Struct, frozen=True):
         has_ended = self.has_departed or bool(self.exit)
         if caught.thread:
             return caught if self.waits_for_thread or (has_ended and caught.when == "recently") else None
-        if caught.when == "now":  # libraries handle exceptions of their own while they work
+        # Libraries handle exceptions internally during normal work, so an exception that is being handled
+        # counts only with further evidence.
+        if caught.when == "now":
             return caught if has_ended or self.is_waiting or has_own_code(caught.stack) else None
         return caught if caught.when == "recently" and (self.has_departed or self.is_waiting) else None
 
@@ -226,7 +234,7 @@ def has_own_code(stack: Stack) -> bool:
 
 
 def library_frames(stack: Stack) -> Stack:
-    """Return the frames below the user's innermost one."""
+    """Return the library frames that were called from the innermost frame of the user's code."""
     return stack[_innermost_own(stack) + 1 :]
 
 

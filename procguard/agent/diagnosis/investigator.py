@@ -19,7 +19,10 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 HUNG = "hung: "
-"""Marks the failure text of a hang, which is all that the other nodes learn when the round is canceled."""
+"""Prefix of the failure text of a hang.
+
+When a round is canceled, the other nodes receive only this text, so they recognize a hang by the prefix.
+"""
 FAILED_ELSEWHERE = "workers failed on"
 CLOSE_TIMEOUT_S = 1.0
 
@@ -60,7 +63,7 @@ class Investigator:
     def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
         """Start collecting for new workers, and log why the previous ones failed."""
         previous = self._collector
-        # The count also rises if this node's workers succeeded and another node's failed.
+        # The restart count reveals a failure on another node even if this node's workers succeeded.
         if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
             self._thread.call(lambda: self._log_cause(previous))
         self._collector = Collector(self._hook, self._share, round_, workers, self._host)
@@ -79,7 +82,10 @@ class Investigator:
             self._examining.add_done_callback(Future.result)  # logs an internal error
 
     def stop_begins(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
-        """Query the workers before they are signaled, unless that would needlessly delay a restart."""
+        """After a failure on any node, query the workers before they are signaled.
+
+        The query is skipped if a worker was killed by SIGKILL, because it would only delay the restart.
+        """
         if self._collector and (has_failed or FAILED_ELSEWHERE in because):
             self._has_failed = True
             self._collector.stop_begins({} if "SIGKILL" in because else pids, is_stalled=HUNG in because)

@@ -47,8 +47,9 @@ def live_state(
 
     Args:
         root: The worker's first process.
-        may_signal: The worker is about to be terminated. A stack dump can crash an interpreter that is
-            executing Python code, so otherwise only blocked processes are signaled.
+        may_signal: Whether any process may be signaled for a stack dump, because the worker is about to be
+            terminated. If False, only blocked processes are signaled, because a stack dump can crash an
+            interpreter that is executing Python code.
     """
     found = []
     for pid, path in hook.processes(local_rank).items():
@@ -130,7 +131,8 @@ def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankSt
     if (stat := proc.find_stat(pid)) is None or stat.ended:
         return None
     file, threads = path.with_suffix(".stacks"), {}
-    if state := _recorded(path, blank):  # its monitor thread may be gone
+    # A process that has written its final state is not queried, because its monitor thread may have exited.
+    if state := _recorded(path, blank):
         with suppress(OSError):
             is_stuck = (
                 not state.error and time.time() > path.with_suffix(".json").stat().st_mtime + USUAL_EXIT_S
@@ -171,7 +173,10 @@ def _with_dump(state: RankState, dumped: dict[int, Stack], holder: int) -> RankS
 
 
 def _busy_children(pid: int, file: Path, may_signal: bool) -> Iterator[Helper]:
-    """Yield the child processes that are not waiting for work. They share a file, so dumps are serial."""
+    """Yield the child processes that are not waiting for work.
+
+    The children write their stacks to the same file, so they are dumped one at a time.
+    """
     deadline = time.monotonic() + CHILDREN_TIMEOUT_S
     for child in descendants(pid)[:CHILDREN_MAX]:
         stat = proc.find_stat(child)
@@ -181,7 +186,7 @@ def _busy_children(pid: int, file: Path, may_signal: bool) -> Iterator[Helper]:
             yield Helper(f"child process {child} {_CONDITIONS.get(stat.letter, 'is running')}", (), True)
             continue
         stack = _main_stack(_dump(child, file))
-        # A forked child still has its parent's frames.
+        # Drop the frames that a forked child inherited from its parent.
         starts = [at for at, frame in enumerate(stack) if frame.function in ("_bootstrap", "_worker_loop")]
         stack = stack[max(starts, default=0) :]
         is_loader = any(_DATA_LOADER in frame.file for frame in stack)

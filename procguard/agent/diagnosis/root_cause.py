@@ -88,7 +88,7 @@ def _with_unseen_errors(states: States, world_size: int) -> States:
                 abandoned.add((name, group.last + 1))
 
     def has_failed(name: str, call: Call) -> bool:
-        """Gloo raises the error before it retires the call, so a failed call may still look pending."""
+        """Gloo raises before it marks the call as finished, so a failed call may still look pending."""
         has_ended = not call.is_pending or (name, call.number) in abandoned
         return has_ended and call.backend == "gloo" and call.name in NEED_ALL_RANKS
 
@@ -124,7 +124,11 @@ def _failure(failed: Sequence[RankState]) -> Diagnosis:
 
 
 def _credibility(states: States, ranks: Collection[int], call: Call | None) -> tuple[bool, int, bool]:
-    """Score one side of a mismatch. Having no exception counts most, then size, then repeating a call."""
+    """Score how likely it is that these ranks are the correct side of a mismatch. Higher is more likely.
+
+    In order of importance: at least one of them has no exception that explains its behavior, there are more
+    of them, and their call matches one that they made earlier.
+    """
     has_raised = all(states[rank].cause for rank in ranks if rank in states)
     return not has_raised, len(ranks), not (call and call.is_unusual)
 
@@ -134,7 +138,7 @@ def _mismatch(states: States) -> Diagnosis | None:
     members = group_members(states)
     aborted = [state.rank for state in states.values() if state.aborted_in_background]
     blocked = {name for _, name, _ in blocked_calls(states)}
-    # The peers of an aborted rank may be examined before they notice.
+    # Include the groups of aborted ranks, whose peers may be examined before they detect the abort.
     blocked |= {name for name, ranks in members.items() if not set(aborted).isdisjoint(ranks)}
     for state in states.values():
         for name, group in (state.groups or {}).items():
@@ -167,7 +171,8 @@ def _mismatch(states: States) -> Diagnosis | None:
             culprits = sorted(rank for text in others for rank in variants[text])
             summary = f"mismatched collectives: {shortened([called[t] for t in others])}, but {called[usual]}"
             return _explained(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # An aborted rank's own call was not recorded.
+        # An aborted rank's own call was not recorded, so there is nothing to compare with. Blame the rank
+        # whose call was recorded if that call differs from its own earlier calls.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS_IN_GLOO and call.is_unusual
@@ -198,7 +203,10 @@ def _absent(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> 
 
 
 def _is_extra(states: States, blockage: Blockage, gone: Sequence[int]) -> bool:
-    """Whether the call came after the end of the job, rather than the other ranks leaving early."""
+    """Whether the blocked ranks made an extra call after training had finished.
+
+    Otherwise, the ranks in ``gone`` left too early.
+    """
     if any(states[rank].cause for rank in gone):
         return False
     is_unusual = bool(blockage.call and blockage.call.is_unusual) and len(gone) >= len(blockage.present)
@@ -216,7 +224,8 @@ def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool
     if len(idle) == len(states):
         if running and len(states) == 1:
             return _blame(states, {running[0].rank: "made no progress"})
-        # An interpreter that has no Python code left to run is suspect only if nothing else is.
+        # An exiting rank that has no Python code left to run is blamed only if no other rank is still
+        # running.
         last = [state for state in running if state.stack or not state.is_exiting] or running
         faults = {state.rank: "is still running after the others have finished" for state in last}
         return _blame(states, faults) if 0 < len(last) < len(states) else None
@@ -248,7 +257,10 @@ def _aborted_receivers(aborted: Sequence[RankState]) -> Diagnosis | None:
 
 
 def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None:
-    """Blame the minority in the smallest deadlocked group. Ranks outside that group are only affected."""
+    """Blame the side that ``_credibility`` scores lower in the smallest deadlocked process group.
+
+    That side is usually the minority. Ranks outside the group are not blamed.
+    """
 
     def order(blockage: Blockage) -> tuple[int, bool, int, int]:
         number = int(blockage.new_group) if blockage.new_group.isdigit() else 0
@@ -266,7 +278,8 @@ def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None
         return _blame_callers(
             states, blockage, f"{describe_ranks(blockage.absent)} {verb} waiting {locations(others)}"
         )
-    if entered == skipped and not blockage.new_group:  # every rank must call new_group()
+    # A tie is inconclusive, except for new_group(), which every rank must call.
+    if entered == skipped and not blockage.new_group:
         return None
     callers = describe_ranks(blockage.present)
     fault = f"skipped {blockage.name}, which {callers} called{at(states[min(blockage.present)].stack)}"
@@ -326,7 +339,7 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
         )
         for (fault, now), group in findings.items()
     ]
-    # A rank that skips a batch after an exception finishes before the others.
+    # Mention an earlier exception of a rank that finished early: the exception may have made it skip a batch.
     first = states[min(faults)]
     if (
         first.has_departed
@@ -339,7 +352,10 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
 
 
 def _caught(culprits: Iterable[RankState]) -> list[str]:
-    """Format the first caught exception. One that is not the cause may still be a hint."""
+    """Format the first exception that one of the culprits caught.
+
+    An exception that did not cause the failure is shown too, because it may still be a useful hint.
+    """
     for state in culprits:
         if state.caught and state.caught.traceback:
             kind = "Exception" if state.cause else "Last caught exception"

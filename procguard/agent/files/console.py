@@ -63,7 +63,8 @@ class Console:
     def end_round(self) -> None:
         """Show the remaining output after the round's workers have exited."""
         is_shown = self._tee.end_all()
-        # If the console is blocked, the tee thread may still write to these files.
+        # If the console is blocked, leave the filtered logs open, because the tee thread may still write to
+        # them.
         for fd in self._filtered.values() if is_shown else ():
             os.close(fd)
         self._filtered.clear()

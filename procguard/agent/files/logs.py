@@ -22,7 +22,7 @@ STDOUT, STDERR, ERROR_FILE = "stdout.log", "stderr.log", "error.json"
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.-]+")
 _NAME_CHARS_MAX = 100
 _NODE_ERRNOS = {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
-"""Errors that are specific to this node. An exceeded quota would affect all nodes."""
+"""Errors that are specific to this node. EDQUOT is excluded, because a quota affects all nodes."""
 
 
 class Std(IntFlag):

@@ -89,8 +89,8 @@ def open_run_directory(
 ) -> Iterator[tuple[RunDirectory | None, RunRecord | None]]:
     """Lock and yield the directory and record of a crashed agent, or else a new directory and None.
 
-    The directory is None if log files are disabled. A temporary one is deleted afterward, unless the user may
-    need it.
+    The directory is None if log files are disabled. A temporary directory is deleted afterward, unless the
+    run failed, the workers wrote files to it, or its path was logged.
     """
     directory, record = next(abandoned_runs(specs, run_id), (None, None))
     if directory is None and (path := create_run_directory(specs, run_id)):

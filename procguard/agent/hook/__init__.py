@@ -2,8 +2,9 @@
 
 ``startup/sitecustomize.py`` imports this package under a private name, because the worker's interpreter may
 not have ProcGuard installed. These modules therefore use only the standard library and relative imports.
-``monitor`` reports progress, and ``inspector`` stacks and exceptions. ``default_store`` and ``store_program``
-move torch's store out of rank 0. ``import_log``, ``preload`` and ``standby`` implement warm restarts.
+``monitor`` reports progress, and ``inspector`` reports stacks and exceptions. ``default_store`` and
+``store_program`` move torch's store out of rank 0. ``import_log``, ``preload`` and ``standby`` implement warm
+restarts.
 """
 
 from __future__ import annotations

@@ -52,7 +52,8 @@ class DefaultStore:
             spec: Any = importlib.util.find_spec(name)
         finally:
             self._is_searching = False
-        if spec is not None and getattr(spec.loader, "name", None) == name:  # the loader is not shared
+        # Patch the loader only if it belongs to this module alone.
+        if spec is not None and getattr(spec.loader, "name", None) == name:
             execute = spec.loader.exec_module
 
             def execute_and_patch(module: Any) -> None:
@@ -80,7 +81,10 @@ class DefaultStore:
             self._has_opened = True
 
         def try_serve(store: Any, given: dict[str, Any]) -> bool:
-            """Try to serve the store. Return False if this worker's earlier store already has the port."""
+            """Try to serve the store in this process.
+
+            Returns False if the port is in use and this process has opened a store on it before.
+            """
             try:
                 initialize(store, **given)
             except RuntimeError as error:

@@ -78,13 +78,17 @@ class ExceptionLog:
                 setattr(module, name, _ExitFunction(module, name, self._exiting))
 
     def latest(self, handled: BaseException | None, *, is_exiting: bool) -> dict[str, Any]:
-        """Return the exit call and the most relevant exception, given the one that is being handled."""
+        """Return the stack of the exit call and the most relevant exception.
+
+        ``handled`` is the exception that the script is currently handling, if any.
+        """
         exit_call, at_exit = self._exit if is_exiting else ([], None)
         exception = self.describe(handled, "now") or at_exit
         if exception is None and (logged := self._logged):
             (exception, then), now = logged, self._position()
             has_continued = any(done > then.get(group, (0, 0))[0] for group, (_, done) in now.items())
-            # A blocked rank is examined only after the progress timeout, however long that is.
+            # Ignore the exception's age if the rank is blocked and has collectives: such a rank is examined
+            # only after the progress timeout, which may exceed RECENT_S.
             if has_continued or ((is_exiting or not now) and time.time() - exception["at"] > RECENT_S):
                 exception = {**exception, "when": "earlier"}
         return {"exit_call": exit_call, "exception": exception}
@@ -115,7 +119,8 @@ class ExceptionLog:
             return
         with suppress(Exception):  # the script's own logging must not fail
             files = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
-            # Libraries format exceptions that the script never sees.
+            # Unless it terminated a thread, ignore an exception that never reached the user's code. Libraries
+            # format such exceptions internally.
             if (thread or not all(map(is_installed, files))) and (found := self.describe(error, "recently")):
                 self._logged = {**found, "thread": thread}, self._position()
 
@@ -130,7 +135,10 @@ class ExceptionLog:
 
 
 class _ExitFunction:
-    """Like the built-in that it replaces, it is pickled by name and does not bind as a method."""
+    """Wraps an exit function to record its calls.
+
+    Like the built-in function that it replaces, it is pickled by name and does not bind as a method.
+    """
 
     def __init__(self, module: Any, name: str, notify: Callable[[str], None]) -> None:
         update_wrapper(self, getattr(module, name), updated=())
@@ -140,7 +148,9 @@ class _ExitFunction:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         try:
             self._notify(self._name)
-        finally:  # module globals are gone late in interpreter shutdown
+        finally:
+            # Exit even if the notification fails, as it does late in interpreter shutdown, when module
+            # globals have been cleared.
             self._function(*args, **kwargs)
 
     def __reduce__(self) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 RECORDERS = ("_dump_fr_trace", "_dump_nccl_trace")
 """Gloo and NCCL record into separate buffers."""
 BEFORE_MAX, AFTER_MAX = 4, 16
-"""How many collectives of a group are reported around its first unfinished one."""
+"""How many of a group's collectives are reported before and after its first unfinished one."""
 FRAMES_MAX = 40
 COMPILATION_S_MAX = 600.0
 
@@ -39,7 +39,10 @@ class FlightRecorder:
         return counters and [*counters, str(self._compiling_at())]
 
     def _compiling_at(self) -> float:
-        """Return when ``torch.compile`` was last seen compiling, which is progress for a limited time."""
+        """Return when ``torch.compile`` was last seen compiling.
+
+        A compilation counts as progress for up to ``COMPILATION_S_MAX`` seconds.
+        """
         handler = getattr(sys.modules.get("torch._dynamo.callback"), "callback_handler", None)
         now = time.monotonic()
         if not getattr(handler, "_CompilationCallbackHandler__pending_callbacks_counter", 0):
@@ -93,7 +96,8 @@ class FlightRecorder:
         import pickle  # noqa: TID251 - only this format has call stacks, and this process wrote it
 
         try:
-            # Resolving call stacks imports this module, which takes seconds.
+            # Resolving call stacks imports this module, which takes seconds. Omit the stacks unless the
+            # module is already loaded.
             with_stacks &= "torch._inductor.codecache" in sys.modules
             traces = [pickle.loads(dump(True, with_stacks, False)) for dump in self._dumps("")]
             entries: dict[str, list[Any]] = {}

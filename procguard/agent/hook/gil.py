@@ -19,14 +19,17 @@ _GIL = struct.Struct("LPiL")
 
 
 class Holder(NamedTuple):
-    """Two equal values mean that no other thread took the GIL in between."""
+    """The thread that holds the GIL. If two readings are equal, no other thread took the GIL between them."""
 
     thread: int
     switches: int
 
 
 def locate() -> tuple[int, int] | None:
-    """Return the address of the GIL and the offset of the ID in a thread state. Call it single-threaded."""
+    """Return the address of the GIL, and the offset of the thread ID within a thread state.
+
+    Call this while the process has only one thread.
+    """
     try:
         import ctypes
         from _thread import get_ident

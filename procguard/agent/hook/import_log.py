@@ -15,7 +15,10 @@ GENERATED = "_remote_module_"
 SEARCH_PATH = "=sys.path"
 """The key of ``sys.path`` in a dict of environment changes. No environment variable can have this name."""
 SEEDED = "=random.seed"
-"""A key in the same dict, set once the script may have seeded ``random``. Later draws affect its results."""
+"""A key in a dict of environment changes, set once the script may have seeded ``random``.
+
+From then on, an import that draws random numbers affects the script's results.
+"""
 UNUSED_STATE = 0x80000000, 624
 """The first word and the position of a Mersenne Twister that has just been seeded."""
 
@@ -42,7 +45,9 @@ class ImportLog:
             self._changes.append({**differences(self._initial, current), SEARCH_PATH: path})
             if self._is_seeded:
                 self._changes[-1][SEEDED] = "1"
-        self._names.pop(name, None)  # an earlier lookup only checked whether the module exists
+        # Move the name to the end of the import order. An earlier lookup only checked whether the module
+        # exists.
+        self._names.pop(name, None)
         self._names[name] = len(self._changes) - 1
 
     @property
@@ -63,7 +68,10 @@ class ImportLog:
         return {"modules": modules, "changes": self._changes[:], "own": sorted(own), "command": command}
 
     def _detect_seed(self) -> bool:
-        """Return True the first time ``random``'s state changes, except by a package's draw at import."""
+        """Return True once, when the script may have seeded ``random``.
+
+        Any change of the generator's state counts, unless a package drew numbers during its import.
+        """
         if self._is_seeded or (state := self._random.getstate()) == self._random_state:
             return False
         self._random_state = state

@@ -38,7 +38,7 @@ else:
 LOCK_TIMEOUT_S = 5.0
 THREADS_MAX = 16
 STALLED_S = 1.0
-"""An exit from another thread counts as a watchdog's only after collectives have stalled this long."""
+"""How long collectives must have stalled for an exit by a non-main thread to count as a watchdog exit."""
 ERROR_MARKER = "writtenByHook"
 _REGISTER = """\
 import contextlib, faulthandler, os
@@ -73,11 +73,14 @@ class Inspector:
         faulthandler.register(stacks.HOOK_SIGNAL, self._stacks_fd)
         if not faulthandler.is_enabled():
             faulthandler.enable(self._stacks_fd)
-        # Forked children inherit the handler. Spawned ones unpickle this dictionary.
+        # Forked children inherit the stack dump handler. Spawned children install it when they unpickle
+        # multiprocessing's configuration.
         config = getattr(multiprocessing.current_process(), "_config", {})
         config["procguard_stacks"] = _RegisterInChild(f"{self._path}.stacks")
         with suppress(OSError), open(self._error_file, encoding="utf-8") as file:
-            if ERROR_MARKER in file.read():  # the wrapper script continued after an earlier command failed
+            # Delete an error file that the hook wrote for an earlier command of a wrapper script, which has
+            # continued after that failure.
+            if ERROR_MARKER in file.read():
                 os.unlink(self._error_file)
         previous = sys.excepthook
 
@@ -132,7 +135,9 @@ class Inspector:
 
     def _add_threads(self, state: dict[str, Any]) -> None:
         frames = {ident: list(stacks.walk(frame)) for ident, frame in sys._current_frames().items()}
-        del frames[threading.get_ident()]  # it refers to this frame, and the cycle would keep all alive
+        # This thread's entry refers to the current frame. That reference cycle would keep the frames of all
+        # threads alive.
+        del frames[threading.get_ident()]
         main = frames.pop(self._main_thread, [])
         state["stack"] = stacks.stack_of(main)
         joined, names = waits.joined_thread(main), {each.ident: each.name for each in threading.enumerate()}
@@ -193,7 +198,7 @@ class Inspector:
                 _write(f"{self._path}.json", state)
 
     def _watchdog_exit(self) -> dict[str, Any]:
-        """Describe the main thread if another one exits the process while the collectives are stalled."""
+        """Describe the main thread if another thread exits the process while collectives are stalled."""
         if threading.get_ident() == self._main_thread or self._polled_at < self._changed_at + STALLED_S:
             return {}
         stack = stacks.stack_of(stacks.walk(sys._current_frames().get(self._main_thread)))

@@ -35,11 +35,13 @@ class Monitor:
         """Install the handlers and start the thread."""
         fd = self._listen()
         self._survive_exec()
-        self._report_progress()  # before the script can begin a pause
+        # After an exec, the first report clears the previous program's pauses, so it must be sent before the
+        # script can begin a new pause.
+        self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()
         # The thread is invisible to the threading module, which scripts use to join all threads. It
-        # inherits a mask that leaves every signal to the script's threads.
+        # inherits a mask that blocks all signals, so that they are delivered to the script's threads.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             _thread.start_new_thread(self._serve, (fd,))
@@ -57,7 +59,10 @@ class Monitor:
             return listener.detach()
 
     def _survive_exec(self) -> None:
-        """Load the hook again if the script replaces itself. All ``os.exec*`` functions call these two."""
+        """Load the hook again if the script replaces itself with ``exec``.
+
+        Wrapping ``os.execv`` and ``os.execve`` is enough, because the other ``os.exec*`` functions call them.
+        """
         execv, execve = os.execv, os.execve
 
         def execve_with_hook(path: Any, argv: Any, env: Any) -> Any:
@@ -85,7 +90,8 @@ class Monitor:
                     finally:
                         listener.detach()
                 if not os.path.exists(f"{self._path}.sock"):
-                    with suppress(OSError):  # until the agent has restored the directory
+                    # This fails, and is retried, until the agent has recreated the deleted directory.
+                    with suppress(OSError):
                         fd, old = self._listen(), fd
                         os.close(old)
                         self._inspector.reopen()

@@ -64,7 +64,8 @@ class Preloader:
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the planned modules. Returns the unsafe ones, each with a reason."""
-        self._changed = self.changed_module()  # since the previous plan
+        # Remember any module that has appeared or disappeared since the previous plan was loaded.
+        self._changed = self.changed_module()
         self._own, self._packages = set(plan["own"]), plan["packages"]
         with self._observing():
             for name, _, index in plan["modules"]:
@@ -91,7 +92,10 @@ class Preloader:
             self._searched_names.add(name)
 
     def changed_module(self) -> str:
-        """Return a file for which a search during the imports would now have a different result, if any."""
+        """Return the path of a module that has appeared or disappeared since the imports searched for it.
+
+        Returns an empty string if there is none.
+        """
         return self._changed or min(self._found ^ self._importable(), default="")
 
     def _importable(self) -> set[str]:
@@ -135,7 +139,10 @@ class Preloader:
             self._importers.setdefault(name, set()).add(self._stack[-1])
 
     def _note_side_effects(self) -> None:
-        """Any of the current package's modules that were loaded since the last check may be the cause."""
+        """If the process state has changed since the last check, mark the possible causes as unsafe.
+
+        These are the module being imported, and the modules of its package that were loaded since that check.
+        """
         loaded, self._unchecked = self._unchecked, []
         if (effect := self._side_effects.take(may_draw=self._may_draw)) and self._stack:
             package = self._stack[-1].partition(".")[0]
@@ -188,7 +195,8 @@ class Preloader:
     def _patch(self, owner: Any, name: str, observer: Callable[..., Any]) -> None:
         original = getattr(owner, name)
 
-        def patched(*args: Any, **kwargs: Any) -> Any:  # a module may keep a reference to it
+        # A module may keep a reference to this wrapper, so it must still work after observation has ended.
+        def patched(*args: Any, **kwargs: Any) -> Any:
             return observer(original, *args, **kwargs) if self._is_active else original(*args, **kwargs)
 
         def restore() -> None:

@@ -93,14 +93,16 @@ class Standby:
         os.setsid()
         self._libc.prctl(PR_SET_NAME, self._name, 0, 0, 0)
         set_environment({**request["environment"], **self._preloader.changes})
-        for key, value in request["environment"].items():  # the agent finds workers by their start token
+        # Also update /proc/PID/environ, where the agent looks for the start token that identifies a worker.
+        for key, value in request["environment"].items():
             address, size = self._addresses.get(os.fsencode(key), (None, -1))
             if address and len(encoded := os.fsencode(value)) == size and key not in self._preloader.changes:
                 ctypes.memmove(address, encoded, size)
         *streams, handshake = fds
         with socket.socket(fileno=handshake) as agent:
             channel.send(agent, os.getpid())
-            channel.receive(agent)  # fails unless the agent is watching this process
+            # Wait until the agent confirms that it is monitoring this process. Otherwise, this call raises.
+            channel.receive(agent)
         for target, fd in enumerate(streams):
             os.dup2(fd, target)
             os.close(fd)

@@ -40,8 +40,11 @@ from procguard.wire.outcome_messages import (
 )
 
 SILENCE_S, SILENCE_OF_NODES_S = 5.0, 60.0
-"""After this long without an answer, a launcher evaluates the record itself. With several nodes it waits
-longer, because only the lighthouse knows about the others."""
+"""Seconds without an answer from the lighthouse after which a launcher evaluates the job record itself.
+
+The second value applies to multi-node jobs. It is longer because only the lighthouse knows the state of the
+other nodes.
+"""
 LATE_EXIT_S = 10.0
 """A launcher logs the replicas that are still running this long after the job has finished."""
 _RESULTS = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
@@ -72,7 +75,7 @@ class AgentStatus(NamedTuple):
     step: int | None = None
     """The newest step in that attempt."""
     has_result: bool = False
-    """The agent exits because of its workers, so another agent would not help."""
+    """Whether the agent exits because of the result of its workers, so restarting it would not help."""
     departure: Departure | None = None
 
 
@@ -223,7 +226,8 @@ class Supervision:
         for name, group in self._groups.items():
             yield from self._maintain(name, group, status, now)
         is_idle = all(group.state in (_State.DONE, _State.PARKED) for group in self._groups.values())
-        if is_idle and serial == self._serial:  # otherwise, the change is reported first
+        # If a group's state has just changed, the change must be reported to the lighthouse before exiting.
+        if is_idle and serial == self._serial:
             if self._signal is not None:
                 yield from self._exit(SIGNAL_BASE + self._signal, view)
             elif (code := self._exit_code(status)) is not None and not self._must_deliver(view, now):
@@ -242,7 +246,10 @@ class Supervision:
                 )
 
     def _current_status(self, now: float) -> LaunchStatus | None:
-        """Return the answer to the current report, or a local one if none will come. Otherwise None."""
+        """Return the lighthouse's answer to the current report, or None while that answer is pending.
+
+        If the lighthouse has been silent for too long or keeps no job record, compute the status locally.
+        """
         limit_s = SILENCE_S if self._settings.nodes == 1 else SILENCE_OF_NODES_S
         if not self._is_unsupported and now - self._received_at < limit_s:
             return self._status if self._status and self._status.serial == self._serial else None
@@ -322,14 +329,21 @@ class Supervision:
     # --- the exit
 
     def _must_deliver(self, view: OutcomeView | None, now: float) -> bool:
-        """Return whether this node must first deliver its report, without which other nodes would retrain."""
+        """Return whether this node must deliver its last report to the lighthouse before it exits.
+
+        Without the report, other nodes would not know that the job has ended, and would train again.
+        """
         if self._settings.nodes == 1 or self._is_unsupported or view is None or not view.is_final:
             return False
         is_delivered = self._status is not None and self._status.serial == self._serial
         return not is_delivered and now - self._received_at < self._settings.quorum_timeout_s
 
     def _exit_code(self, status: LaunchStatus | None) -> int | None:
-        """Return this node's exit code, or None while it depends on other nodes or they need this one."""
+        """Return this node's exit code, or None if it cannot exit yet.
+
+        It cannot exit while the code still depends on other nodes, or while they use the lighthouse that this
+        node hosts.
+        """
         if status is None or (view := status.record) is None:
             return None
         if status.others_run and self._settings.hosts_lighthouse:

@@ -20,7 +20,7 @@ from procguard.errors import UsageError
 
 MAX_RESTARTS = 3
 UNLIMITED_RESTARTS = 1_000_000
-"""The agents' ``--max-restarts`` if only consecutive restarts without a step are limited."""
+"""The ``--max-restarts`` value that agents get when only consecutive restarts without a step are limited."""
 OWN_OPTIONS = {
     *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
     *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),
@@ -85,7 +85,9 @@ def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         )
     wanted = options["nproc_per_node"]
     workers, gpus = wanted if isinstance(wanted, int) else None, devices.visible_gpus(environment)
-    if not gpus:  # the machine may have no GPU at all, so a list that is too short is ignored
+    # CUDA_VISIBLE_DEVICES could not be verified, and the machine may have no GPU at all. Use its entries only
+    # if GPUs were requested or there are enough for all workers.
+    if not gpus:
         listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []
     own = shares(options["replicas"], nodes, node_rank, gpus, workers)
@@ -121,7 +123,8 @@ def group_command(job: Job, share: Share, line: CommandLine, lighthouse: Address
                 words.append(f"--{option.name}={line.written[option.dest].value}")
             elif line.options[option.dest]:
                 words.append(f"--{option.name}")
-    if share.nodes > 1:  # outlast a lighthouse outage for as long as the trainers do
+    # Let the agents wait for an unreachable lighthouse for as long as the trainers do.
+    if share.nodes > 1:
         conf = {"connect_timeout": job.quorum_timeout_s, **line.options["rdzv_conf"]}
         words.append("--rdzv-conf=" + ",".join(f"{key}={value}" for key, value in conf.items()))
     return [*words, "--", line.script, *line.arguments]

@@ -19,6 +19,6 @@ class ChildFailedError(errors.ChildFailedError, TorchError):
         self.failures = dict(failures)
 
     def get_first_failure(self) -> tuple[int, Any]:
-        """Return the first failure, with the missing-file placeholder that torch's ``@record`` needs."""
+        """Return the first failure. A missing error file is named ``<N/A>``, as torch's ``@record`` needs."""
         rank, failure = super().get_first_failure()
         return rank, replace(failure, error_file=failure.error_file or "<N/A>")

@@ -36,7 +36,7 @@ FORK_TIMEOUT_S = 10.0
 BUSY_TIMEOUT_S = 2.0
 """How long a restart waits for a standby that is importing."""
 PASSES_MAX = 5
-"""Each pass that finds unsafe modules needs a new process."""
+"""The limit on preload attempts. An attempt that finds unsafe modules is repeated in a new process."""
 REASONS_SHOWN_MAX = 3
 NO_TOKEN = "0" * 2 * KEY_LENGTH
 """Reserves space for the start token in the environment that workers inherit."""
@@ -130,7 +130,8 @@ class Standby:
         self._lock = threading.Lock()
         """Held while the standby imports, and while a round's workers start."""
         self._closed = threading.Event()
-        # The kernel kills the standby when the thread that started it exits, so only this thread does.
+        # The kernel kills the standby when the thread that started it exits, so only this long-lived thread
+        # starts a standby.
         self._thread = threading.Thread(target=self._run, name="procguard-standby", daemon=True)
         self._thread.start()
 

@@ -58,7 +58,8 @@ class Liveness:
 
     Args:
         environment: the agent's environment, whose variables enable the individual checks.
-        directory: the run directory, where workers that outlive this agent reach the next one. May be None.
+        directory: the run directory, or None. Workers that outlive this agent use the socket and pipe in it
+            to report to the next agent.
         stuck_timeout_s: the limit for uninterruptible sleep. None uses the environment's value, if any.
         steps: receives the workers' progress reports.
         on_hang: called for each hung worker, from any thread.
@@ -110,7 +111,11 @@ class Liveness:
             self._on_hang(Hang(pids[rank], why, is_stuck=True))
 
     def silent_s(self) -> float:
-        """Return the workers' time without progress if overdue, or else the agent's own idle time."""
+        """Return the seconds without progress that the health check evaluates.
+
+        If the progress timeout has expired and no worker timer is set, this is the workers' time without
+        progress. Otherwise, it is the time since the agent last called ``check``.
+        """
         return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._responsive_at
 
     def _open(self, directory: Path | None, environment: Mapping[str, str], stack: ExitStack) -> None:

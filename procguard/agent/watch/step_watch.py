@@ -18,9 +18,12 @@ from procguard.wire.progress_messages import Report
 
 FLOOR_S = 60.0
 CONFIDENT_STEPS, CONFIDENT_TIMEOUTS = 100, 10.0
-"""A learned timeout restarts workers only after this many steps that span this many timeouts."""
+"""A learned timeout restarts workers only after enough training has been observed.
+
+That takes ``CONFIDENT_STEPS`` steps, and a total time of ``CONFIDENT_TIMEOUTS`` times the timeout.
+"""
 EARLY_FRACTION = 0.75
-"""Every node's agent captures stacks at this fraction of the timeout, before any stops its workers."""
+"""Agents capture stacks at this fraction of the timeout, before any node's agent stops its workers."""
 
 
 class ProgressAlert(NamedTuple):
@@ -66,11 +69,14 @@ class StepWatch:
         self._steps, self._pace = Steps(follows_rollbacks=follows_rollbacks), Pace()
         self._reporting_ranks: set[int] = set()
         self._was_timed_by_collectives = False
-        """An earlier round was timed by its collectives."""
+        """Whether an earlier round measured progress by collectives instead of reports from the script."""
         self._startup_s = 0.0
         """The longest time from the start of a round to its first progress."""
         self._hung_at, self._retry_s = -inf, 0.0
-        """A restart gets more time until it has passed the step that hung, in case that was only slow."""
+        """The step that hung, and the minimum learned timeout until the restarted workers have passed it.
+
+        The timeout is extended because that step may have been slow rather than hung.
+        """
         self._begin(clock(), expects_reports=False)
 
     def _begin(self, now: float, *, expects_reports: bool) -> None:
@@ -98,7 +104,10 @@ class StepWatch:
 
     @property
     def overdue_s(self) -> float:
-        """The time without progress if there has been any and the timeout has expired, or else 0."""
+        """The time since the last progress, once the timeout has expired.
+
+        It is 0 before that, and if the round's workers have not made any progress yet.
+        """
         with self._lock:
             idle_s = self._idle_s(self._now())
             return idle_s if self._count and idle_s > self._timeout_s() else 0.0
@@ -155,7 +164,9 @@ class StepWatch:
         with self._lock:
             now = self._now()
             self._watchdog.skip(inf if reports_lost else 0.0, now)
-            self._suspensions.turn_s_max = max(0.25, 4 * self.interval_s)  # polling has begun
+            # Now that this method is called regularly, a long gap between calls means that this process was
+            # suspended.
+            self._suspensions.turn_s_max = max(0.25, 4 * self.interval_s)
             for pid in {*self._latest, *self._in_groups}:
                 if (letter := state_of(pid)) == "X":
                     self._latest.pop(pid, None)
@@ -165,7 +176,11 @@ class StepWatch:
                     self._watchdog.step(Signal.RESUME, now, pid)
 
     def own_idle_s(self) -> tuple[float, bool]:
-        """Return the time since this node's last progress or pause, and whether it needs the other nodes'."""
+        """Return this node's idle time, and whether to request the idle times of the other nodes.
+
+        The idle time is the time since the last progress or pause, or infinity while all local ranks are
+        waiting for peers.
+        """
         with self._lock:
             idle_s = self._watchdog.idle_s(self._now())
             return inf if self._watchdog.is_waiting else idle_s, idle_s > self._timeout_s() / 4
@@ -200,7 +215,8 @@ class StepWatch:
             for pid in [pid for pid in self._in_groups if not self.is_hooked(pid)]:
                 self._leave_groups(pid, "the workers no longer run the hook that reports their collectives")
                 not_restarting = not_restarting if self._expects_reports else self._not_restarting()
-            if is_restarting:  # allow more next time, in case it was only slow
+            # Allow a longer startup next time, in case this one was slow rather than hung.
+            if is_restarting:
                 self._startup_s = max(self._startup_s, now - self._began_at)
             elif not not_restarting:
                 self._hung_at, self._retry_s = self._position(), GAP_TIMES * idle_s

@@ -12,7 +12,8 @@ class Steps:
     """The steps of one node, from round to round.
 
     Args:
-        follows_rollbacks: a round makes progress by passing the previous round, rather than all earlier ones.
+        follows_rollbacks: if True, a round makes progress when it exceeds the previous round's last step.
+            Otherwise, it must exceed the highest step of all earlier rounds.
     """
 
     def __init__(self, *, follows_rollbacks: bool = False) -> None:
@@ -34,14 +35,20 @@ class Steps:
         return is_new
 
     def timer_set(self, pid: int) -> bool:
-        """Record a timer. Return True if it implies a step, as all but a worker's first do."""
+        """Record that a worker set a timer, and return whether that counts as a step.
+
+        Every timer except the worker's first one in a round counts as a step.
+        """
         is_second = pid in self._timed
         self._timed.add(pid)
         self._has_advanced = self._has_advanced or is_second
         return is_second
 
     def end_round(self, restart_count: int, ranks: Mapping[int, int]) -> int:
-        """Return how many consecutive restarts brought no new step. ``ranks``: global ranks by PID."""
+        """Finish a round, and return the number of consecutive restarts that reached no new step.
+
+        ``ranks`` maps the PIDs of the round's workers to their global ranks.
+        """
         has_failed_again, self._restart_count = restart_count > self._restart_count > 0, restart_count
         self._reporting_ranks |= {ranks[pid] for pid in {*self.last, *self._timed} if pid in ranks}
         if self._has_advanced:
