@@ -59,7 +59,7 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
 def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
     """Write the values that are not tensors, and return the content of ``.metadata``.
 
-    DCP has one value per key. Where the ranks differ, it sees that of the lowest rank.
+    DCP has one value per key. If the ranks' values differ, that of the lowest rank is written.
     """
     chunks = chunks_by_tensor(parts)
     described: dict[str, Any] = {}

@@ -47,7 +47,7 @@ class _Manifest(msgspec.Struct):
 
 
 class _Sealed(msgspec.Struct):
-    """The manifest's envelope. It is identical in all formats, so a newer one is not mistaken for damage."""
+    """The manifest's envelope. It never changes, so that a newer format is not mistaken for damage."""
 
     crc32: int
     checkpoint: msgspec.Raw
@@ -106,7 +106,10 @@ class CheckpointDirectory:
             place.rename(place.with_name(f"{place.name}.damaged-{uuid4().hex[:8]}"))
 
     def stage(self, part: Part, read: ReadChunk) -> None:
-        """Write and sync one part, without its spare chunks. It is not visible before ``publish``."""
+        """Write and sync one part, except for chunks that another node writes.
+
+        The part is not visible before ``publish``.
+        """
         staged = self._staged(part)
         if (staged / _index_file(part.rank)).exists():
             return
@@ -115,7 +118,8 @@ class CheckpointDirectory:
         with self._new_file(staged / dcp_files.data_file(part.rank)) as file:
             for chunk in part.chunks:
                 if not chunk.is_spare:
-                    if (source := (chunk.start, chunk.length)) not in written:  # tied weights share theirs
+                    # Tied weights are written only once.
+                    if (source := (chunk.start, chunk.length)) not in written:
                         written[source] = dcp_files.write_tensor(file, chunk, read(chunk))
                     chunks.append(replace(chunk, **written[source]._asdict()))
         with self._new_file(staged / _index_file(part.rank)) as file:
@@ -170,7 +174,11 @@ class CheckpointDirectory:
         return found
 
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
-        """Delete unpublished files of earlier steps if abandoned or if their snapshot has ``prefix``."""
+        """Delete the unpublished files of steps before ``before_step``.
+
+        Files are kept if their snapshot ID does not start with ``prefix``, unless they have not changed for
+        ``ABANDONED_AFTER_S``.
+        """
         for name in _names(self._staging):
             if (match := _STAGED.fullmatch(name)) and int(match[1]) < before_step:
                 path = self._staging / name

@@ -141,7 +141,10 @@ class SnapshotKeeper:
         return self._writer
 
     def _write_all(self) -> None:
-        """Write once after a grace period, as workers may hang until killed, and again after they exit."""
+        """Write the newest snapshots after the workers exit.
+
+        If they have not exited after ``GRACE_S``, also write at that point, as they may hang until killed.
+        """
         is_last = self._closing.wait(GRACE_S)
         while True:
             for path, slots in tuple(self._slots.items()):

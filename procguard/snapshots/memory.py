@@ -16,14 +16,15 @@ _CGROUP_FILES = {
         ("total_active_file", "total_inactive_file"),
     ),
 }
-"""By controller, which is empty in cgroup v2: the limits, the usage, and the page cache."""
+"""Where to read the limits, the usage and the page cache size, by controller name ("" for cgroup v2)."""
 
 
 def spare_bytes(processes: int = 1, root: Path = Path("/")) -> int:
     """Return the free bytes under the tightest of the machine's and the cgroups' limits.
 
     Args:
-        processes: the number of processes like this one. Each must be able to return to its peak usage.
+        processes: the number of trainers on this node. For each of them, the difference between this
+            process's peak and current memory usage is kept free.
     """
     machine, own = _numbers(root / "proc/meminfo"), _numbers(root / "proc/self/status")
     limits = [(machine["MemTotal"] << 10, machine["MemAvailable"] << 10), *_cgroup_limits(root)]

@@ -1,4 +1,4 @@
-"""Decides when a rank takes a snapshot, into which buffer, and when it writes a checkpoint. Pure.
+"""Decides when a rank takes a snapshot, into which buffer, and when it writes a checkpoint. Does no I/O.
 
 After each step, every rank casts a ``Vote``, and all ranks act on the maximum of each field. A rank votes
 only after its previous copy has ended. The newest snapshot is therefore complete on all ranks before any rank
@@ -22,7 +22,7 @@ class Vote(NamedTuple):
     """A rank's input to the snapshot decision after a step."""
 
     is_early: bool = False
-    """A snapshot now would exceed the overhead."""
+    """No snapshot is due: it would exceed ``OVERHEAD``, or ``snapshot_every`` does not select this step."""
     wants_checkpoint: bool = False
     is_writing: bool = False
     copy_failed: bool = False

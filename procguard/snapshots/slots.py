@@ -165,7 +165,10 @@ class Snapshot(NamedTuple):
 
 
 def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:
-    """Return the snapshots that all ranks of this node completed, in the order of preference."""
+    """Return the snapshots that all ranks of this node completed, newest first.
+
+    Snapshots that are suspected of crashing the trainer come last.
+    """
     found: dict[tuple[str, int], dict[int, Held]] = {}
     for held in filter(None, (slot.content() for slot in slots)):
         part = held.contents.part

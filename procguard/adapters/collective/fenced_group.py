@@ -26,7 +26,7 @@ from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeo
 from procguard.wire.messages import QuorumId
 
 ABORTED_COUNT_MAX = 256  # quorums aborted before they were configured
-TASK_COUNT_MAX = 65_536  # each copies its buffers; more suggests a loop that never waits
+TASK_COUNT_MAX = 65_536  # each task copies its buffers; more tasks suggest a loop that never waits
 IDLE_COUNT_MAX = 1_000  # pooled memory that goes unused for this many collectives is freed
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
@@ -272,7 +272,10 @@ def check_capacity(tasks_count: int) -> None:
 def check_place(
     handles: Sequence[str], rank: int, quorum_id: int, read_handle: Callable[[str], object]
 ) -> None:
-    """Validate the arguments of ``configure``. Raises ``UsageError``, as must ``read_handle``."""
+    """Validate the arguments of ``configure``. Raises ``UsageError``.
+
+    ``read_handle`` must raise ``UsageError`` for an invalid handle.
+    """
     if not 0 <= rank < len(handles):
         raise UsageError(f"rank {rank} is not one of {len(handles)} handles; ranks count from 0")
     if not _INT64_MIN <= quorum_id <= _INT64_MAX:
@@ -302,7 +305,7 @@ class BufferPool(Generic[M]):
     An abandoned collective never returns its memory, because its backend may still write to it.
 
     Args:
-        make: a new array, given its kind (dtype, device) and its number of elements.
+        make: returns a new array, given its kind (dtype, device) and its number of elements.
     """
 
     def __init__(self, make: Callable[[Hashable, int], M]) -> None:

@@ -22,7 +22,7 @@ from procguard.system import after_fork
 VERSION = 1
 _MAGIC = b"PGRING\r\n"
 _GREETING = struct.Struct("!8sHHqii")  # magic, version, kind, quorum id, rank, world size
-_SIGNED = 0x8000  # in the kind: an HMAC-SHA256 of the greeting follows it
+_SIGNED = 0x8000  # set in the kind field if an HMAC-SHA256 of the greeting follows
 _PROOF_BYTES = 32
 
 

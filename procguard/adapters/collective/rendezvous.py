@@ -1,8 +1,9 @@
 """Forms a quorum's ring: each rank connects to its successor and accepts its predecessor.
 
-The reply to a greeting makes this safe. A peer that is still in an older quorum holds the connection and
-replies when it catches up. A peer in a newer quorum rejects it immediately, and an unrelated program on a
-reused port can be distinguished from a slow peer. A connection that closes without a reply is retried.
+The connecting rank sends a greeting and waits for a reply, which shows whether it reached the right peer. A
+peer that is still in an older quorum holds the connection and replies when it catches up. A peer in a newer
+quorum rejects it immediately, and an unrelated program on a reused port can be distinguished from a slow
+peer. A connection that closes without a reply is retried.
 
 HTTP clients, port scans and silent connections must not block or break a rendezvous. All sockets are
 therefore nonblocking, greetings have a timeout, and the number of connections is bounded. In a job with keys,
@@ -43,10 +44,12 @@ from procguard.system.wakeup import Wakeup
 ACCEPT_COUNT_MAX = 32  # per poll, so that a connection flood cannot starve other work
 CONNECTION_COUNT_MAX = 64  # a ring needs one per quorum; the rest is for unknown clients
 GREETING_TIMEOUT_S = 5.0
-EARLY_TIMEOUT_S = 60.0  # how long to hold a connection for a later quorum before it must reconnect
+EARLY_TIMEOUT_S = 60.0  # how long to hold a connection for a later quorum; its peer then reconnects
 ACCEPT_PAUSE_S = 0.1  # retry delay when file descriptors run out
 RETRY_INTERVAL_S = 0.05
-REFUSED_GRACE_S = 0.5  # peers listen before sharing a handle, so longer refusal means an exit
+# A peer listens before it shares its handle, so it has exited if connections are refused for longer than
+# this.
+REFUSED_GRACE_S = 0.5
 
 
 def _forget(selector: selectors.BaseSelector, sock: socket.socket) -> None:
@@ -163,7 +166,7 @@ class _Acceptor:
         self._listener = listener
         self._selector = selector
         self._connections: list[_Connection] = []  # in order of arrival
-        self._place: RingPlace | None = None  # in the latest quorum, even if that has ended
+        self._place: RingPlace | None = None  # this rank's place in the latest quorum, even if it has ended
         self._accept_at = math.inf
         self._is_open = False
         self.predecessor: socket.socket | None = None

@@ -88,7 +88,10 @@ class Payload:
 
 
 class Announcement(NamedTuple):
-    """Identifies a collective that another backend performs. It is compared with the predecessor's only."""
+    """Identifies a collective that another backend performs.
+
+    Each rank compares its announcement only with that of its predecessor.
+    """
 
     step: int
     op: str

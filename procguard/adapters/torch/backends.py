@@ -70,7 +70,10 @@ class GlooBackend:
         self._watcher.close(self._abort)
 
     def _abort(self) -> None:
-        """Do nothing, as Gloo cannot abort. The bound method keeps the backend alive until operations end."""
+        """Do nothing, as Gloo cannot abort.
+
+        The watcher holds this bound method, which keeps the backend alive until its operations end.
+        """
 
 
 def _all_done(flats: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:

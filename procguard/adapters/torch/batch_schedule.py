@@ -18,7 +18,7 @@ from procguard.errors import ProcGuardError, UsageError
 
 SEED_MAX = 2**32 - 1
 PLACEHOLDERS = 16
-"""Number of different batches that stand in for a bad one in successive attempts."""
+"""Number of placeholder batches that a rank cycles through in successive attempts to skip a bad batch."""
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class BatchSchedule:
         step_shares: the shares of all replicas in the latest step.
         own_shares: the shares of this replica in the latest step.
         skips_bad_batches: leave out batches on which steps keep failing, instead of raising an error.
-        is_abandoned: the step in progress is to be replaced when the next batch is taken.
+        is_abandoned: the step in progress was abandoned, so taking the next batch starts a new step.
         requested_epoch: the argument of ``set_epoch``, until the next pass begins.
         contributes: False if the batches of the latest step are placeholders whose gradients do not count.
     """
@@ -130,11 +130,11 @@ class BatchSchedule:
             yield place
 
     def set_epoch(self, epoch: int) -> None:
-        """Accept the call that ``DistributedSampler`` needs. The order follows the job's epoch regardless."""
+        """Record the epoch, for loops written for ``DistributedSampler``. It does not affect the order."""
         self.requested_epoch = epoch
 
     def end_updates(self) -> None:
-        """Commit a step that has taken all its batches if only some of several optimizers stepped."""
+        """Commit the step if it has taken all its batches but only some of the optimizers have stepped."""
         if self.has_all_batches:
             loop_of(self.manager).end_updates()
 
@@ -185,7 +185,10 @@ class BatchSchedule:
         return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
 
     def is_serving_step(self) -> bool:
-        """Return whether the step in progress has taken a batch. If not, it may belong to the next epoch."""
+        """Return whether a step is in progress and has taken a batch.
+
+        A step that has not taken a batch yet may belong to the next epoch.
+        """
         return self._taken > 0 and self.manager.is_in_step() and self.manager.steps_begun() == self._step
 
     def _enter_step(self) -> None:

@@ -30,7 +30,7 @@ class Bucket:
 
     Args:
         tracks_use: append one element per parameter, whose sum shows whether any rank had a gradient.
-        notes: append this many further elements for the caller.
+        notes: append this many extra elements, in which the caller can have its own values summed.
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], tracks_use: bool = False, notes: int = 0) -> None:
@@ -38,7 +38,7 @@ class Bucket:
         self._uses_at = sum(local(parameter).numel() for parameter in parameters)
         self._notes_at = self._uses_at + (len(parameters) if tracks_use else 0)
         self.size = self._end = self._notes_at + notes
-        """In elements. It may be increased before the first use, to add padding."""
+        """The number of elements. It may be increased before the first use, to add padding."""
         self._is_sharded = any(map(is_dtensor, parameters))
         self._unused: list[int] = []
         self._version: int | None = None
@@ -78,7 +78,7 @@ class Bucket:
         part, gradient = self._parts[index], local(gradient)
         is_in_place = gradient is not None and gradient.data_ptr() == part.data_ptr()
         with torch.no_grad():
-            if gradient is None or scale == 0:  # multiplying would keep NaNs
+            if gradient is None or scale == 0:  # multiplying by 0 would keep NaNs
                 part.zero_()
                 self._unused.append(index)
             elif not is_in_place or scale != 1:
@@ -103,7 +103,7 @@ class Bucket:
         return self.flat.data  # has its own version counter, so the reduction does not count as a write
 
     def notes(self) -> torch.Tensor:
-        """Return the caller's elements."""
+        """Return the extra elements that the ``notes`` argument reserved for the caller."""
         assert self.flat is not None
         return self.flat[self._notes_at : self._end]
 
@@ -123,7 +123,10 @@ class Bucket:
         )
 
     def may_have_unused(self, *, contributed: bool) -> bool:
-        """Return whether only ``use_counts`` can show that all parameters were used."""
+        """Return whether ``use_counts`` must be read to find parameters that no rank used.
+
+        That is unnecessary if this rank contributed a gradient for every parameter, or use is not tracked.
+        """
         return self._notes_at > self._uses_at and (bool(self._unused) or not contributed)
 
     def drop_unused(self, use_counts: Sequence[float]) -> None:

@@ -14,7 +14,9 @@ SAMPLED_DEPTH = 3
 
 
 def summarize(value: Any, ignored: Container[int], depth: int = SAMPLED_DEPTH) -> Any:
-    """Return a value to compare with a later summary. It samples containers and reads no tensor.
+    """Return a value to compare with a later summary.
+
+    Only a few items of each container are included, and the contents of tensors are not read.
 
     Args:
         ignored: the ``id`` of each tensor whose changes do not count.

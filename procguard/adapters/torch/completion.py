@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 OnComplete = Callable[[Exception | None], None]
 """Receives an operation's error, or None on success. Two threads may call it concurrently."""
 Waiting = Callable[[], AbstractContextManager[None]]
-"""Marks a block as a wait for peers, from any thread."""
+"""Returns a context manager that reports its block as a wait for peers. Any thread may use it."""
 
 
 class Operation(NamedTuple):
@@ -60,7 +60,7 @@ class Operation(NamedTuple):
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
     is_on_device: Callable[[], bool] = lambda: False
-    """Whether a device has reached it. The host may then block in any call that needs that device."""
+    """Whether the GPU has reached the operation. Any host call that waits for that GPU may then block."""
 
 
 class CompletionWatcher:
@@ -78,7 +78,10 @@ class CompletionWatcher:
 
     @contextmanager
     def launching(self) -> Iterator[None]:
-        """Keep the backend while an operation is started and added. ``close`` still aborts meanwhile."""
+        """Keep the backend alive during a block that starts an operation and passes it to ``add``.
+
+        ``close`` can still abort the backend during the block.
+        """
         with self._launching:
             if self._is_closed:
                 raise RuntimeError("the backend was closed")

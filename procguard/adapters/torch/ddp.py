@@ -49,7 +49,9 @@ BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
 model or shard that would otherwise have only a few."""
 MEBIBYTE = 1 << 20
 _owners: Any = WeakTensorKeyDictionary()
-"""The wrapper that averages each parameter, under any Manager. An attribute would be pickled with it."""
+"""Maps each parameter to the wrapper that averages it, across all Managers. The wrapper is not stored as an
+attribute of the parameter, because it would then be pickled with the parameter.
+"""
 
 
 class WholeReplica(NamedTuple):
@@ -122,7 +124,7 @@ class DistributedDataParallel(nn.Module):
         self._order = LaunchOrder() if self._spans_replica else None
         self._reduction: Reduction | None = None
         self._finished: Reduction | None = None
-        """The last reduction, until it is concluded."""
+        """The last reduction, kept until its ``conclude`` is called before the commit."""
         self._backward = NO_BACKWARD
         """The last backward pass that produced a gradient, until the gradients are reduced."""
         self._arrived: set[int] = set()
@@ -184,7 +186,7 @@ class DistributedDataParallel(nn.Module):
         self._finish()
 
     def end_failed_step(self) -> None:
-        """Run the collectives within the replica that a failed step skipped. Its other ranks wait in them."""
+        """Run the intra-replica collectives that a failed step skipped, as the other ranks wait in them."""
         if self._local_group is None or self._manager.errored() is None or self.has_reduced():
             return
         if self._begun_in != self._manager.steps_begun():
@@ -249,7 +251,9 @@ class DistributedDataParallel(nn.Module):
         self._arrived.add(id(parameter))
         if self._backward != current_backward():
             if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
-                self._abandon_reduction()  # a compiled forward pass cannot do this
+                # This reduction is left over from an earlier step. ``_before_forward`` normally abandons it,
+                # but cannot in a compiled forward pass.
+                self._abandon_reduction()
             self._backward = current_backward()
             after_backward(self._backward_ended)
         if not self._overlaps or (self._reduction is None and lacks_step(self._manager)):
@@ -323,7 +327,7 @@ class DistributedDataParallel(nn.Module):
     def _follow_unfrozen(self) -> None:
         """Update which initially frozen parameters are averaged: those now trainable and in no other wrapper.
 
-        The model's parameter order is kept, because gradients arrive in its reverse.
+        The parameters stay in the model's order, because gradients arrive in the reverse of that order.
         """
         frozen = [parameter for reference in self._frozen if (parameter := reference()) is not None]
         changed = [each for each in frozen if each.requires_grad is not (id(each) in self._places)]
@@ -381,7 +385,7 @@ class DistributedDataParallel(nn.Module):
             reduction.give_up()
 
     def _backward_ended(self) -> None:
-        if self._backward != NO_BACKWARD:  # each nested pass has queued this call
+        if self._backward != NO_BACKWARD:  # every nested pass queues this callback, so act only once
             self._backward = NO_BACKWARD
             self._finish()
 
@@ -420,7 +424,7 @@ class _StaleGradients:
         self._uncommitted = set(map(id, parameters)) - self._committed
 
     def committed(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Record a commit, after which the gradients match those of a single process."""
+        """Record a commit. The gradients that exist now would also exist in single-process training."""
         self._committed, self._uncommitted = {id(each) for each in parameters if each.grad is not None}, set()
 
     def drop(self, parameters: Sequence[torch.Tensor]) -> None:

@@ -48,7 +48,7 @@ class DiscoveredState:
         given: the schedulers that ``optimizer.step()`` advances, which are registered already.
 
     Attributes:
-        wrappers: the wrapped optimizers, which a scheduler may have been given instead.
+        wrappers: ProcGuard's optimizer wrappers. A scheduler may refer to a wrapper instead of its optimizer.
     """
 
     def __init__(self, manager: TrainingManager, optimizers: Sequence[Any], given: Sequence[Any]) -> None:
@@ -79,7 +79,10 @@ class DiscoveredState:
     # --- the step -----------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """Bring the state into the form that peers heal from and checkpoints save."""
+        """Update the state before it is sent to peers or saved.
+
+        This finds new schedulers, and calls ``undo`` and ``agree``.
+        """
         if not self._has_stepped or self._may_have_new_scheduler():
             self._search()
         self.undo()
@@ -90,7 +93,7 @@ class DiscoveredState:
         self._mark = self._marked()
 
     def step_ended(self, *, committed: bool) -> None:
-        """Call this before the loop updates its scaler."""
+        """Record whether the step committed. Call this before the loop updates its ``GradScaler``."""
         self._has_stepped, self._undoes = True, not committed
         self._scaler_marks = [] if committed else [each.state_dict() for each in self._scalers]
         if committed and self._unclaimed:
@@ -121,7 +124,7 @@ class DiscoveredState:
                 self._manager.heal_again("its GradScaler had not been restored yet")
 
     def agree(self) -> None:
-        """Give all replicas the first one's ``ReduceLROnPlateau``, because their metrics may differ."""
+        """Copy the first replica's ``ReduceLROnPlateau`` state to all replicas, whose metrics may differ."""
         for name, each in sorted(self._schedulers.items()):
             if not isinstance(each, ReduceLROnPlateau) or self._agreed.get(name, 0) == each.last_epoch:
                 continue
@@ -215,9 +218,11 @@ class DiscoveredState:
                 self._changes, self._search_at = 0, 1
                 if self._claim(name, each) and self._mark is not None:
                     self._mark.schedulers[name] = copied(each.state_dict())
-                    self._restore_groups(self._mark)  # its constructor has set the learning rates
+                    # The scheduler's constructor has reset the learning rates.
+                    self._restore_groups(self._mark)
         if not self._scalers and "scaler 1" in self._unclaimed and len(scalers := _enabled_scalers()) == 1:
-            self._add_scaler(scalers[0])  # one of several is recognized when it calls optimizer.step()
+            # If there are several scalers, ``use_scaler`` identifies the right one later.
+            self._add_scaler(scalers[0])
 
     def acts_on_optimizer(self, scheduler: Any) -> bool:
         """Return whether the search can find this scheduler."""
@@ -226,11 +231,11 @@ class DiscoveredState:
     def _index_of(self, candidate: Any) -> int | None:
         """Return the index of the optimizer that a scheduler acts on."""
         target = getattr(candidate, "__dict__", {}).get("optimizer")
-        target = getattr(target, "__dict__", {}).get("optim", target)  # it may refer to the wrapper
+        target = getattr(target, "__dict__", {}).get("optim", target)  # unwrap ProcGuard's Optimizer
         return next((index for index, each in enumerate(self._optimizers) if each is target), None)
 
     def _named(self, schedulers: list[Any]) -> dict[str, Any]:
-        """Name the outermost schedulers identically in every process."""
+        """Give each scheduler a name that is the same in every process. Nested schedulers are left out."""
         inner = {
             id(part) for each in (*schedulers, *self._given) for part in vars(each).get("_schedulers", ())
         }
@@ -258,7 +263,7 @@ class DiscoveredState:
 
 
 def _referrers(optimizers: Sequence[Any]) -> list[Any]:
-    """Return the objects with the methods of a scheduler that have one of these as an attribute."""
+    """Return the scheduler-like objects that have one of these optimizers as an attribute."""
     found = gc.get_referrers(*optimizers)
     if attributes := [each for each in found if type(each) is dict and "optimizer" in each]:
         found += gc.get_referrers(*attributes)
@@ -278,7 +283,7 @@ def _enabled_scalers() -> list[Any]:
 
 
 def _settings(scheduler: Any) -> str:
-    """Order schedulers of one class by what they were created with."""
+    """Return a sort key that distinguishes schedulers of the same class by their settings."""
     values = vars(scheduler)
     code = [
         getattr(getattr(each, "__code__", None), "co_firstlineno", 0) for each in values.get("lr_lambdas", ())

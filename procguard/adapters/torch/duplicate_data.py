@@ -18,8 +18,8 @@ _log = logging.getLogger(__name__)
 class DuplicateData:
     """Compares fingerprints of the model's inputs and local gradients in steps 1, 2, 4, 8 and so on.
 
-    Inputs also reveal duplicates under dropout with different seeds. Gradients also reveal them if the loop
-    calls the original model.
+    Both are needed. Dropout with different seeds makes the gradients of identical batches differ, and the
+    inputs are not visible if the loop calls the unwrapped model.
     """
 
     def __init__(self, manager: Any) -> None:
@@ -40,7 +40,7 @@ class DuplicateData:
             self._gradients.append(_fingerprint(gradient))
 
     def compare(self) -> None:
-        """Call this on all replicas before the commit."""
+        """Compare the fingerprints if a check is due. Call this on all replicas before the commit."""
         manager = self._manager
         if not self._is_due() or manager.errored() is not None or manager.num_participants() < 2:
             return

@@ -138,11 +138,18 @@ class ElasticLoader:
         return self._passes.epochs(count)
 
     def set_epoch(self, epoch: int) -> None:
-        """Name the epoch of the next pass, which is empty if this process missed that epoch."""
+        """Set the epoch of the next pass.
+
+        The pass is empty if the job completed that epoch without this
+        process.
+        """
         self.sampler.set_epoch(epoch)
 
     def __len__(self) -> int:
-        """Return the batches per epoch if no replica is missing, or the steps with a fixed global batch."""
+        """Return the number of batches per epoch, assuming that no replica is missing.
+
+        With ``global_batch_size``, return the number of steps per epoch instead.
+        """
         if self.is_streaming:
             raise TypeError("a stream has no length")
         order = self.sampler.order
@@ -216,7 +223,8 @@ class ElasticLoader:
                 if not (number or is_explicit):
                     self._source.begin_pass()
                 batch = self._deliver(place)
-                if is_explicit and not number:  # only the script's own reads of the position count
+                # The loader's own reads of the job's step must not count as reads by the script.
+                if is_explicit and not number:
                     self._loop.has_asked_position = has_asked
                 yield batch if start is None else (start + self._index(place), batch)
 

@@ -59,7 +59,10 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         self._drawn: DrawnOrder | None = None
 
     def follow(self, seed: int, draw: Callable[[int], DrawnOrder]) -> None:
-        """Take the order from ``draw``, with the job's ``order_seed``. A job that has begun keeps its own."""
+        """Take the sample order from ``draw``, which is called with the job's ``order_seed``.
+
+        At step 0, ``seed`` becomes the ``order_seed``. A job that is past step 0 keeps its existing seed.
+        """
         manager: Any = self.manager
         self._draw = draw
         if not manager.current_step():

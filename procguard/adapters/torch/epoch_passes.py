@@ -29,7 +29,7 @@ class _Pass:
     """One iterator over the loader."""
 
     epoch: int
-    """The epoch for which the script has set itself up."""
+    """The epoch that the script's loop assumes this pass to be in."""
     first_commit: int
     """This process's number of commits when the pass began."""
     last_commit: int = -1
@@ -55,9 +55,11 @@ class EpochPasses:
         self.is_counted = self.has_looped = False
         self._counts_from_zero: bool | None = None
         self._missed = 0
-        """The job's epochs for which this process has made no pass."""
+        """The number of the job's epochs for which this process has made no pass."""
         self._possible_peek: tuple[int, object, bool] | None = None
-        """If the last batch may have been a peek: its step, its iterator, and whether ``next()`` took it."""
+        """Set if the script may have taken the last batch only to inspect it (a peek). Holds the batch's
+        step, its iterator, and whether ``next()`` took it.
+        """
 
     def epochs(self, count: int) -> Iterator[int]:
         """See ``ElasticLoader.epochs``."""
@@ -131,7 +133,11 @@ class EpochPasses:
             self._missed += max(0, schedule.epoch - current.epoch - 1)
 
     def _continues(self, current: _Pass) -> bool:
-        """Return whether a pass takes another step. One that has rehearsed stays until a step commits."""
+        """Return whether a pass takes another step.
+
+        After a rehearsal (a joining replica's warm-up step, which never commits), the pass continues until a
+        step commits, even if the job's epoch has changed.
+        """
         if self._schedule.epoch != current.epoch and not current.abstains:
             return False
         if self.is_counted:
@@ -147,12 +153,15 @@ class EpochPasses:
         if not self._follows_job:
             current.epoch, current.is_foreign = epoch, False
         elif manager.is_rehearsing():
-            manager.abstains = current.abstains = True  # the job may be in another epoch when it joins
+            # Contribute no gradients yet: the job may be in another epoch when this replica joins.
+            manager.abstains = current.abstains = True
         elif current.is_foreign and manager.is_participating():
             manager.abstains = current.abstains = False
             if self.is_counted or self._counts_from_zero or current.last_commit > current.first_commit:
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
-            else:  # such a loop does not expect a pass without a committed step
+            else:
+                # Continue in the job's epoch: a loop that tracks the epoch itself does not expect a pass to
+                # end without a committed step.
                 self._missed += epoch - current.epoch
                 current.epoch, current.is_foreign = epoch, False
         elif self._may_have_ended(current) and manager.peer_has_finished():
@@ -216,5 +225,8 @@ class EpochPasses:
         return skips
 
     def _may_have_ended(self, current: _Pass) -> bool:
-        """Return whether this may be a surplus pass, which the other replicas do not make."""
+        """Return whether the other replicas may already have finished their loops.
+
+        That is possible if this process has missed epochs and the pass has not committed a step yet.
+        """
         return self._missed > 0 and not self.is_counted and self._loop.commits == current.first_commit

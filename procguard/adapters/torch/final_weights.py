@@ -39,7 +39,7 @@ class FinalWeights:
         self._usual_change, self._calibrations = (0, 0.0), 0
 
     def close(self) -> None:
-        """Stop following the optimizers."""
+        """Remove the hooks from the optimizers."""
         for hook in self._hooks:
             hook.remove()
 
@@ -49,11 +49,14 @@ class FinalWeights:
         compares: Callable[[str], bool],
         steps: int,
     ) -> tuple[list[str], list[str]] | None:
-        """Return the names that differ by more than rounding and those that differ by less.
+        """Compare the parameters across replicas.
+
+        Returns the names of those that differ by more than rounding, and of those that differ only by
+        rounding.
 
         Args:
             maximize: returns the elementwise maximum over all replicas, or None if that failed.
-            compares: whether a parameter counts, by its name.
+            compares: returns whether to compare the parameter with this name.
         """
         named = {
             self._names.get(id(each), f"parameter {i}"): each for i, each in enumerate(self._parameters())
@@ -79,7 +82,10 @@ class FinalWeights:
         return [p for each in self._optimizers for group in each.param_groups for p in group["params"]]
 
     def _sample(self) -> tuple[int, list[torch.Tensor]]:
-        """Return the number of in-place changes, and values that also show changes through ``.data``."""
+        """Return the sum of the parameters' version counters, and a copy of a few parameter values.
+
+        The counters reveal in-place changes. The values reveal writes to ``.data``, which the counters miss.
+        """
         parameters = self._parameters()
         trained = [each for each in parameters if each.requires_grad]
         ends = [local(each).detach() for each in (*trained[:1], *trained[-1:])]
@@ -90,7 +96,7 @@ class FinalWeights:
         self._updated = None if torch.compiler.is_compiling() else self._sample()
 
     def _calibrate(self, *arguments: object) -> None:
-        """Before the first few updates, measure what the loop itself does to the parameters after each."""
+        """During the first few steps, measure how much the loop changes the parameters between updates."""
         if (
             not torch.compiler.is_compiling()
             and self._updated is not None
@@ -101,7 +107,7 @@ class FinalWeights:
             self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)
 
     def _change(self) -> tuple[int, float]:
-        """Return the in-place changes since the last update, and how far the sampled values have moved."""
+        """Return the number of in-place changes since the last update, and how far the sample has moved."""
         assert self._updated is not None
         (changes, before), (present, now) = self._updated, self._sample()
         if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:

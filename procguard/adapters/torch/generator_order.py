@@ -15,7 +15,7 @@ from procguard.adapters.torch.seeding import SEEDS
 
 
 def generator_seed(loader: DataLoader[Any]) -> int | None:
-    """Return a seed that stands for the generator of a loader's sampler, if it has one."""
+    """Return a seed derived from the generator of a loader's sampler, or None if it has no generator."""
     found = (getattr(each, "generator", None) for each in nested(loader.batch_sampler))
     generator = next((each for each in found if isinstance(each, torch.Generator)), None)
     if generator is None:
@@ -65,7 +65,8 @@ class GeneratorOrder:
             self._next_epoch, self._epochs = 0, {}
         while epoch not in self._epochs:
             self._epochs[self._next_epoch] = self._draw()
-            self._epochs.pop(self._next_epoch - ORDERS_KEPT - 1, None)  # prefetching is ahead of the step
+            # Keep one extra epoch, because prefetching runs ahead of the current step.
+            self._epochs.pop(self._next_epoch - ORDERS_KEPT - 1, None)
             self._next_epoch += 1
         indices: list[int] = self._epochs[epoch][first:end].tolist()
         return indices
@@ -75,5 +76,6 @@ class GeneratorOrder:
         if self._seeds_workers and not (self._is_persistent and self._next_epoch):
             torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
         order = torch.randperm(self._size, generator=generator, device="cpu")
-        torch.randperm(self._size, generator=generator, device="cpu")  # RandomSampler's empty remainder
+        # RandomSampler draws a second permutation in each epoch and uses none of it.
+        torch.randperm(self._size, generator=generator, device="cpu")
         return order

@@ -1,4 +1,4 @@
-"""Divides a fixed global batch among the replicas that are alive. Pure.
+"""Divides a fixed global batch among the replicas that are alive. Does no I/O.
 
 A share is one micro-batch for each data-parallel rank of a replica, so all of its ranks run equally many
 backward passes. Step k consists of the same consecutive shares, whichever replicas compute them.
@@ -44,7 +44,7 @@ class GlobalBatch(NamedTuple):
         return range(first, first + each + (index < extra))
 
     def after(self, share: int, participants: int) -> int:
-        """Return the next share of the participant that computes this one."""
+        """Return the share that a participant computes after ``share``."""
         step, offset = divmod(share, self.shares)
         each, extra = divmod(self.shares, participants)
         index = offset // (each + 1) if offset < extra * (each + 1) else (offset - extra) // each

@@ -70,7 +70,7 @@ class TorchWork(GroupWork[TorchQuorum]):
         self._order, self._wait_briefly, self._is_computing = waits
 
     def wait_for_device(self, limit: timedelta) -> timedelta:
-        """Wait until only peers can delay the result, and return what is left of ``limit``."""
+        """Wait until this rank's GPU has produced the operands, and return what is left of ``limit``."""
         is_computing, began = self._is_computing, time.monotonic()
         if is_computing is None:
             return limit
@@ -199,7 +199,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     # --- internals ----------------------------------------------------------------------------------
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
-        """Launch once the predecessor has announced the same collective.
+        """Launch once the previous rank in the ring has announced the same collective.
 
         An all-reduce needs every rank, so it then completes only if all announcements are equal. Checking
         first also keeps operands of different sizes away from Gloo, which would terminate the process.
@@ -231,7 +231,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def _form(self, quorum: TorchQuorum, timeout: timedelta) -> None:
         """Wait for all ranks, then keep their stores in sync while PyTorch connects them."""
         place, store = quorum.place, dist.HashStore()
-        # The ring outlasts both configure and the collectives, so that their own timeouts are reported.
+        # The ring gets a longer timeout than configure and the collectives, so that their timeouts expire
+        # first and are the ones reported.
         await_ranks(self._ring, place, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
         store.set_timeout(timeout)
         connected = threading.Event()
@@ -244,7 +245,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
         self._start(quorum, connect)
         sync_stores(self._ring, place, store, connected.is_set)
-        quorum.finish(quorum.forming)  # not earlier: announcements use the same ring
+        quorum.finish(quorum.forming)  # only after sync_stores, because announcements use the same ring
 
     def _start(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
         """Run one stage of connecting on a daemon thread that can be abandoned."""
@@ -276,7 +277,7 @@ class ProcessGroupGloo(TorchProcessGroup):
     _stages_cuda = True
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
-        check_gloo_interfaces()  # here, because an error while connecting would only fail the step
+        check_gloo_interfaces()  # raise now: an error while connecting would only fail the step
         super().configure(handles, rank, quorum_id, timeout)
 
     def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
@@ -322,7 +323,7 @@ class ProcessGroupNCCL(TorchProcessGroup):
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
         """Launch from the caller's thread, which keeps the kernel order across communicators deterministic.
 
-        A failed check aborts the kernel, and ``confirm`` cannot succeed after one.
+        If the announcements turn out to differ, the kernel is aborted and ``confirm`` fails.
         """
         self._announce(quorum, announcement, lambda: None)
         return quorum.submit(task)

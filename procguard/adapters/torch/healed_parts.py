@@ -21,7 +21,10 @@ ADDED = "added_groups"
 def register_parts(
     manager: TrainingManager, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]
 ) -> tuple[Any, list[str]]:
-    """Return the optimizer that checkpoints save by parameter name, and the keys that it and ``model`` cover.
+    """Register the model and the optimizers as the Manager's state.
+
+    Returns the optimizer whose state checkpoints save by parameter name, and the keys of the registered parts
+    that this optimizer and ``model`` cover.
 
     An optimizer that shares parameters with an earlier one is saved as additional state.
     """
@@ -45,7 +48,7 @@ def register_parts(
 
 
 def _model_state(model: nn.Module) -> dict[str, Any]:
-    """Buffers are copied, because the forward pass may update them while a peer is still reading."""
+    """Return the state with copied buffers, as the forward pass may update them while a peer is reading."""
     buffers = {id(buffer) for buffer in model.buffers()}
     state: dict[str, Any] = {"parameters": {}, "buffers": {}}
     for name, value in model.state_dict(keep_vars=True).items():
@@ -64,7 +67,10 @@ def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
 
 
 def _optimizer_state(optimizer: Any, parameters: Sequence[torch.Tensor], first_groups: int) -> dict[str, Any]:
-    """Also list the parameters of groups that were added since ``prepare``, by their index in the model."""
+    """Return the optimizer's state, plus the parameter groups that were added since ``prepare``.
+
+    Their parameters are identified by their index in the model.
+    """
     state: dict[str, Any] = optimizer.state_dict()
     if added := optimizer.param_groups[first_groups:]:
         indices = {id(each): index for index, each in enumerate(parameters)}

@@ -58,7 +58,8 @@ class IndexedSource:
         self._kept = {place: batch for place, batch in self._kept.items() if place >= wanted}
         self._ahead.seek(wanted, max(1, self.sampler.manager.num_participants()), self._kept)
         if self._batches is None:
-            # The iterator draws a seed. A job that was not interrupted draws it only before its first step.
+            # Creating the iterator draws a seed from the global generator. After step 0, avoid that draw, so
+            # that a restart does not change the random numbers that training uses.
             if step and not self._has_generator:
                 self._loader.generator = torch.Generator().manual_seed(derived_seed(self._root_seed, step))
             with torch.random.fork_rng([], enabled=step > 0):
@@ -75,7 +76,7 @@ class IndexedSource:
         return self._kept.pop(wanted)
 
     def begin_pass(self) -> None:
-        """Let new workers see the dataset as it is now, unless they are persistent."""
+        """Stop the workers unless they are persistent, so that new ones see any changes to the dataset."""
         if self._restarts_workers:
             self._stop()
 

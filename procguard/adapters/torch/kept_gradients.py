@@ -1,4 +1,4 @@
-"""``KeptGradients``: carries gradients between micro-batches for a loop that does not accumulate."""
+"""``KeptGradients``: accumulates gradients over micro-batches in a loop that clears them after each one."""
 
 from __future__ import annotations
 

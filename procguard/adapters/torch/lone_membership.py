@@ -37,7 +37,11 @@ class LoneMembership:
         self._wanted = self._agreed = StopScope.NONE
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
-        """Return a quorum of this replica. A stop enters it once all ranks know of it from a vote."""
+        """Return a quorum whose only member is this replica.
+
+        With several ranks, the quorum includes a stop request only after ``vote`` has shared the request with
+        all of them.
+        """
         self._number += request.commit_failures > 0  # a failed step has aborted the process group
         stops = request.stops if self.group_world_size == 1 else self._agreed
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)

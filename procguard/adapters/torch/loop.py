@@ -44,7 +44,7 @@ class Turns:
         self._healed_at: int | None = None
 
     def add(self, optimizer: Any) -> None:
-        """Give an optimizer a turn. It replaces those that train the same parameters."""
+        """Give an optimizer a turn, and remove earlier optimizers that train any of the same parameters."""
         own = _parameters(optimizer)
         kept = [each for each in self._optimizers if (other := each()) and not own & _parameters(other)]
         self._optimizers = [*kept, ref(optimizer)]
@@ -180,7 +180,7 @@ def begin_step_for_batch(manager: Any) -> None:
     manager.start_quorum()
     loop_of(manager).batch_step = manager.steps_begun()
     if getattr(manager, "use_async_quorum", False):
-        manager.finish_healing()  # the batch waits for the quorum anyway
+        manager.finish_healing()  # taking the batch has to wait for the quorum anyway
 
 
 def begin_step(manager: Any) -> None:

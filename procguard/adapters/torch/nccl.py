@@ -40,7 +40,9 @@ from procguard.system.threads import JobThread
 TORCH_TIMEOUT = timedelta(days=365)
 """ProcGuard enforces timeouts itself, by ending the quorum."""
 LAUNCH_GRACE_S = 2.0
-"""How long an abort waits for a launch. One takes longer only if a peer fails while NCCL connects."""
+"""How long an abort waits for a launch in progress. A launch takes longer than this only if a peer fails
+while NCCL connects.
+"""
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -51,7 +53,9 @@ network error the watchdog sets a process-wide flag, and the default group's mon
 
 _environment_lock = threading.Lock()
 _idle_launchers: list[JobThread] = []
-"""Reused, because in PyTorch 2.6 a work corrupts memory if it outlives the thread that made it."""
+"""Launch threads are reused, because in PyTorch 2.6 a ``Work`` corrupts memory if it outlives the thread that
+created it.
+"""
 _log = logging.getLogger(__name__)
 
 
@@ -87,9 +91,10 @@ class NcclBackend:
             self._results = torch.cuda.Stream(device, priority=-1)  # from another pool than NCCL's streams
         self._closed: Future[Any] = Future()
         self._communicator = threading.Lock()
-        """Keeps launches, polls and the abort apart. A poll during a launch makes torch cache "in progress"
+        """Serializes launches, polls and the abort. A poll during a launch makes torch cache "in progress"
         and miss all later errors. A poll during an abort blocks with the GIL held. An abort during a launch
-        leaves the launch polling a null communicator."""
+        leaves the launch polling a null communicator.
+        """
         self._kinds: set[Hashable] = set()
         self._newest = torch.cuda.Event()
         """Completes when the operands of the last collective are ready."""
@@ -142,7 +147,8 @@ class NcclBackend:
         with interpreter_exit.delay():
             torch.cuda.set_device(self._device)
             if self._communicator.acquire(timeout=LAUNCH_GRACE_S):
-                self._communicator.release()  # later holders see that the backend is closed
+                # Threads that take the lock later see that the backend is closed.
+                self._communicator.release()
             try:
                 self._nccl.abort()
             except RuntimeError as error:
@@ -200,7 +206,10 @@ class NcclBackend:
         return None
 
     def _deliver(self, on_complete: OnComplete, problem: Exception | None) -> None:
-        """Copy and divide on a separate stream: the training stream may be waiting for a later collective."""
+        """Deliver the result on a separate CUDA stream.
+
+        The training stream may be waiting for a later collective.
+        """
         with torch.cuda.stream(self._results):
             on_complete(problem)
 
@@ -237,7 +246,10 @@ def _has_run(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
 
 
 def _retire_for_graph_capture() -> None:
-    """PyTorch 2.6 delays graph capture until a watchdog has retired each collective. This group has none."""
+    """Mark a collective as finished for CUDA graph capture.
+
+    PyTorch 2.6 delays graph capture until a watchdog has done so, and this group has no watchdog.
+    """
     if (retire := _pending_query_counter()) is not None:
         retire()
 

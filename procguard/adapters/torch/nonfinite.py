@@ -3,8 +3,8 @@
 Buckets are normally sent during the backward pass, before all gradients are known. A replica that then finds
 a non-finite value fails the step: before it sends the last bucket or, on a GPU, before it confirms the step.
 The next attempt is deferred: buckets wait until the backward pass ends, so that the replica can send zeros
-instead, on all of its ranks. A flag in the last bucket announces that, and only then does another collective
-determine how much of the batch remains.
+instead, on all of its ranks. A flag in the last bucket tells the peers that a replica sent zeros. Only if it
+is set does another collective determine what fraction of the batch is still included.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.errors import CollectiveError
 
 OVERFLOWS_MAX = 5
-"""Consecutive ``GradScaler`` overflows, each while another replica had none, that count as a fault. The scale
-has been halved as often by then."""
+"""A replica counts as faulty after this many consecutive ``GradScaler`` overflows in steps in which another
+replica had finite gradients. By then, the scale has been halved that many times.
+"""
 EXCLUDED, FINITE_BEFORE = 0, 1
-"""Indices of the flags. The second is followed by one more for each further rank that shares a bucket."""
+"""Indices of the flags. Each rank that shares a bucket has its own flag at ``FINITE_BEFORE + rank``."""
 
 _log = logging.getLogger(__name__)
 
@@ -46,12 +47,12 @@ class FiniteCheck:
         self.defers = False
         """Whether this reduction waits for the end of the backward pass. The same on all ranks."""
         self.expects_exclusion = False
-        """Whether this replica expects that some replica may defer."""
+        """Whether this replica expects that some replica may defer this reduction and send zeros."""
         self._step = -2
         self._sums: list[torch.Tensor] = []
         self._is_excluded = self._saw_exclusion = False
         self._was_finite: bool | None = None
-        """The result for the previous reduction, or None if this replica had no samples in it."""
+        """Whether the last checked gradients were finite, or None if this replica had no samples then."""
         self._finite_before = False
         self._overflows = 0
         self._follows_overflow = False
@@ -70,7 +71,7 @@ class FiniteCheck:
         self._sums.append(gradients.sum(dtype=torch.float32 if is_narrow else None))
 
     def are_finite(self, contributes: bool) -> torch.Tensor | None:
-        """Return the result on the device, or None if this replica has no samples."""
+        """Return whether all gradients are finite, as a tensor, or None if this replica has no samples."""
         if not contributes:
             return None
         return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
@@ -99,7 +100,10 @@ class FiniteCheck:
         return self._is_excluded
 
     def flags(self, rank: int) -> list[int]:
-        """Return the flags that this rank sets. Their sums only count as zero or not, in any dtype."""
+        """Return the indices of the flags that this rank sets.
+
+        A summed flag is only compared with zero, so rounding in the bucket's dtype does not matter.
+        """
         finite_before = self._was_finite is True if self.defers else self._finite_before
         return [EXCLUDED] * self._is_excluded + [FINITE_BEFORE + rank] * finite_before
 

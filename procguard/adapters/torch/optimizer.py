@@ -139,7 +139,8 @@ class Optimizer(torch.optim.Optimizer):
         return {wrapper for wrapper in found if wrapper is not None}
 
     def _begin_step(self) -> None:
-        # A trailing zero_grad must not rejoin a job that has stopped. If training continues, backward does.
+        # A zero_grad at the end of the loop must not start a step after a stop, which would rejoin the job.
+        # If the loop continues anyway, backward starts the step.
         if not (self._wrappers() and self.manager.should_stop()):
             begin_step(self.manager)
 
@@ -167,7 +168,7 @@ class Optimizer(torch.optim.Optimizer):
         found_inf, grad_scale = (self.__dict__.get(name) for name in ("found_inf", "grad_scale"))
         if found_inf is None:  # no GradScaler, or a disabled one
             self.optim.step()
-        # A fused optimizer handles both values itself.
+        # A fused optimizer handles grad_scale and found_inf itself.
         elif getattr(self.optim, "_step_supports_amp_scaling", False):
             vars(self.optim).update(found_inf=found_inf, grad_scale=grad_scale)
             try:

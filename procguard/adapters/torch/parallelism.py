@@ -31,7 +31,9 @@ def fsdp_modules(model: nn.Module) -> list[Any]:
 
 
 def fsdp_units(model: nn.Module) -> dict[int, int]:
-    """Number the FSDP module of each parameter, by ``id``. Those with higher numbers usually finish first.
+    """Map the ``id`` of each parameter to the number of its FSDP module.
+
+    Modules with higher numbers usually finish their backward pass first.
 
     FSDP delivers a module's gradients after those of all modules inside it, so the root's come last.
     """
@@ -117,7 +119,7 @@ def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bo
     if not dist.is_initialized():
         return False
     if dist.get_world_size() != ranks:
-        return True  # the replica's process group is unknown, so there is no evidence against the loop
+        return True  # the replica's process group is unknown, so assume that the loop averages
     norms = [
         0.0 if each.grad is None else float(local(each.grad).float().norm()) for each in model.parameters()
     ]

@@ -98,8 +98,8 @@ def prepare(
             receive the same batch.
         scheduler: one scheduler, or one per optimizer, for ``optimizer.step()`` to advance. Omit those that
             the loop steps itself.
-        scheduler_interval: whether they advance after each committed step, after each epoch, or only when
-            the loop calls their ``step``. One that needs a metric is always "manual".
+        scheduler_interval: whether the schedulers advance after each committed step, after each epoch, or
+            only when the loop calls their ``step``. A scheduler that needs a metric is always "manual".
         batches_per_step: number of batches accumulated per step. Gradients are averaged across replicas after
             the last one.
         seed: seed of the sample order. Default: that of the loader's ``DistributedSampler`` or
@@ -125,8 +125,8 @@ def prepare(
             as counters.
 
     Returns:
-        The ``Manager``, the ``PreparedModel``, the ``Optimizer``, and an ``ElasticLoader`` or None. A list
-        yields a list.
+        The ``Manager``, the ``PreparedModel``, the ``Optimizer``, and an ``ElasticLoader`` or None. If
+        ``model`` or ``optimizer`` is a list, the corresponding result is a list too.
 
     Raises:
         UsageError: the arguments would not train the same model as a single process, or

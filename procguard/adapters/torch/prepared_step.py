@@ -25,7 +25,7 @@ _log = logging.getLogger(__name__)
 
 
 class PreparedStep:
-    """Shared by the wrapped optimizers.
+    """The commit logic that all optimizers of one ``prepare`` call share.
 
     Attributes:
         optimizers: the ``PreparedOptimizer`` objects, which add themselves.
@@ -103,10 +103,13 @@ class PreparedStep:
         return True
 
     def _check_mismatch(self) -> None:
-        """Raise on repeated mismatches, as discarding them would silently skip an optimizer's updates."""
+        """Raise if the replicas repeatedly disagree on which models a step updates.
+
+        Discarding those steps instead would silently skip an optimizer's updates.
+        """
         if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
             self._mismatches += 1
-            if self._mismatches > 1:  # a peer's final comparison causes one
+            if self._mismatches > 1:  # a peer that is comparing its final weights causes a single mismatch
                 raise UsageError(
                     f"the replicas updated different models in step {self._manager.current_step()}. Choose "
                     "the optimizers of an iteration by the index of loader.enumerate() or by "

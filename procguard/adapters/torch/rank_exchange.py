@@ -27,7 +27,7 @@ class _Transit:
     average: Callable[[torch.Tensor], Any]
     scatter: Any
     received: torch.Tensor | None = None
-    """This rank's part from each rank, if the backend does not sum them."""
+    """Every rank's values for this rank's part of the bucket, if the backend does not sum them."""
     work: Any = None
 
 
@@ -53,7 +53,7 @@ class RankExchange:
         self._gathers: list[Any] = []
 
     def start(self, flat: torch.Tensor, average: Callable[[torch.Tensor], Any]) -> None:
-        """Start on a bucket whose size is a multiple of the group's.
+        """Start reducing a bucket. Its size must be a multiple of the number of ranks.
 
         Args:
             average: starts the all-reduce of a part across replicas, and returns its work or None.
@@ -73,7 +73,7 @@ class RankExchange:
                 self._gather_next()
 
     def poll(self) -> None:
-        """Pass on a bucket whose first stage has finished, without waiting."""
+        """Start the all-reduce of a bucket whose reduce-scatter has finished. Does not wait."""
         if self._scattering and self._scattering[0].scatter.is_completed():
             with self._in_side_stream():
                 self._average_next()

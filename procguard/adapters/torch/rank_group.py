@@ -1,4 +1,4 @@
-"""``RankGroup``: small collectives among the ranks of a replica, apart from those of the model."""
+"""``RankGroup``: small collectives among the ranks of a replica, separate from those of the model."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class RankGroup:
     Collectives raise ``ReplicaGroupLost`` if another rank has failed.
 
     Args:
-        check: called while a collective waits. It raises if the wait is pointless.
+        check: called while a collective waits. It raises an exception to end a wait that cannot succeed.
     """
 
     def __init__(self, rank: int, size: int, check: Callable[[], None] = lambda: None) -> None:
@@ -48,7 +48,7 @@ class RankGroup:
         return result
 
     def gather(self, value: Any) -> list[Any]:
-        """Return every rank's value, as JSON would."""
+        """Return every rank's value. Values are sent as JSON, so tuples arrive as lists."""
         content = json.dumps(value).encode()
         if self._group is None:
             return [json.loads(content)]

@@ -10,11 +10,13 @@ NAMED_REPLICAS = 1 << 16
 
 
 def job_rank() -> int:
-    """Return a rank that is unique across replicas and stays the same after a restart. Use it in seeds.
+    """Return this process's rank in the whole job, which stays the same after a restart. Use it in seeds.
 
     It is ``REPLICA_GROUP_ID * WORLD_SIZE + RANK``, and is available before ``prepare``. If replicas are named
-    by ``REPLICA_ID`` instead, a hash of the name replaces their number. Rank 0 may be down at any time, so
-    use ``manager.is_main_process`` to choose the process that saves.
+    by ``REPLICA_ID`` instead, a 16-bit hash of the name replaces ``REPLICA_GROUP_ID``. Two names can have the
+    same hash, so only numbered replicas of equal size are guaranteed unique ranks.
+
+    Rank 0 may be down at any time, so use ``manager.is_main_process`` to choose the process that saves.
     """
     settings = TrainerSettings.read()
     replica = settings.replica_group_id

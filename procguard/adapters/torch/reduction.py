@@ -149,7 +149,7 @@ class Reduction:
             bucket.end()
 
     def conclude(self) -> None:
-        """Before the commit, act on what ``finish`` has left unread."""
+        """Before the commit, read and apply the summed notes, if ``finish`` has postponed that."""
         unread, self._unread = self._unread, None
         if unread is not None and self._manager.errored() is None:  # after a failure, the device may be stuck
             self._apply_notes(unread.values(), is_late=True)
@@ -200,7 +200,8 @@ class Reduction:
                 stream.wait_stream(self._stream)
             self._stream = stream
         if self._check is not None and (gradient := bucket.parameters[index].grad) is not None:
-            self._check.add(local(gradient).detach())  # cheapest here, as the copy then reads from the cache
+            # Check first: the copy below then finds the gradient in the cache.
+            self._check.add(local(gradient).detach())
         bucket.take(index, self._scale, gives_frozen=self.gives_frozen)
 
     def _are_finite(self, check: FiniteCheck) -> torch.Tensor | None:
@@ -256,10 +257,11 @@ class Reduction:
     def _read_notes(self) -> None:
         check = self._check
         if any(bucket.flat is None for bucket in self._buckets):
-            return  # a reduction was lost, and with it the step
+            return  # a bucket's reduction was aborted, so the step has failed
         wanted: dict[Hashable, torch.Tensor] = {}
         for number, bucket in enumerate(self._buckets):
-            # A rehearsal has no contributor, and the training loop expects gradients after backward.
+            # In a rehearsal (a joining replica's warm-up step), no replica contributes, so all parameters
+            # would look unused. Keep their gradients, which the training loop expects after backward.
             if (
                 bucket.may_have_unused(contributed=not self.gives_frozen)
                 and not self._manager.is_rehearsing()

@@ -1,8 +1,9 @@
 """Undoes what a resumed script repeats before its first step.
 
 A checkpoint already includes the script's initialization and, if it was taken during an epoch, the code at
-the top of that epoch. A peer's state is simply loaded again. A checkpoint is not, because a script may change
-hyperparameters after ``prepare`` on purpose, so only the changes that its loop makes are undone.
+the top of that epoch. After healing, the peer's state is simply loaded again. A checkpoint is not reloaded,
+because a script may change hyperparameters after ``prepare`` on purpose, so only the changes that its loop
+makes are undone.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 
 class ResumedState:
-    """Lives from a resume until the first step has ended.
+    """Records the state after a resume, so that it can be restored before the first step.
 
     Args:
         script_parts: returns the state that the script has registered.
@@ -73,7 +74,7 @@ class ResumedState:
             self.epoch_replayed()
 
     def restore(self) -> None:
-        """Call this before the first step begins."""
+        """Restore the recorded weights, hyperparameters and script state. Call before the first step."""
         self._restore_weights()
         self._restore_groups(self._groups)
         parts = self._script_parts()
@@ -132,7 +133,7 @@ def _first_bytes(tensor: torch.Tensor) -> bytes:
 
 
 def _host_copy(path: str, value: Any) -> Any:
-    """Copy a value. Plain tensors are copied to the host, from where a heal would load them too."""
+    """Copy a value. Plain tensors are copied to the CPU, where healing would also deliver them."""
     if isinstance(value, torch.Tensor):
         return value.detach().clone() if is_dtensor(value) else value.detach().to("cpu", copy=True)
     return value.copy() if hasattr(value, "__array_interface__") else value

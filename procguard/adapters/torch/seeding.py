@@ -32,7 +32,7 @@ def seed_host(seed: int) -> None:
 
 
 def seed_all(seed: int) -> None:
-    """Also seed the current CUDA device, if one is in use."""
+    """Call ``seed_host``, and also seed the current CUDA device if one is in use."""
     seed_host(seed)
     if torch.cuda.is_initialized():
         torch.cuda.manual_seed(seed)

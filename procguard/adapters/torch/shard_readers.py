@@ -30,7 +30,8 @@ Key = tuple[int, int]
 class ShardReaders:
     """Reads samples at any cursor, and reopens a shard only if the cursor is not in the blocks at hand.
 
-    Each open shard belongs to one of the loader's ``num_workers`` processes, or to this process without them.
+    Each open shard belongs to one of the loader's ``num_workers`` processes, or to this process if
+    ``num_workers`` is 0.
     """
 
     def __init__(self, shards: Shards, loader: DataLoader[Any]) -> None:
@@ -163,7 +164,7 @@ def _start_worker(shards: Shards, number: int, worker_init_fn: Callable[[int], N
     ForkingPickler.register(torch.Tensor, _reduce_tensor)
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
     _worker.shards, _worker.streams = shards, {}
-    if worker_init_fn is not None:  # called with the first read, which delivers its exceptions
+    if worker_init_fn is not None:  # run it in the first read, so that its exceptions reach the trainer
         _worker.initialize = lambda: worker_init_fn(number)
 
 

@@ -22,7 +22,7 @@ class Difference(NamedTuple):
     errors: list[str]
     rounding: list[str]
     additional: list[str]
-    """Keys outside the essential state."""
+    """Differing keys that are not under the ``essential`` paths of ``compare``."""
     peer_nonfinite: list[str]
     """Essential values that are NaN or infinite on the peer only."""
 
@@ -61,8 +61,8 @@ def compare(
     """Compare two states that were equal ``steps`` updates ago. Scalars come first in the result.
 
     Args:
-        essential: dotted paths from the root of the state.
-        compares: whether the value at a path counts at all.
+        essential: dotted paths, from the root of the state, under which a difference can be an error.
+        compares: returns whether to compare the value at a path.
     """
     ours, theirs = by_path(own), by_path(peers)
     found, prefixes = Difference([], [], [], []), tuple(f".{name}." for name in essential)

@@ -1,8 +1,9 @@
-"""Decides which shard of a stream supplies which samples of a step. Pure.
+"""Decides which shard of a stream supplies which samples of a step. Does no I/O.
 
-A few shards are open at a time, one per lane. The samples of a step are numbered, and consecutive ranges of
-them come from consecutive lanes, so a rank keeps reading the same shards until membership changes. A plan
-depends only on the committed position and the size of the step, not on which rank reads.
+A few shards are read side by side, each in a slot called a *lane*. The samples of a step are numbered, and
+consecutive ranges of them come from consecutive lanes, so a rank keeps reading the same shards until
+membership changes. A plan depends only on the committed position and the size of the step, not on which rank
+reads.
 
 A step is filled in rounds. The ranks read their lanes and exchange reports. If a shard ran out, the next
 shard takes over its lane, and another round reads the missing samples.

@@ -33,7 +33,7 @@ class StreamSchedule(BatchSchedule):
     """A schedule whose epochs follow the committed position of a stream."""
 
     _committed: tuple[int | None, Position] = (0, Position())
-    """The step that starts at this position, or None for whichever step comes next."""
+    """A step and the position at which it starts. The step is None for whichever step comes next."""
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
@@ -130,7 +130,7 @@ class StreamSource:
         return pin_memory(batch) if self._loader.pin_memory and torch.cuda.is_available() else batch
 
     def begin_pass(self) -> None:
-        """Let new workers see the dataset as it is now, unless they are persistent."""
+        """In a new epoch, stop non-persistent workers, so that new ones see any changes to the dataset."""
         if (
             self._epoch != self.sampler.epoch
             and self._loader.num_workers
@@ -202,7 +202,8 @@ class StreamSource:
             except Exception as error:
                 self._readers.reset()
                 manager.report_error(ProcGuardError(f"reading the stream failed: {error!r}"))
-                exchange(manager, order.group_world_size, lanes, {})  # releases this replica's other ranks
+                # This replica's other ranks are waiting in this collective.
+                exchange(manager, order.group_world_size, lanes, {})
                 raise
             merged = exchange(manager, order.group_world_size, lanes, updates)
             if merged is None:  # the step has failed
@@ -223,7 +224,7 @@ class StreamSource:
         self._readers.keep_only(used)
 
     def _plan(self, lanes: int, size: int) -> StepPlan | None:
-        """Return None if this replica has not healed, and so does not know the position."""
+        """Plan the step. Returns None if this replica has not healed, and so does not know the position."""
         step, position = self.sampler.committed()
         current = self._manager.current_step()
         if current != self._manager.state_dict()["step"]:
@@ -239,7 +240,10 @@ class StreamSource:
         return StepPlan(position, self._shards.count, lanes, size)
 
     def _read_round(self, plan: StepPlan, own: set[int], used: set[Key]) -> dict[int, Update]:
-        """Read the lanes that supply this rank. The owner of a lane's first sample publishes its update."""
+        """Read the lanes that supply samples to this rank.
+
+        Several ranks may read one lane. Only the rank that gets its first sample returns an update for it.
+        """
         epoch, _, cursors = plan.position
         reads = {lane: numbers for lane, numbers in plan.reads.items() if not own.isdisjoint(numbers)}
         for lane in reads:
@@ -313,7 +317,7 @@ def _maximum(manager: Any, ranks: int, values: torch.Tensor) -> torch.Tensor | N
     values = values.to(loop_of(manager).device)
     manager.allreduce(values, "max").wait()
     values = torch.cat([values, values.new_tensor([manager.errored() is not None])])
-    if ranks > 1:  # comes second, so that the ranks also agree on a failure
+    if ranks > 1:  # reduce within the replica last, so that its ranks also agree on whether the step failed
         dist.all_reduce(values, dist.ReduceOp.MAX, group=replica_group())
     values = values.cpu()
     return None if values[-1] else values[:-1]

@@ -74,7 +74,7 @@ def resume(manager: Manager, saved: dict[str, int]) -> None:
     """Continue from a saved ``Manager.state_dict``.
 
     A replica that is already training counts as ahead even at the same step, so this replica heals from it.
-    Callbacks may have unfrozen layers there, which a checkpoint does not record.
+    That replica's callbacks may have unfrozen layers, which a checkpoint does not record.
     """
     manager.load_state_dict(saved | {"committed_in": min(saved.get("committed_in", 0), 0)})
 
@@ -103,7 +103,7 @@ def evaluation(manager: Manager, device: torch.device) -> Iterator[None]:
 
 
 class WriterElection:
-    """Elects the replica that writes a step's output: the first member, or the next one if that exits.
+    """Elects the replica that writes a step's output: the first quorum member that has not exited.
 
     Create it when there is something to write. Until the next step commits, the writer may change but the
     output does not. Only a reported exit counts, because a replica that is merely missing from the next
@@ -164,7 +164,9 @@ class WriterElection:
 
 
 class CheckpointWriter:
-    """Has one replica write each checkpoint, and keeps it until the next commit in case that replica fails.
+    """Has one replica write each checkpoint.
+
+    The other replicas keep the write pending until the next commit, in case the writer fails.
 
     Args:
         is_written: whether a path holds a complete checkpoint of the current step.
@@ -191,7 +193,10 @@ class CheckpointWriter:
         self._election: WriterElection | None = None
 
     def healed(self) -> None:
-        """Never write the pending checkpoints. They stay listed, because other ranks may not have healed."""
+        """After healing, stop this replica from writing the pending checkpoints.
+
+        They stay in ``pending``, so that ``flush`` makes the same collectives as on ranks that did not heal.
+        """
         self.requested, self._election = set(), None
 
     def agree(self, value: bool) -> bool:
@@ -199,7 +204,7 @@ class CheckpointWriter:
         return all(all_gather_values(bool(value))) if self.all_ranks else bool(value)
 
     def elect(self) -> None:
-        """Take this replica's rank in the current quorum."""
+        """Pass this replica's position in the current quorum to ``on_rank``."""
         self._on_rank(WriterElection(self._manager).rank)
 
     def save(self, path: Any, write: Callable[[], None]) -> None:

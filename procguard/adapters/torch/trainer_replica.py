@@ -91,9 +91,10 @@ class TrainerReplica:
         manager.start_checkpoints(self._saved)
 
     def undo_epoch_hooks(self, manager: TrainingManager, rest: StateFns) -> None:
-        """Have the first step undo what changes from now on, if the job has resumed within an epoch.
+        """If the job resumed in the middle of an epoch, undo state changes between now and the first step.
 
-        The framework is about to begin that epoch again, and the checkpoint already includes its hooks.
+        The framework is about to begin that epoch again, and the checkpoint already includes the effects of
+        the hooks that run at the start of the epoch.
         """
         saved, self._saved = self._saved, None
         if saved is not None and saved.resumed_progress is not None:
@@ -105,7 +106,11 @@ class TrainerReplica:
 
     @property
     def _is_prepared(self) -> bool:
-        """Whether to use ``PreparedModel``. The plain wrapper can share a job with the previous release."""
+        """Whether this replica needs ``PreparedModel``.
+
+        Otherwise it uses ``DistributedDataParallel``, which is compatible with replicas that run the previous
+        release.
+        """
         return self.ranks > 1 or self.global_batch_size is not None
 
 

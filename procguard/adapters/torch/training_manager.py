@@ -48,7 +48,7 @@ from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 WATCH_S = 1.0
 LONE_RETRIES = 100
-"""Without a lighthouse, nothing else would end a job whose steps keep failing."""
+"""The retry limit without a lighthouse, where nothing else would end a job whose steps keep failing."""
 IDLE_ITERATIONS_MAX = 1000
 BREAK_HINT = "To stop early, decide by a value that all replicas share, such as manager.average(loss)"
 FINAL_WAIT = timedelta(seconds=30)
@@ -175,7 +175,9 @@ class TrainingManager(VerifyingManager):
         return self.ends_with_peer or self.should_stop()
 
     def average(self, value: float) -> float:
-        """Return the mean of a metric over all ranks of all replicas, or of this one if a peer fails.
+        """Return the mean of a metric over all ranks of all replicas.
+
+        If a peer fails, the result is the mean over this replica's ranks only.
 
         Call it on all ranks at the same point of the loop. Use it for decisions such as early stopping.
         """
@@ -198,7 +200,8 @@ class TrainingManager(VerifyingManager):
         failed = {
             (each.replica_id, each.incarnation) for each in self.failures() if not each.left_in_good_order
         }
-        last = self._last_committed if self.ends_with_peer else None  # the peer has decided by that step
+        # A peer that has finished chose its main process from the last committed step's members.
+        last = self._last_committed if self.ends_with_peer else None
         members = self.members() if last is None else self._members_of(last)
         ahead = takewhile(lambda each: each.replica_id != self.replica_id(), members)
         return not self._round.is_trial and all(
@@ -307,7 +310,7 @@ class TrainingManager(VerifyingManager):
         self._state.register(key, load_state_dict, state_dict)
         if self._saved is not None:
             self._saved.load_registered(key)
-        self._state.load_registered()  # a peer's state is newer
+        self._state.load_registered()  # last, because state received from a peer is newer than the checkpoint
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """See ``Manager.load_state_dict``."""
@@ -456,7 +459,7 @@ class TrainingManager(VerifyingManager):
 
 
 def _job_of(options: ManagerOptions) -> Job:
-    """Identify a job by its ID and its lighthouse, under all the names that this node has for that."""
+    """Identify a job by its ID and by all addresses that this node knows for its lighthouse."""
     places = _addresses(options.lighthouse.host)
     if any(_is_loopback(each) for each in places):
         places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}

@@ -60,8 +60,8 @@ class VerifyingManager(Manager):
     def gather_between_steps(self, values: Sequence[float]) -> list[list[float]] | None:
         """Return the values of all replicas of the last step, in the same order on each of them.
 
-        Each rank exchanges with its counterparts. Returns None if the last step did not commit, if there was
-        none, or if a peer fails. See ``reduce_between_steps``.
+        Each rank exchanges values with the same rank of the other replicas. Returns None if the last step did
+        not commit, if there was none, or if a peer fails. See ``reduce_between_steps``.
         """
         current = self._round
         if current is None or current.formed.exception() is not None or current.plan is None:
@@ -131,7 +131,10 @@ class VerifyingManager(Manager):
         super()._load(current)
 
     def _examine(self, current: Round, healed_at: int) -> None:
-        """Compare with the fetched state, and keep this replica's own unless it is wrong."""
+        """Compare this replica's state with the state fetched from a peer.
+
+        The peer's state is loaded only if essential values differ by more than rounding and are finite there.
+        """
         check, step = self._heal_check, self._committed_step()
         assert check is not None
         own, peers = self._state.parts(), current.state["user"]

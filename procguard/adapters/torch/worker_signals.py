@@ -34,7 +34,10 @@ def _initialize(initialize: Callable[[int], None] | None, worker: int) -> None:
 
 
 def _await_parent(pid: int) -> None:
-    """Also exit when orphaned, or the launcher would wait for this process before it restarts the trainer."""
+    """Exit when the trainer sends SIGTERM or has exited.
+
+    An orphaned worker must exit, because the launcher waits for it before restarting the trainer.
+    """
     started_by = os.getppid()
     while os.getppid() == started_by:
         if (received := signal.sigtimedwait({signal.SIGTERM}, POLL_S)) is not None and received.si_pid == pid:

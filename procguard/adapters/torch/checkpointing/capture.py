@@ -41,7 +41,7 @@ class Source(NamedTuple):
     """The tensor that holds the values of a ``Form``."""
 
     tensor: torch.Tensor
-    """The tensor of the state, whose version counts in-place changes."""
+    """The tensor as it appears in the state. Its version counter reveals in-place changes."""
     data: torch.Tensor
     is_trained: bool
     """A parameter or its optimizer state, which normally changes only in the optimizer's step."""
@@ -177,10 +177,10 @@ class Capturer:
 
 
 def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
-    """Return the chunks that this rank holds, and the end of the last one in a slot.
+    """Return the chunks that this rank holds, and the offset in the slot at which the last one ends.
 
-    Each node holds a replicated tensor once, and one node writes it. All holders reach the same assignment
-    without communicating, because they go through the same tensors in the same order.
+    Each node holds a replicated tensor once, and only one node writes it to disk. All holders reach the same
+    assignment without communicating, because they go through the same tensors in the same order.
 
     Args:
         nodes: the node of each rank.

@@ -238,7 +238,10 @@ def _validate(model: Any, optimizer: Any, objects: dict[str, Any], settings: Tra
 
 
 def _sharing_ranks(model: nn.Module, rank: int) -> tuple[int, ...]:
-    """Return the ranks with the same plain parameters, which is known only if one DDP manages them all."""
+    """Return the ranks that are known to have the same unsharded parameters as this rank.
+
+    Other ranks are included only if a single DDP wrapper manages all parameters.
+    """
     for wrapper in ddp_modules(model):
         has_all = len(list(wrapper.parameters())) == len(list(model.parameters()))
         if has_all and not wrapper.parameters_to_ignore:

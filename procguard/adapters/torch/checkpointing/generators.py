@@ -26,8 +26,9 @@ def restore_generators(state: dict[str, Any] | None, step: int) -> None:
     """Continue the saved sequences.
 
     Args:
-        state: None if another rank saved them. Copying them would correlate the ranks, and leaving the
-            generators alone would repeat the job's first steps, so they are reseeded with the step.
+        state: None if the checkpoint has only another rank's generator states. Copying those would correlate
+            the ranks, and leaving the generators unchanged would repeat the random numbers of the job's first
+            steps, so the generators are reseeded with the step.
     """
     if state is None:
         seed_all(derived_seed(int(torch.randint(2**31, (), device="cpu")), step))

@@ -27,9 +27,9 @@ class ManagerState:
     """The keys ``progress`` and ``state`` of a checkpoint.
 
     Args:
-        sampler: divides the training data, if ProcGuard does.
-        replaced: by the key of a registered part, None to leave it out because ``model`` covers it, or the
-            name and the functions to use in its place.
+        sampler: the schedule that divides the training data, or None if the script loads its own data.
+        replaced: overrides for registered parts, by key. None omits a part that ``model`` already covers. A
+            pair gives the name and the functions with which to save and load the part instead.
     """
 
     _state: TrainState
@@ -69,7 +69,7 @@ class ManagerState:
         self.model.load_model({"model": weights})
 
     def read_saved(self, reader: Reader) -> dict[str, Any]:
-        """Read the parts that are registered, and verify the others."""
+        """Read the saved parts that are registered. The other parts are only checked for damage."""
         saved, parts = reader.skeleton["state"], self._parts()
         self._unclaimed = saved.keys() - parts.keys()
         reader.verify({name: saved[name] for name in self._unclaimed})
@@ -81,9 +81,10 @@ class ManagerState:
         """Apply the result of ``read_saved``."""
         self._resumed = resumed
         self.model.load_model(resumed.state)
-        self._load_parts(resumed)  # they may add parameter groups
+        self._load_parts(resumed)  # loading a part may add parameter groups to the optimizer
         self.model.load_optimizer(resumed.state)
-        for key in resumed.state.keys() - {"rng"}:  # the first step needs the memory
+        # Free the loaded state, as the first step needs the memory.
+        for key in resumed.state.keys() - {"rng"}:
             del resumed.state[key]
 
     def _load_parts(self, resumed: Resumed) -> None:
@@ -164,6 +165,6 @@ class ManagerState:
 
 
 def _shares_before(samples: int, sampler: BatchSchedule) -> int:
-    """Convert a position to whole shares. It rounds down, unless that would reopen a finished epoch."""
+    """Convert a sample count to whole shares, rounding down unless that would return to a finished epoch."""
     shares, epoch = samples // sampler.order.share_size, sampler.samples_per_epoch
     return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)

@@ -25,7 +25,7 @@ class ModelState:
 
     Args:
         shared_by: the ranks that have the same values in the parameters that are not DTensors.
-        weights: has the ``state_dict`` and ``load_state_dict`` to use in place of the model's.
+        weights: an object whose ``state_dict`` and ``load_state_dict`` are used instead of the model's.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class ModelState:
         self._names: dict[str, str] = {}
         self._initial_groups = len(optimizer.param_groups)
         self.parameters: dict[str, torch.Tensor] = {}
-        """By name, as of the last ``read``."""
+        """The model's parameters by name, as of the last ``read``."""
 
     def read(self) -> dict[str, Any]:
         """Return references to the current values."""
@@ -64,7 +64,7 @@ class ModelState:
         }
 
     def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
-        """Return the parameter that a path of ``read`` leads to, or whose optimizer state it leads to."""
+        """Given the key path of a weight or of its optimizer state, return the parameter."""
         if path[0] == "model":
             return self.parameters.get(str(path[1]))
         if path[:2] == ("optimizer", "state"):

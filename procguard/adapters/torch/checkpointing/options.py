@@ -61,8 +61,9 @@ class CheckpointOptions:
     def buffers(self, has_keeper: bool) -> int:
         """Return how many snapshots to hold.
 
-        A third buffer keeps two snapshots in rotation while a checkpoint is written, which a fixed interval
-        needs. Without ``procguard-run``, a snapshot only serves the next checkpoint.
+        With ``snapshot_every``, the default is three, so that snapshots can alternate between two buffers
+        while a checkpoint is written from the third. Without ``procguard-run``, one is enough, because a
+        snapshot is then only used to write the next checkpoint.
         """
         default = 2 if self.snapshot_every is None else 3
         wanted = default if self.snapshot_buffers is None else self.snapshot_buffers

@@ -35,14 +35,14 @@ from procguard.snapshots.slots import Snapshot
 from procguard.system.files import opened
 
 PIECE_BYTES = 1 << 20
-"""A piece is still in the CPU's cache when its checksum is computed."""
+"""The size of each read. It is small, so that the data is still in the CPU's cache for the checksum."""
 
 
 class Reader:
     """An open snapshot or checkpoint. Reads raise ``Damaged`` or ``OSError``.
 
     Attributes:
-        part: this rank's part, or one that stands in for it.
+        part: the part that this rank saved, or another rank's part if there is none for this rank.
         skeleton: the state of that part, without the contents of its arrays.
     """
 
@@ -58,7 +58,10 @@ class Reader:
 
     @classmethod
     def of_checkpoint(cls, directory: CheckpointDirectory, step: int, rank: int, files: ExitStack) -> Reader:
-        """Open files stay readable if another replica deletes the checkpoint. ``files`` closes them."""
+        """Open a checkpoint. Its open files stay readable even if another replica deletes it.
+
+        The files are closed when ``files`` is closed.
+        """
         descriptors: dict[int, int] = {}
 
         def descriptor_of(holder: int) -> int:
@@ -161,7 +164,7 @@ def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:
 
 
 def _target(node: TensorNode, example: Any, parameter: Any) -> torch.Tensor:
-    """Return the tensor to fill. Optimizer state may not exist yet, and then follows its parameter."""
+    """Return the tensor to read into. Missing optimizer state is created with its parameter's layout."""
     dtype = _dtype(node.dtype)
     fits = isinstance(example, torch.Tensor) and list(example.shape) == node.shape
     if fits and parameter is not None:

@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 
 class Candidate(NamedTuple):
-    """A state to resume from. The greatest is tried first."""
+    """A state to resume from. Candidates are tried in descending order of their fields."""
 
     is_trusted: bool
     step: int
@@ -81,7 +81,7 @@ class Resumption:
                 damaged.append(chosen.step)
             else:
                 del self._snapshots[chosen.snapshot]
-        if problems:  # the model may hold a part of what was read
+        if problems:  # a failed read may have overwritten part of the model
             raise CheckpointError(
                 f"all checkpoints in {self._directory.path} are damaged ({next(filter(None, problems))}); "
                 "restore one from a backup, or move them away to train from the start"
@@ -122,7 +122,7 @@ class Resumption:
         return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
 
     def _spill(self) -> None:
-        """Write snapshots that the ranks cannot use in place, because nodes were lost or renumbered."""
+        """Write snapshots to disk if lost or renumbered nodes prevent resuming directly from memory."""
         snapshots, self._snapshots = list(self._snapshots.values()), {}
         nodes = self._ranks.gather(snapshots and [snapshots[0].name, min(snapshots[0].held)])
         if not snapshots or nodes.index(nodes[self._ranks.rank]) != self._ranks.rank:

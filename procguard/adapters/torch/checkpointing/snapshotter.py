@@ -49,7 +49,9 @@ from procguard.system.threads import JobThread
 STALL_S = 30.0
 FINAL_STALL_S = 600.0
 OTHER_WRITER_S = 2.0
-"""How long a replica waits for the one ahead of it to begin or continue the final checkpoint."""
+"""How long a replica waits for another replica's write of the final checkpoint to make progress, before it
+writes that checkpoint itself.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -92,7 +94,8 @@ class Snapshotter:
     Args:
         read: returns the state other than the model, the optimizer and the random number generators.
         job: None if this replica is the whole job.
-        exits_on_restart: SIGTERM only requests a stop, so this process must exit explicitly before a restart.
+        exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set it if this process
+            handles SIGTERM as a stop request, because the restart's SIGTERM would then not terminate it.
 
     Attributes:
         files: holds the files of the resumed checkpoint open.
@@ -131,7 +134,7 @@ class Snapshotter:
         self._own_vote = Vote()
         self._rounds = 0
         self._committed_round = 0
-        """Identifies the current state, identically on all ranks. It is 0 until a step commits."""
+        """The value of ``_rounds`` at the last commit, or 0. It identifies the state on all ranks."""
         self._cost_s: float | None = None
         self._disk = DiskStatus(self.directory, STALL_S)
 
@@ -154,7 +157,8 @@ class Snapshotter:
         self._session = sessions[0]
         self._job = job or Job("a job with one replica", (nodes[0] or self._session,))
         self._link = link if all(nodes) else None
-        self._nodes = nodes if self._link else ("",) * ranks.size  # a copy is then only a source for the disk
+        # Without a keeper, snapshots are only used to write checkpoints, so all ranks count as one node.
+        self._nodes = nodes if self._link else ("",) * ranks.size
         self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
         if self._link is None:
             self._slots, own = [], [Slot()]
@@ -176,7 +180,7 @@ class Snapshotter:
         """Load the newest intact state, if there is one, and claim the directory.
 
         Args:
-            read: reads what the constructor's ``read`` returned.
+            read: reads the saved form of the state that the constructor's ``read`` argument returns.
             load: applies the state, including the model and the optimizer.
 
         Raises:
@@ -287,10 +291,11 @@ class Snapshotter:
                 write.start(lambda write: write.write(held.contents.part, held.read))
 
     def vote(self, step: int | None, *, leads: bool = True, stops: bool = False) -> None:
-        """Begin to agree on what follows this step.
+        """Start the collective in which the ranks decide whether to snapshot, checkpoint or stop.
 
         Args:
-            step: None if it did not commit. Ranks that disagree on that still make the same collectives.
+            step: None if the step did not commit. The collective is the same in both cases, so the ranks may
+                disagree on whether it committed.
             leads: whether this replica is the one that writes checkpoints.
         """
         self._rounds += 1
@@ -380,7 +385,9 @@ class Snapshotter:
                 later.append((view, data))
             else:
                 now.append((view, data))
-        if blocks or is_new:  # the first step shows which tensors the forward pass changes
+        # Copy everything now for a new buffer, because the tensors that the forward pass changes may not be
+        # known yet.
+        if blocks or is_new:
             now, later = now + later, []
         Copy(now).run()
         copy = Copy(later)
@@ -403,7 +410,7 @@ class Snapshotter:
         except (OSError, MemoryError) as error:
             _log.warning("Discarding the snapshot of step %d: %s", index.part.step, error)
             raise CheckpointError(str(error)) from None
-        if self._cost_s is not None and copy.uses_cpu:  # the model computes on the same cores
+        if self._cost_s is not None and copy.uses_cpu:  # the copy takes CPU time from training
             self._cost_s += time.thread_time() - began
 
     # --- the disk -----------------------------------------------------------------------------------
@@ -451,9 +458,10 @@ class Snapshotter:
         return part, read
 
     def _write_periodic(self, write: Write, part: Part, read: ReadChunk) -> None:
-        self.directory.remove_staged(part.step, self._session)  # left by a write that failed on another rank
+        # Clean up after writes that failed on another rank.
+        self.directory.remove_staged(part.step, self._session)
         write.write(part, read)
-        if not write.is_published:  # for the status only
+        if not write.is_published:  # so that ``status`` reports the checkpoint once it is published
             self._disk.expect(part.step)
 
     def _is_writing(self) -> bool:
@@ -499,7 +507,7 @@ class Snapshotter:
         if has_failed:
             step = None
         elif waits and self._votes is not None:
-            self._votes()  # the other ranks have completed the previous snapshot
+            self._votes()  # wait until the other ranks have completed the previous snapshot
         max_wait_s = FINAL_STALL_S if waits and step is not None else 0.0
         if step is not None and self._committed_round and (self._newest is None or self._newest.step != step):
             index = self._schedule.free_buffer()

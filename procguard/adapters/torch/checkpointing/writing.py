@@ -61,7 +61,7 @@ class Write:
         self._canceled.set()
 
     def write(self, part: Part, read: ReadChunk) -> None:
-        """Stage a part, and publish the checkpoint if it was the last."""
+        """Stage a part, and publish the checkpoint if all other parts are already staged."""
 
         def pieces(chunk: Chunk) -> Iterator[bytes | memoryview]:
             for piece in read(chunk):
