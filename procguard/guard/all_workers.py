@@ -105,7 +105,10 @@ class AllWorkers:
         return self._monitor_of(worker_id).get_usage(worker_id)
 
     def environment(self, worker_id: str) -> dict[str, str]:
-        """Return the environment that a local worker needs to reach its monitor. Launchers add their own."""
+        """Return the environment variables that a local worker needs to reach its monitor.
+
+        For a remote worker, the launcher sets these variables.
+        """
         return self._monitor.environment(worker_id) if self.is_local(worker_id) else {}
 
     def _monitor_of(self, worker_id: str) -> ProcessMonitor | RemoteWorkers:

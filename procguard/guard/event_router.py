@@ -95,8 +95,8 @@ class EventRouter:
     def remote_failure(self, failure: WorkerFailed) -> None:
         """Handle a failure that a launcher reported, or a launcher's heartbeat timeout.
 
-        After a timeout, the worker may still be running, so it is left alone unless all workers restart
-        together.
+        After a timeout, the worker may still be running, so no recovery starts unless ``stop_all_on_failure``
+        is set.
         """
         if failure.silent and not self._recovery.settings.stop_all_on_failure:
             return
@@ -104,7 +104,7 @@ class EventRouter:
         self._recover({failure.worker_id: failure.pid}, hung)
 
     def _ended_for_restart(self, failure: FailureDetails) -> bool:
-        """Return whether the previous guard stopped the worker to restart it, and missed its exit."""
+        """Return whether the previous guard stopped the worker for a restart but did not observe the exit."""
         unseen = failure.pid is None and failure.exit is not None and failure.exit.kind is ExitKind.UNKNOWN
         return unseen and self._recovery.is_start_due(failure.worker_id)
 

@@ -277,7 +277,7 @@ class ProcGuard:
         with contextlib.ExitStack() as at_exit:
             at_exit.enter_context(
                 stop_signals(self._on_signal, although_ignored=(signal.SIGHUP,))
-            )  # also active during close, where a second signal forces the stop
+            )  # the handlers stay installed during close, where a second signal kills the workers
             at_exit.callback(self.close)
             self._loaded()
             self.setup_logging()
@@ -296,7 +296,7 @@ class ProcGuard:
         return self._exit_code
 
     def _check_storage(self) -> None:
-        """Detect a full disk while nothing is being written, and save the state once there is space."""
+        """Check for a full disk even if nothing is being written, and retry a failed save of the state."""
         config = self._loaded()
         directories = {Path(file).parent for file in (config.state.state_file, config.logging.file) if file}
         self._full_directories = [directory for directory in directories if is_disk_full(directory)]
@@ -438,7 +438,7 @@ class ProcGuard:
 
     def _recovery_ended(self, outcome: RecoveryOutcome) -> None:
         if outcome.kind is OutcomeKind.GAVE_UP:
-            if self.remote_workers.statuses():  # they still need the dashboard and the commands
+            if self.remote_workers.statuses():  # remote workers still need the dashboard and subcommands
                 _log.error(
                     "The guard keeps running for its remote workers; run `procguard start --all` to "
                     "restart them"
@@ -469,17 +469,18 @@ class ProcGuard:
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGHUP and not self._terminal.hung_up:
-            if self._initialized:  # otherwise, the file is about to be read anyway
+            if self._initialized:  # otherwise, startup is about to read the configuration anyway
                 self._jobs.call(self._reload_by_signal)
             return
         if number == signal.SIGHUP and (self._outlives_terminal or self._stop_requested.is_set()):
-            return  # both the exiting shell and the kernel send SIGHUP, so a repeat does not force
+            # The exiting shell and the kernel both send SIGHUP, so a repeat must not kill the workers.
+            return
         if not self._stop_requested.is_set():
             self._reason = f"received {signal.Signals(number).name}"
         self.stop()
 
     def _force(self) -> None:
-        with contextlib.suppress(UsageError):  # closed meanwhile
+        with contextlib.suppress(UsageError):  # the process manager is already closed
             self.process_manager.stop_all_workers(force=True, reason=StopReason.SHUTDOWN)
 
     def _status(self) -> GuardStatus:

@@ -1,7 +1,8 @@
 """Sends the guard's status to its service manager, if any. See ``man 3 sd_notify``.
 
-The notification and watchdog variables are removed from the environment. Workers get their own socket from
-the guard, and systemd would reject a worker's messages or, worse, attribute them to the guard.
+The notification and watchdog variables are removed from the environment. If a worker inherited them, systemd
+would reject its messages or, worse, attribute them to the guard. The guard gives its workers a separate
+socket instead.
 """
 
 from __future__ import annotations

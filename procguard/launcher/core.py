@@ -38,7 +38,8 @@ from procguard.process.restart_policy import RestartHistory, RestartPolicy, deci
 EVENTS_WAITING_MAX = 1_000
 """Events buffered while the guard is unreachable. Beyond this, the oldest are dropped."""
 GUARD_DECIDES_S = 300.0
-"""If a reachable guard leaves a failed worker down for this long, that is taken as its decision."""
+"""If a reachable guard has not restarted a failed worker after this long, the launcher assumes that the guard
+wants the worker to stay down."""
 INTERRUPTED = "the launcher was restarted; the signal may not have been sent"
 _FINAL_STOP_REASONS = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
 """A worker that is stopped for these reasons stays down."""
@@ -56,7 +57,7 @@ class LauncherRecord(BaseModel):
     """The worker exited with code 0 and has not been started since."""
     next_event: int = 1
     epoch: int = 0
-    """The guard's epoch, which scopes the command numbers."""
+    """Identifies the current start of the guard. Command numbers begin again with each epoch."""
     received: int = 0
     """The greatest command number that has arrived."""
     pending: tuple[RemoteCommand, ...] = ()
@@ -106,7 +107,7 @@ class GuardAnswered:
 
 @dataclass(frozen=True, slots=True)
 class RegistrationLost:
-    """The guard rejected a heartbeat of this epoch because the launcher must register again."""
+    """The guard rejected a heartbeat that was sent with ``epoch``, so the launcher must register again."""
 
     epoch: int
 
@@ -204,7 +205,8 @@ class _Failure:
     hung: str = ""
     """If not empty, the worker is hung for this reason and must be stopped first."""
     stopped_by_guard: bool = False
-    """The guard stopped the worker to restart it, which it does even with recovery disabled."""
+    """The guard stopped the worker in order to restart it. A reachable guard then sends the start command
+    even if it has recovery disabled."""
 
 
 class LauncherCore:
@@ -344,7 +346,10 @@ class LauncherCore:
             self._failed(event, now)
 
     def _failed(self, event: RemoteEvent, now: float) -> None:
-        """Count the failure even if the guard handles it, because it may be unreachable next time."""
+        """Add a failure to the local restart history, even if the guard handles the restart.
+
+        The guard may be unreachable at the next failure, and the launcher then needs the full history.
+        """
         history = RestartHistory(self.record.restarts_due, self.record.failures_in_a_row)
         decision = decide_restart(history, self._policy, now, self._jitter())
         self._change(restarts_due=decision.restarts.due, failures_in_a_row=decision.restarts.in_a_row)

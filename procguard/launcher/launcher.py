@@ -87,7 +87,7 @@ class Launcher:
         config: the worker's settings.
         directory: the state directory, through which a restarted launcher adopts its worker.
         autostart: start the worker immediately, unless it was stopped earlier.
-        zombie_detection: a worker that is idle for too long has failed.
+        zombie_detection: treat a worker that is idle for too long as failed.
         exit_reporter: reports the worker's exits to the lighthouse.
 
     Raises:
@@ -138,7 +138,7 @@ class Launcher:
         """Run until SIGTERM or Ctrl-C, and then stop the worker. Returns the exit code.
 
         Raises:
-            UsageError, Conflict: the guard rejects this launcher, and the worker does not run yet.
+            UsageError, Conflict: the guard rejects this launcher, and the worker is not running yet.
         """
         with stop_signals(self._on_signal):
             try:
@@ -165,7 +165,7 @@ class Launcher:
         self._shutting_down.set()
         self._report_due.set()
         until = time.monotonic() + SHUTDOWN_FLUSH_S
-        for thread in self._threads[1:]:  # skip the first thread, which may be in a long poll
+        for thread in self._threads[1:]:  # skip the command thread, which may be in a long poll
             thread.join(max(0.0, until - time.monotonic()))
         if self._exit_reporter:
             self._exit_reporter.close(max(0.0, until - time.monotonic()))
@@ -266,7 +266,10 @@ class Launcher:
             self._report_result_when_done(future, start.epoch, start.number)
 
     def _start_done(self, future: Future[bool]) -> None:
-        """Report the failure of a local restart, which has no command result to carry it."""
+        """Report a failed start that the guard did not request.
+
+        Such a start has no command result, so the error is sent as a failure event.
+        """
         if (error := future.exception()) is not None:
             event = self._event(EventKind.FAILED, text=f"could not be started: {error}"[:_CHARS_MAX])
             _log.error("%s could not be started: %s", self._worker_id, error)
@@ -369,7 +372,7 @@ class Launcher:
 
     def _exchange(self, link: GuardLink, wait_s: float) -> bool:
         """Send one heartbeat, and return whether it brought a command. Raises like ``GuardLink.post``."""
-        with self._lock:  # the report must be at least as recent as its events and results
+        with self._lock:  # the status must be at least as recent as the heartbeat's events and results
             heartbeat = self._core.heartbeat(self._worker_report(), wait_s)
         if heartbeat is None:
             return False
@@ -438,7 +441,8 @@ class Launcher:
     def _stop_if_replaced(self, error: Conflict) -> None:
         """Shut down if another launcher has taken this worker ID, since duplicate workers are harmful.
 
-        A dead launcher's registration conflicts too, but only until its heartbeat timeout, so wait that out.
+        The registration of a dead launcher also causes a conflict, but only until its heartbeat times out.
+        This launcher therefore shuts down only after the conflict has lasted for two heartbeat timeouts.
         """
         now = time.monotonic()
         self._replaced_since = min(self._replaced_since, now)
@@ -478,5 +482,8 @@ def _trimmed_report(report: Mapping[str, Any] | None) -> dict[str, Any] | None:
 
 
 def retry_delay_s(failures: int, longest_s: float) -> float:
-    """Return an exponential backoff with jitter. The exponent is capped, or a long outage would overflow."""
+    """Return an exponential backoff with jitter.
+
+    The exponent is capped, because the delay would otherwise overflow during a long outage.
+    """
     return min(RETRY_S * 2.0 ** min(failures, DOUBLINGS_MAX), longest_s) * (1 - random.random() / 2)

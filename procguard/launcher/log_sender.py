@@ -1,4 +1,4 @@
-"""Uploads the worker's output to the guard at a bounded rate, starting at the guard's end offset.
+"""Uploads the worker's output to the guard at a bounded rate, from where the guard's copy ends.
 
 Output that is rotated out before it can be sent is skipped with a warning.
 """
@@ -30,10 +30,13 @@ class LogSender:
         self._link = link
         self._followers: dict[str, LogFollower] = {}
         self.can_send_more = False
-        """Whether the last ``send`` left output behind in a stream that the guard is accepting."""
+        """Whether a stream whose last chunk the guard accepted still has unsent output."""
 
     def registered(self, ends: Mapping[str, int]) -> None:
-        """Set the guard's end offset for each stream. If that is past the local end, the log was reset."""
+        """Continue each stream at the offset where the guard's copy ends.
+
+        If the local log ends before that offset, it was recreated, and is renumbered to start there.
+        """
         for stream, end in ends.items():
             self._manager.advance_log(self._worker_id, stream, end)
             read = partial(self._manager.read_log, self._worker_id, stream)
@@ -49,7 +52,8 @@ class LogSender:
         for stream, follower in self._followers.items():
             if not (content := follower.poll()):
                 continue
-            offset = follower.offset = follower.offset - len(content)  # only the guard's response advances it
+            # Undo the read. The offset advances only when the guard confirms the chunk.
+            offset = follower.offset = follower.offset - len(content)
             query = urlencode({"offset": offset, "launcher_id": launcher_id})
             path = f"/api/workers/{quote(self._worker_id)}/logs/{stream}?{query}"
             follower.offset = self._link.post(

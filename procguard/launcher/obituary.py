@@ -1,7 +1,8 @@
 """Reports the worker's exit to the lighthouse in ``PROCGUARD_LIGHTHOUSE``, if that is set.
 
-A trainer's listener reports the exit sooner, so this is a fallback for when the listener dies too. The
-lighthouse identifies the member by its process, and ignores the report if there is no match.
+A trainer's listener (its monitor process) reports the exit sooner, so this is a fallback for when the
+listener dies with the trainer. The lighthouse identifies the member by its process, and ignores the report if
+there is no match.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class ExitReporter:
 
 
 def cause_of(exit_: Exit) -> Cause:
-    """Classify an exit as a listener does: a clean exit or a stop signal counts as leaving."""
+    """Classify an exit as a listener does. After exit code 0 or a stop signal, the cause is ``LEFT``."""
     number = signal_number(exit_.signal, "signal") if exit_.signal else None
     if exit_.code == 0 or exit_.signal in _STOP_SIGNALS:
         return Cause(CauseKind.LEFT, signal=number)

@@ -20,10 +20,11 @@ INTENT_PAUSE_S = 0.02
 
 
 class Survivors:
-    """The records of this boot and the live processes of ``workers``.
+    """The process records written since the last reboot, and the live processes of ``workers``.
 
-    The constructor can block briefly. If the supervisor was killed between fork and exec, the process has a
-    record without a PID and does not carry its token yet.
+    The constructor can block briefly. If the previous supervisor was killed between a worker's fork and exec,
+    the worker's record has no PID, and the constructor waits for the start token to appear in the new
+    process's environment.
     """
 
     def __init__(self, book: RecordBook, workers: Mapping[str, Worker]) -> None:

@@ -14,10 +14,10 @@ CLEANUP     perhaps orphans of the main process        none is left; the deadlin
 UNKILLABLE  a process that survived SIGKILL            its exit
 ==========  =========================================  ====================================================
 
-A stop signals only the main process, so that it can shut down its children without seeing them crash. Its
-orphans then get the same signal and deadline, because the main process may be just a shell wrapper. After a
-*crash*, orphans are killed immediately, because they may hold GPU memory or a port that the replacement
-needs. A start waits until all orphans have exited.
+A stop signals only the main process, so that it can shut down its children without seeing them crash. When
+the main process has exited, its orphans get the same signal and deadline, because the main process may be
+just a shell wrapper. After a *crash*, orphans are killed immediately, because they may hold GPU memory or a
+port that the replacement needs. A start waits until all orphans have exited.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class MainProcessExited:
 
 @dataclass(frozen=True, slots=True)
 class OrphansFound:
-    """The result of ``EndOrphans``, sent again after orphans exit."""
+    """The number of orphans left. Sent in response to ``EndOrphans``, and again after orphans exit."""
 
     count: int
 
@@ -281,7 +281,7 @@ class Lifecycle:
             yield CommandDone(command.command, True)
         elif self.stage is Stage.UNKILLABLE:
             yield CommandDone(command.command, False)
-            yield self._kill_all()  # it may have become killable
+            yield self._kill_all()  # the process may have become killable
         else:
             self._stopping.append(command.command)
             if self.stage is Stage.RUNNING:

@@ -4,8 +4,8 @@ Rotation is lossless on file systems that can remove a range from the front of a
 the file is truncated, which loses the output of the microseconds between the last copy and the truncation.
 
 Byte offsets stay valid across rotations and crashes. The content alone cannot show whether an interrupted
-rotation cut the file, because a log may repeat the same line. A unique mark is therefore written over the
-already copied front before the cut, and disappears with it.
+rotation cut the file, because a log may repeat the same line. Before the cut, a unique mark is therefore
+written over the front of the file, which has already been copied. If the mark is gone, the cut has happened.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ class LogFile:
         self.size_seen = 0
         """The size at the last check, which ``LogFiles`` uses to estimate the growth rate."""
         self._lock = threading.Lock()
-        """Held for a whole rotation, to keep readers out."""
+        """Held for a whole rotation, so that readers wait for it."""
         self._run_lock = threading.Lock()
-        """Held only briefly, such as for the cut itself."""
+        """Held only briefly, for example while the front of the file is removed."""
         self._run_start = 0
         """File position of the current run's first byte. Negative if that many bytes are in the backup."""
         self._position: Position | None = None
@@ -67,7 +67,8 @@ class LogFile:
         """Mark the start of a worker's run.
 
         Args:
-            descriptor: If given, the existing content belongs to earlier runs. Otherwise, to this run.
+            descriptor: The file's descriptor for a new process, in which case the existing content belongs to
+                earlier runs. If None, the existing content belongs to this run.
             writer: The PID of an adopted worker, and its descriptor for this file.
         """
         self.end_run()
@@ -79,7 +80,10 @@ class LogFile:
                 )
 
     def end_run(self) -> None:
-        """Release the worker's file. If it was deleted or renamed, move its remaining output first."""
+        """Release the worker's file.
+
+        If the file was deleted or renamed, its remaining output is first moved to the configured path.
+        """
         with self._run_lock:
             detached = self._open_log is not None and not self._open_log.is_attached
         if detached:
@@ -112,7 +116,7 @@ class LogFile:
             return read_part(self.path, self._settled(), offset, bytes_max)
 
     def advance(self, offset: int) -> None:
-        """Renumber the file to start at ``offset`` if it ends before that, because it was recreated."""
+        """If the log ends before ``offset``, it was recreated, so renumber it to start at ``offset``."""
         with self._lock:
             if self._settled().start + size_of(self.path) < offset:
                 self._save_position(Position(offset, offset))
@@ -179,7 +183,7 @@ class LogFile:
             size, log = size_of(self.path), self._open_log
             detached = log if log is not None and not log.is_attached else None
             if detached is not None:
-                size = size_of(self.path)  # the first reading may predate the change
+                size = size_of(self.path)  # the first size may predate the deletion or rename
             elif log is not None:
                 log.mark_attached(size)
             if size < self._size_known:

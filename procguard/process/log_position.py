@@ -26,7 +26,7 @@ class Stage(str, Enum):
 
     IDLE = "idle"
     MARKING = "marking"
-    """The mark may already have been written."""
+    """The rotation mark (see ``log_file``) may already have been written."""
     MARKED = "marked"
     """The mark was written. If the file still starts with it, the cut has not happened."""
     MOVING = "moving"
@@ -43,7 +43,8 @@ class Position(NamedTuple):
     stage: Stage = Stage.IDLE
     mark: str = ""
     cut: int = 0
-    """The number of bytes to discard without a backup. 0 means to cut what the unfinished backup holds."""
+    """The number of bytes to discard without a backup. If 0, the rotation instead removes the bytes that it
+    has copied to the unfinished backup."""
 
     def after_cut(self, size: int, *, kept: bool) -> Position:
         """Return the position after ``size`` bytes were removed from the front."""

@@ -123,7 +123,7 @@ class LogFiles:
         return self._file(path).read(offset, bytes_max)
 
     def advance(self, path: Path, offset: int) -> None:
-        """Renumber a file to start at ``offset`` if it ends before that."""
+        """If the log ends before ``offset``, it was recreated, so renumber it to start at ``offset``."""
         self._file(path).advance(offset)
 
     def close(self) -> None:

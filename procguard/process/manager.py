@@ -71,7 +71,8 @@ LOGS = "logs"
 TAIL_BYTES = 64 << 10
 ORPHANS_INTERVAL_S = 5.0
 LISTENERS_WAIT_S = 1.0
-"""How long ``close`` waits for trainers' listeners to reach a lighthouse, which may be down."""
+"""How long ``close`` waits for the trainers' listeners (monitor processes) to report the exits. The wait is
+limited because the lighthouse may be down."""
 
 
 class ProcessManager:
@@ -281,7 +282,7 @@ class ProcessManager:
         return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
 
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
-        """Renumber a log to start at ``offset`` if it ends before that, because it was recreated."""
+        """If the log ends before ``offset``, it was recreated, so renumber it to start at ``offset``."""
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
@@ -476,18 +477,21 @@ def _was_stopped_with_all(worker: Worker) -> bool:
 
 
 class OrphanSweeper:
-    """Terminates and reaps all workers' orphans, in one search per turn. Runs on the event loop's thread."""
+    """Terminates and reaps the orphans of all workers, with one search per event loop iteration.
+
+    Runs on the event loop's thread.
+    """
 
     def __init__(self, context: Callable[[], WorkerContext], workers: Callable[[], list[Worker]]) -> None:
         self._context, self._workers = context, workers
         self._requested: dict[Worker, bool] = {}
-        """Workers to sweep at the end of this turn, and whether to use SIGKILL."""
+        """Workers to sweep at the end of this event loop iteration, and whether to use SIGKILL."""
 
     def request(self, worker: Worker, kill: bool) -> None:
         self._requested[worker] = kill or self._requested.get(worker, False)
 
     def sweep(self) -> None:
-        """Run one search for all requested workers. Called at the end of each event loop turn."""
+        """Run one search for all requested workers. Called at the end of each event loop iteration."""
         requested, self._requested = self._requested, {}
         searches = {worker: search for worker in requested if (search := worker.orphan_search)}
         if requested:

@@ -1,4 +1,4 @@
-"""Distinguishes a SIGKILL from the OOM killer from one that a user sent.
+"""Determines whether the OOM killer or a user sent a SIGKILL.
 
 Only root can read the kernel log that names the victim. The kernel's kill counter is readable, either for the
 cgroup that workers share with the guard or for the whole machine. A SIGKILL is therefore attributed to the
@@ -18,7 +18,7 @@ COUNTERS_BYTES_MAX = 64 << 10
 class OomWatch:
     """Watches the first of ``files`` that has an OOM kill counter. Without one, it reports no kills.
 
-    The check delays the exit event, so the file stays open (a read takes about 4 us).
+    Each exit event waits for this check, so the file stays open to keep the check fast (about 4 us).
     """
 
     def __init__(self, files: Sequence[Path] | None = None) -> None:

@@ -8,9 +8,9 @@ worker. A process belongs to a worker if it:
 - is in the session of the worker's main process, or
 - descends from such a process.
 
-A trainer's listener is spared despite its token, because it must report the exit to the lighthouse and then
-exits on its own. ``torch_shm_manager`` is spared because it removes shared memory. A process that matches
-none of the rules is also spared, because it may belong to the host program.
+A trainer's listener (its monitor process) is spared despite its token, because it must report the trainer's
+exit to the lighthouse and then exits on its own. ``torch_shm_manager`` is spared because it removes shared
+memory. A process that matches none of the rules is also spared, because it may belong to the host program.
 
 The host program needs its own children's exit statuses, so nothing here waits for "any child". A zombie is
 reaped only if it was seen alive as a worker's process, or if its session shows that it was reparented: a
@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 EXEC_ATTEMPTS_MAX = 6
 LISTINGS_MAX = 10
-"""The limit on listings per search. A worker that keeps forking is caught by the next search."""
+"""How many times one search may list processes. If a worker keeps forking, the next search finds the rest."""
 EXEC_PAUSE_S = 0.0005
 """A process with an empty environment may be in exec, so it is rechecked for three milliseconds."""
 WITHOUT_ENVIRONMENT_MAX = 10_000
@@ -54,7 +54,8 @@ class OrphanSearch:
     """Identifies a worker's processes.
 
     Attributes:
-        key: The token prefix of all its starts, so that leftovers of earlier starts are found too.
+        key: The prefix that all of the worker's start tokens share, so that leftovers of earlier starts are
+            found too.
         pid, start_ticks: The PID and start time of the main process.
         adopted: The main process was not a child of this process, so neither are its orphans.
     """
@@ -79,8 +80,8 @@ class ProcessId:
 def tokens_of(pid: int) -> tuple[str, ...] | None:
     """Return the start tokens in a process's initial environment, or () if absent or unreadable.
 
-    Returns None if the environment is empty. The process then either has none or is in exec, which shows the
-    new environment shortly after it closes the old program's descriptors.
+    Returns None if the environment is empty. The process then either has no environment or is in the middle
+    of exec. During exec, the new environment appears shortly after the old program's descriptors are closed.
     """
     content = read_entry(f"{pid}/environ")
     if not content:
@@ -120,7 +121,7 @@ def find_by_token(keys: Collection[str]) -> TokenCarriers:
 def wait_for_listeners(keys: Collection[str], timeout_s: float) -> None:
     """Wait for the listeners of the workers in ``keys`` to notify the lighthouse and exit.
 
-    If this process is a container's PID 1, its exit would kill them.
+    If this process is a container's PID 1, exiting earlier would kill the listeners.
     """
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:

@@ -22,17 +22,19 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""The last token of a listener, which exits on its own after reporting its trainer's exit."""
+"""The last token in the environment of a trainer's listener (its monitor process). A listener exits on its
+own after reporting the trainer's exit."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """The signals that a terminal or a scheduler sends to every process of a job. The reaper ignores them."""
 KEY_LENGTH = 16
-"""The first half of a token identifies the worker, so a newer token replaces the previous one."""
+"""The first half of a token identifies the worker, so a worker's new token replaces its previous one."""
 POLL_INTERVAL_MS = 50
 """The polling interval without pidfds. This program cannot import psutil, so it reads /proc directly."""
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
-"""Rounds for ten seconds. A process that survives this long is stuck in an uninterruptible system call."""
+"""Enough kill rounds for ten seconds. A process that survives this long is stuck in an uninterruptible system
+call."""
 TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
 TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")
 """The command lines of processes that remove shared memory. See ``procguard.process.orphans``."""
@@ -81,7 +83,10 @@ def await_end(guard: int, start_ticks: int) -> set[str]:
 
 
 def kill_all(tokens: set[str], groups: set[int], *, spares_cleaners: bool) -> bool:
-    """Run one kill round, and return whether it found a process. ``groups`` collects session leaders."""
+    """Kill each process that has one of ``tokens`` or is in one of ``groups``, and return whether any exist.
+
+    The process group of each session leader that is found is added to ``groups``.
+    """
     me, found = os.getpid(), False
     for name in os.listdir("/proc"):
         if not name.isdigit() or int(name) == me:

@@ -1,9 +1,9 @@
 """Process records, one file per worker, which let a restarted guard adopt running workers.
 
 A record is written twice: as an *intent* before the process starts, and then with its PID and start time. If
-the guard is killed in between, the process is found by the intent's token in its environment. The first half
-of a token depends only on the worker ID and the state directory, so the process is found even if the record
-was deleted or could not be written.
+the guard is killed in between, the process is found by the intent's token, a unique ID that the process has
+in its environment. The first half of a token depends only on the worker ID and the state directory, so the
+process is found even if the record was deleted or could not be written.
 
 Files are replaced atomically without fsync, because a power failure also kills the processes and changes the
 boot ID. An invalid file is ignored. A full disk is logged and does not prevent a start.

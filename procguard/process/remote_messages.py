@@ -36,7 +36,8 @@ REMOTE_VARIABLES = {
 }
 """The only environment variables that a launcher accepts from the guard.
 
-With ``PATH`` or ``LD_PRELOAD``, any server at the guard's URL could run code as the launcher's user.
+If a launcher accepted ``PATH`` or ``LD_PRELOAD``, any server at the guard's URL could run code as the
+launcher's user.
 """
 
 Text = Annotated[str, Field(max_length=TEXT_CHARS_MAX)]
@@ -102,7 +103,7 @@ class RemoteEvent(_Message):
     pid: Annotated[int, Field(gt=0)] | None = None
     adopted: bool = False
     exit: ExitReport | None = None
-    """With ``ended``."""
+    """With ``ended``: how the process exited."""
     text: Text = ""
     """With ``failed``: the reason."""
     hung: bool = False
@@ -126,18 +127,18 @@ class RemoteCommand(_Message):
     number: Annotated[int, Field(gt=0, lt=1 << 62)]
     verb: CommandVerb
     delay_s: Time = 0.0
-    """With ``start``."""
+    """With ``start``: the delay before the worker starts."""
     environment: dict[str, str] = {}
     """With ``start``: overrides the launcher's values. Names not in ``REMOTE_VARIABLES`` are ignored."""
     tasks: tuple[dict[str, Any], ...] = ()
     """With ``start``: ``{"task_id", "payload"}`` of each task, for the file ``PROCGUARD_TASKS_FILE``."""
     reason: StopReason = StopReason.OPERATOR
-    """With ``stop``. ``because`` adds human-readable detail."""
+    """With ``stop``: why the worker is stopped. ``because`` adds human-readable detail."""
     because: Text = ""
     force: bool = False
     """With ``stop``: send SIGKILL immediately."""
     signal: Annotated[int, Field(gt=0, le=64)] | None = None
-    """With ``signal``."""
+    """With ``signal``: the signal number."""
 
 
 class CommandResult(_Message):
@@ -169,11 +170,11 @@ class Registered(_Message):
     """The response to a successful registration."""
 
     epoch: Number
-    """Identifies this start of the guard. Command numbers are scoped to it."""
+    """Identifies this start of the guard. Command numbers begin again with each epoch."""
     heartbeat_interval_s: float
     """The maximum time between heartbeats."""
     heartbeat_timeout_s: float
-    """After this much silence, each side continues without the other."""
+    """After this long without a message, the guard and the launcher each continue without the other."""
     recovers: bool
     """If True, the guard restarts a failed worker while connected. Otherwise, the launcher does."""
     log_ends: dict[str, int]

@@ -1,13 +1,14 @@
 """Decides, without I/O, whether and when to restart a failed worker.
 
-The first restart is immediate, because most failures do not repeat. Later ones back off exponentially, so a
-crash loop is cheap, with jitter so that workers that failed together do not restart together. The delay
-depends on the number of consecutive failures, and the limit on the restart times within ``restart_window``. A
-worker that runs for a whole ``restart_window`` is stable, which resets the backoff.
+The first restart is immediate, because most failures do not repeat. Later restarts back off exponentially, so
+that a crash loop is cheap. Jitter keeps workers that failed together from restarting together. The delay
+grows with the number of consecutive failures. A worker is not restarted if it has already had
+``max_restarts`` restarts within ``restart_window``. A worker that runs for a whole ``restart_window`` is
+stable, which resets the backoff.
 
 Uptime counts from when a start was due, not from the preceding failure, so that a long delay does not count
-as stability. Times are monotonic seconds, so wall clock jumps have no effect. The caller must discard them
-after a reboot.
+as stability. Times are monotonic seconds, so wall clock jumps have no effect. The caller must discard the
+stored times after a reboot.
 """
 
 from __future__ import annotations

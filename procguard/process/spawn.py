@@ -34,8 +34,8 @@ GUARDS_OWN_VARIABLES = (
 )
 """Environment variables that workers do not inherit.
 
-A worker must not answer the guard's supervisor on its behalf, or leak the API token by printing its
-environment.
+A worker must not send notifications to the guard's service manager as if it were the guard, or leak the API
+token by printing its environment.
 """
 NO_ROOM = "cannot create another process"
 """The prefix of errors that are caused by resource limits, not by the command."""
@@ -100,9 +100,10 @@ class MainProcess:
         proc.send_signal(self.pidfd, number)
 
     def signal_wrapped(self, number: int) -> bool:
-        """Signal the process group of a wrapper such as a shell, and return whether it was signaled.
+        """If this process is a wrapper such as a shell, signal its process group and return True.
 
-        Python is excluded: a trainer that stops gracefully still needs its DataLoader workers.
+        A Python process never counts as a wrapper, because a trainer that stops gracefully still needs its
+        DataLoader workers.
         """
         with contextlib.suppress(OSError):
             program = os.path.basename(os.readlink(f"/proc/{self.pid}/exe"))
@@ -204,7 +205,10 @@ def spawn(
 def environment_of(
     inherited: Mapping[str, str], own: Mapping[str, str], added: Mapping[str, str], token: str
 ) -> dict[str, str]:
-    """Merge a worker's environment, with later arguments winning, and append its token to inherited ones."""
+    """Build a worker's environment. ``added`` overrides ``own``, which overrides ``inherited``.
+
+    ``token`` is appended to any start tokens in ``inherited``.
+    """
     kept = {name: value for name, value in inherited.items() if name not in GUARDS_OWN_VARIABLES}
     above = inherited.get(START_VARIABLE, "")
     tokens = f"{above}:{token}" if above else token

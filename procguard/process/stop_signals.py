@@ -1,4 +1,4 @@
-"""Signal handling for a guard, which keeps ignored signals from being inherited by its workers.
+"""Handles a guard's signals, and keeps its workers from inheriting ignored signals.
 
 SIGHUP is ambiguous: a user sends it to reload the configuration, and the kernel sends it when the terminal
 closes. ``Terminal`` distinguishes the two.
@@ -30,7 +30,8 @@ def stop_signals(
 
     Signals that were already ignored stay ignored, unless they are in ``although_ignored``.
 
-    A handler can interrupt the main thread while it holds any lock, so it only queues the signal number.
+    A handler can interrupt the main thread while that thread holds any lock, so the handler only queues the
+    signal number.
     """
     if threading.current_thread() is not threading.main_thread():
         yield

@@ -1,6 +1,7 @@
 """Extracts a one-line reason for a process's exit from the end of its stderr, without I/O.
 
-The exit code is often uninformative: torchrun exits with 1 however its ranks failed. This module recognizes:
+The exit code is often uninformative: torchrun exits with 1 regardless of how its ranks failed. This module
+recognizes:
 
 - torchrun's "Root Cause" block, with that rank's exception if it appears in or above the block
 - a Python traceback before exit code 1
@@ -112,7 +113,10 @@ def _recorded_exception(block: Sequence[str]) -> str:
 
 
 def _rank_exception(lines: Sequence[str], rank: str) -> str:
-    """Return the rank's exception from the last attempt, if it has the rank's prefix or is the only one."""
+    """Return the rank's exception from torchrun's last attempt.
+
+    If no line has the rank's prefix, a traceback is used only if it is the only one in that attempt.
+    """
     ends = [-1, *(number for number, line in enumerate(lines) if _ATTEMPT_FAILED in line)]
     attempt = lines[ends[-2] + 1 : ends[-1]] if len(ends) > 1 else []
     mark = f"[rank{rank}]: "

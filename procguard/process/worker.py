@@ -126,7 +126,7 @@ class Worker:
         self.config = config
         # Exclude defaults, so that a key added in a later version does not mark existing workers outdated.
         self._config_hash = config_hash(config.model_dump(exclude_defaults=True))
-        # Records from before ``env_file`` existed hash every key, including the defaults.
+        # Records written by versions without ``env_file`` hash the defaults too, so accept that hash as well.
         self._legacy_hash = config_hash(config.model_dump(exclude=None if config.env_file else {"env_file"}))
         self.lifecycle.stop_timeout_s = config.stop_timeout
         if not self.lifecycle.stoppable:
@@ -408,7 +408,7 @@ class Worker:
         self._step(lifecycle.Spawned())
 
     def _check_main_process(self) -> None:
-        """Handle an unnoticed exit before a new command, so that a crash is not classified as a stop."""
+        """Before a new command, handle any exit not yet seen, so that a crash is not classified as a stop."""
         if self._process and self.lifecycle.stage is Stage.RUNNING and self._process.has_ended():
             self._main_process_exited()
 
@@ -453,7 +453,8 @@ class Worker:
     ) -> MainProcess | None:
         """Return the recorded main process if it is running.
 
-        Otherwise, return the oldest process that has another start's token, if it is a session leader.
+        Otherwise, look for a start whose PID was not recorded: take the oldest of its processes in
+        ``carriers``, and return that process if it is a session leader.
         """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):

@@ -1,7 +1,7 @@
 """``ControlClient``: sends commands to a running guard and turns socket errors into readable messages.
 
-The connection is reused across requests. If the guard has closed it, after a restart or to admit other
-clients, the client reconnects. Only read-only commands are retried automatically.
+The connection is reused across requests. If the guard has closed it, because the guard restarted or had to
+admit other clients, the client reconnects. Only read-only commands are retried automatically.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class ControlClient:
 
 
 def _owner_of(path: Path) -> str:
-    """Return the socket's owner, or that of the nearest parent directory if it is inaccessible."""
+    """Return the socket's owner or, if the socket is inaccessible, the nearest accessible parent's owner."""
     for place in (path, *path.parents):
         with suppress(OSError):
             return user_name(os.lstat(place).st_uid)

@@ -95,7 +95,7 @@ class GuardCommands:
         usage = self._workers.get_usage(worker_id)
         state, health = status.state, self._workers.get_status(worker_id)
         if record.left_out and state is WorkerState.STOPPED and status.last_exit is None:
-            # It exited under an earlier guard, so only the state file knows the outcome.
+            # The worker exited under an earlier guard, so only the state file knows the outcome.
             finished = record.left_out == LEFT_OUT_FINISHED
             state = WorkerState.FINISHED if finished else WorkerState.FAILED
             health = HealthStatus.STOPPED if finished else HealthStatus.DEAD
@@ -126,7 +126,7 @@ class GuardCommands:
         )
 
     def _last_exit(self, status: WorkerStatus, record: WorkerRecord) -> LastExit | None:
-        """Return the worker's last exit, from its failure report if it failed under an earlier guard."""
+        """Return the worker's last exit. If it failed under an earlier guard, use the failure report."""
         if (last := status.last_exit) is not None:
             return LastExit(last.kind, last.text, self._ended_at.get(status.worker_id))
         if status.pid is not None or record.left_out in ("", LEFT_OUT_FINISHED):
@@ -244,7 +244,10 @@ def _is_recovering(worker_id: str, record: WorkerRecord, journal: Journal | None
 
 
 def _reported_exit(report: Mapping[str, Any]) -> LastExit:
-    """Extract the exit from a failure report. A hung worker's report predates its exit."""
+    """Extract the exit from a failure report.
+
+    A hung worker's report is written before the worker exits, so its exit is reported as a watchdog kill.
+    """
     exit_ = report.get("exit") or {"kind": ExitKind.WATCHDOG, "text": f"hung: {report.get('text')}"}
     kind = next((kind for kind in ExitKind if kind.value == exit_.get("kind")), ExitKind.UNKNOWN)
     return LastExit(kind, str(exit_.get("text", "")), report["at"])

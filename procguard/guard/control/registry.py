@@ -2,7 +2,7 @@
 
 Each guard has a small file in a private directory (see ``env.guard_folders``). An entry counts only while a
 process listens on the socket that it names, so a killed guard's entry is harmless. The next guard that starts
-removes it. Directories that other users can write to are neither read nor written.
+removes such entries. Directories that other users can write to are neither read nor written.
 """
 
 from __future__ import annotations

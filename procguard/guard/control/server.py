@@ -5,7 +5,8 @@ never reads, or runs a slow command therefore blocks no other client. At the con
 that has been idle longest is closed to admit the new one.
 
 The server also adds the guard to the registry. It recreates the socket file and the entry if a temporary file
-cleaner deletes them. At shutdown, it removes the entry, and the socket file unless it was replaced.
+cleaner deletes them. At shutdown, the server removes the entry. It also removes the socket file, unless
+another file has replaced it.
 """
 
 from __future__ import annotations
@@ -162,7 +163,7 @@ class ControlServer:
         self._drop(connection)
 
     def _admit(self, connection: socket.socket) -> bool:
-        """Admit a connection, evicting an idle one if necessary. Returns False if all are busy."""
+        """Admit a connection. At the limit, evict an idle connection, or return False if none is idle."""
         with self._lock:
             if len(self._connections) >= CONNECTIONS_MAX:
                 if not self._waiting:

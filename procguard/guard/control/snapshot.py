@@ -56,7 +56,11 @@ class LastExit:
 
 @dataclass(frozen=True, slots=True)
 class WorkerSnapshot:
-    """One worker's status. ``restarts`` counts toward ``max_restarts`` within ``restart_window_s``."""
+    """One worker's status.
+
+    ``restarts`` is the number of restarts within ``restart_window_s``, counted at the worker's last failure.
+    ``max_restarts`` is the limit for that number.
+    """
 
     worker_id: str
     state: WorkerState

@@ -7,7 +7,8 @@ stopped, because the job cannot run partially. Otherwise, the unrecoverable work
 stopped) and the others continue.
 
 Unless all workers restart together, a recovery that is only waiting for ``depends_on`` yields to other work.
-Its waiting workers are **deferred**: a follow-up recovery runs the remaining steps once they have started.
+The workers that wait for their dependencies are **deferred**: a follow-up recovery runs the remaining steps
+once they have started.
 
 If the disk is full, the recovery continues in memory, but the failed worker keeps its tasks. An unsaved move
 would put a task on two workers if the guard were killed.
@@ -76,7 +77,10 @@ class Chain:
         }
 
     def begin(self) -> bool:
-        """Create a journal for the queued failures, or else for clean exits. Returns False if idle."""
+        """Create the journal of the next recovery. Returns False if there is nothing to recover.
+
+        Queued failures come first, then clean exits that need a restart, and then deferred workers.
+        """
         failed = self._failures.take()
         if finished := not failed:
             failed = self._failures.take(finished=True)
@@ -99,14 +103,15 @@ class Chain:
                 rules,
                 started_at=self._clock.unix_now(),
                 saves=saves,
-                ready=self._hooks.reports_readiness and not finished,  # waiting would delay real failures
+                # After a clean exit, waiting for readiness would delay the recovery of real failures.
+                ready=self._hooks.reports_readiness and not finished,
                 context=context,
                 finished=finished,
             )
             return _with_new_chain(document, journal, views)
 
-        # If the journal only stops workers that have already exited, it can be saved later with the restart
-        # decision. Without it, the next guard would detect the same failures.
+        # If all workers to stop have already exited, the journal can be saved later, with the restart
+        # decision. If this guard is killed before then, the next guard detects the same failures.
         concerned = states if rules.stop_all or rules.reassign else failed
         idle = not saves and not any(states[worker_id] in plan.LIVING for worker_id in concerned)
         self._state.update_anyway(change, later=idle)
@@ -128,7 +133,8 @@ class Chain:
         self._deadline = self._began + self._settings.recovery_timeout
         journal = self._journal()
         if journal.step in (Step.READY, Step.RESUME):
-            # An earlier guard wrote this journal, and the workers it restarted may have exited with it.
+            # An earlier guard wrote this journal. The workers that it restarted may have exited when that
+            # guard did.
             self._set_journal(replace(journal, at=journal.steps.index(Step.RESTART)))
         while True:
             journal = self._journal()
@@ -159,9 +165,10 @@ class Chain:
         to_stop = self._take_more_failures() or journal.stop  # include newly reported hangs
         while to_stop:
             unkillable = self._workers.stop(to_stop, failed=self._failed)
-            self._failed = {}  # later stops concern new processes
+            self._failed = {}  # these stop reasons do not apply to processes that start later
             to_stop = self._take_more_failures()
-        unkillable -= self._workers.unreachable()  # these restart when their launchers reconnect
+        # Unreachable workers restart when their launchers reconnect.
+        unkillable -= self._workers.unreachable()
         journal = self._journal()
         if unkillable and (journal.stop_all or not self._is_last_attempt(journal)):
             return f"{', '.join(sorted(unkillable))} could not be stopped"
@@ -198,7 +205,8 @@ class Chain:
         while True:
             if may_restart_finished:
                 may_restart_finished = self._restart_finished_workers(journal)
-            self._desired.start_queue.advance()  # the restarted workers may need these to form a quorum
+            # The restarted workers may need the queued workers to form a quorum.
+            self._desired.start_queue.advance()
             awaited = self._restarted(journal)
             if not awaited or self._hooks.ready(awaited, self._deadline):
                 break
@@ -302,10 +310,11 @@ class Chain:
             return replace(with_workers(document, changed), recovery=journal)
 
         last = self._journal().steps[-1] is Step.RESTART
-        self._state.update_anyway(change, later=last)  # saved with the end of the recovery, which follows
+        # After the last step, the write that ends the recovery saves this change too.
+        self._state.update_anyway(change, later=last)
 
     def _take_more_failures(self) -> tuple[str, ...]:
-        """Add new failures to the journal. Returns all workers to stop, or nothing if there are none."""
+        """Add new failures to the journal and return all workers to stop. Returns () if no failure is new."""
         journal = self._journal()
         failed = {} if journal.finished else self._failures.take()
         if not failed:
@@ -361,7 +370,11 @@ class Chain:
     # --- completion
 
     def _give_up(self, journal: Journal, reason: str) -> RecoveryOutcome:
-        """Stop all workers. The failure is saved first, so a guard crash leaves no partial recovery."""
+        """Abandon the recovery and stop all workers.
+
+        The permanent failure is saved first, so that the next guard does not resume the recovery if this
+        guard crashes during the stop.
+        """
         outcome = self._outcome(OutcomeKind.GAVE_UP, journal, reason, EXIT_GAVE_UP)
         _log.error("Recovery failed: %s", reason)
         self._desired.start_queue.cancel(self._workers.states())

@@ -1,12 +1,12 @@
 """The desired state: records which workers should run, and starts and stops them to match.
 
-An operator's request is saved before it is executed, so the next guard completes it after a crash. It takes
-effect immediately: a running recovery checks it before each start, and no start runs while it is being saved.
-A stop therefore does not have to wait for the recovery.
+An operator's request is saved before it is executed, so the next guard completes it after a crash. The
+request takes effect immediately: a running recovery checks the desired state before each start, and no worker
+starts while a request is being saved. A stop therefore does not have to wait for the recovery.
 
 A worker's initial tasks come from its configuration. Existing tasks are never recreated, even if they have
-moved. Tasks that a recovery queued for lack of a worker go to the next worker that starts. So do the tasks of
-a removed worker, with priority for a worker whose configuration now lists them.
+moved. Tasks that a recovery queued because no worker could take them go to the next worker that starts. So do
+the tasks of a removed worker, but a worker whose configuration now lists them has priority.
 """
 
 from __future__ import annotations
@@ -220,11 +220,11 @@ class DesiredState:
     def close(self) -> None:
         """Prepare for a graceful shutdown, after which the next guard starts the workers again.
 
-        This includes finished workers. The starts are marked as due now, so that the next guard does not
-        mistake the exits for failures.
+        Workers that have finished start again too. The starts are marked as due now, so that the next guard
+        does not mistake the exits for failures.
         """
         now = self._clock.now()
-        # A guard that exits before adopting any workers does not stop any.
+        # A guard that exits before adopting workers does not stop them, so it marks no start as due.
         stops = any(view.living for view in self._workers.views().values())
 
         def change(record: WorkerRecord) -> WorkerRecord:
@@ -249,7 +249,10 @@ class DesiredState:
     # --- after the guard was killed
 
     def finish_end(self) -> None:
-        """Finish the shutdown of a killed guard. Its remaining workers stop, and restart with the others."""
+        """Stop the workers that are still running if the previous guard was killed during its shutdown.
+
+        The normal startup then starts them again, together with the workers that had already stopped.
+        """
         if self._state.document.ending:
             if left := sorted(self._workers.running_locally()):
                 _log.warning("The previous guard was killed while stopping %s", ", ".join(left))
@@ -257,7 +260,10 @@ class DesiredState:
             self._state.update_anyway(lambda document: replace(document, ending=False))
 
     def reconcile(self, among: Collection[str] | None = None) -> None:
-        """Complete pending operator stops, and treat running workers as active even if that was not saved.
+        """Reconcile the saved state with the running workers.
+
+        A running worker is stopped if an operator has requested its stop. For every other running worker, the
+        saved ``start_due``, ``left_out`` and ``exhausted`` fields are cleared.
 
         Args:
             among: the workers to check, or None for all workers.
@@ -273,7 +279,10 @@ class DesiredState:
         self.clear_start_due([w for w, view in views.items() if view.state is WorkerState.FINISHED])
 
     def missing(self, configured: Collection[str]) -> list[str]:
-        """Return the workers that should run but do not. ``configured`` workers should run by default."""
+        """Return the workers that should be running but are not.
+
+        A worker in ``configured`` should be running unless its saved record specifies otherwise.
+        """
         return [
             worker_id
             for worker_id, view in self._workers.views().items()
@@ -284,9 +293,10 @@ class DesiredState:
         ]
 
     def died_unseen(self, missing: Iterable[str]) -> list[str]:
-        """Return the missing workers that crashed while no guard ran, provided that others survived.
+        """Return the workers in ``missing`` that crashed while no guard was running.
 
-        Workers that are configured to exit with their guard are excluded.
+        The result is empty if no worker at all is still running. Workers that are configured to exit with
+        their guard are excluded.
         """
         views = self._workers.views()
         if not any(view.living for view in views.values()):

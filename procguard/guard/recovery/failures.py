@@ -3,8 +3,8 @@
 A recovery takes all queued reports, including those that arrive while it runs, and its outcome applies to all
 of them. A report is ignored once the worker's process has been replaced.
 
-Workers that restart after a clean exit get separate recoveries, which stop no other workers and accept no
-failures.
+Workers that restart after a clean exit get separate recoveries, which stop no other workers. Failures are
+never added to such a recovery.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class FailureQueue:
         recovery lock."""
 
     def put(self, report: FailureReport) -> None:
-        """Queue a report for the next recovery, or for the running one if it can still accept it."""
+        """Queue a report. The running recovery takes it if possible, and otherwise the next one does."""
         with self._lock:
             self._waiting.append(report)
 

@@ -1,10 +1,10 @@
 """Recovers failed workers and executes operator commands, one at a time.
 
 Callers wait for the recovery lock and receive the outcome. Simultaneous failures share one recovery. A new
-failure joins the running recovery while workers are still being stopped, or later too with
-``stop_all_on_failure``. Otherwise, the next recovery handles it, unless the worker has been replaced. A clean
-exit with ``restart: always`` is not added to a running recovery: that worker restarts together with the
-others, or after the recovery.
+failure is added to the running recovery if workers are still being stopped. With ``stop_all_on_failure``, it
+is added in later steps too. Otherwise, the next recovery handles the failure, unless the worker has been
+replaced. A clean exit with ``restart: always`` is not added to a running recovery: that worker restarts
+together with the others, or after the recovery.
 
 An operator's stop is recorded and executed immediately, so the running recovery does not restart that worker.
 A restart or reload releases the recovery lock while its workers exit, so other workers can recover in the
@@ -359,7 +359,7 @@ class FailureHandler:
         return self._start(self._checked(worker_ids), stop_first=True)
 
     def _start(self, requested: list[str], *, stop_first: bool) -> dict[str, bool]:
-        self._raise_if_closing()  # check before saving, or the next guard would execute the request
+        self._raise_if_closing()  # before saving, or the next guard would execute the rejected request
         self._desired.mark_wanted(requested)
         errors: dict[str, str] = {}
 
@@ -399,8 +399,9 @@ class FailureHandler:
         Args:
             prepare: Returns the workers to stop. Called between recoveries, with the recovery lock held.
             reason: Recorded with each exit.
-            start: Receives the workers that could not be stopped. Called with the lock held, possibly from
-                a running recovery, whose workers may need the replacements to form a quorum.
+            start: Receives the workers that could not be stopped. Starts the replacements, with the recovery
+                lock held. A running recovery may make this call, because its workers may need the
+                replacements to form a quorum.
 
         Raises:
             GuardError: The guard is shutting down.
@@ -438,7 +439,8 @@ class FailureHandler:
 
     def worker_started(self, worker_id: str) -> None:
         """Record that a worker's process has started."""
-        if self._state.document.ending:  # adopted only to be stopped, so its start is still pending
+        # The worker was adopted only to finish the previous guard's shutdown, so its start stays pending.
+        if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)
         if record is not None and record.start_due is not None and record.start_due <= self._clock.now():
@@ -497,7 +499,10 @@ class FailureHandler:
             self._workers.stop_in_order(living | self._workers.scheduled_locally(), StopReason.SHUTDOWN)
 
     def closed(self) -> None:
-        """Record that shutdown has stopped the workers. Otherwise, the next guard stops any that remain."""
+        """Record that shutdown has stopped the workers.
+
+        Without this call, the next guard stops any workers that are still running.
+        """
         self._desired.closed()
 
     # --- internals

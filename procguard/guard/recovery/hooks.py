@@ -69,7 +69,10 @@ class Hooks:
             self._call("after_restart", self._checkpoint.after_restart, worker_ids, deadline)
 
     def ready(self, worker_ids: Sequence[str], deadline: float) -> bool:
-        """Wait up to a second for these workers to be ready. Returns True if the adapter cannot check."""
+        """Wait up to a second for these workers, and return whether they are ready.
+
+        Also returns True if the adapter has no readiness check, or if the check raises or hangs.
+        """
         if self._wait_ready is None:
             return True
         wait_ready = self._wait_ready

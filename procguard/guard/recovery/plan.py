@@ -6,8 +6,8 @@ twice but completes only once. That is safe because stops and starts are idempot
 write that completes the step.
 
 Ordering keeps a task from running on two workers: every worker that loses or gains a task has exited before
-the move, and none starts until the move is saved. A failure before that point joins the recovery. A later
-failure begins the next recovery.
+the move, and none starts until the move is saved. A failure before the move is saved is added to the running
+recovery. A later failure begins the next recovery.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class WorkerView(NamedTuple):
     start_due: float | None = None
     """The time of a pending start, in monotonic seconds."""
     failed_permanently: bool = False
-    """It is ``out`` for a reason other than a successful exit."""
+    """``out`` is set for a reason other than a successful exit."""
 
     @property
     def living(self) -> bool:
@@ -131,7 +131,7 @@ class Journal:
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """The workers in ``failed`` exited cleanly and only need a restart. Real failures cannot join."""
+    """The workers in ``failed`` exited cleanly and only need a restart. No failures can be added."""
 
     @property
     def step(self) -> Step | None:
@@ -220,7 +220,10 @@ def decide_restarts(
     chance: Callable[[], float],
     unkillable: Collection[str] = (),
 ) -> Decision:
-    """Decide restarts and task moves once ``journal.stop`` has exited. ``unkillable`` ones are left out."""
+    """Decide restarts and task moves after the workers in ``journal.stop`` have exited.
+
+    Workers in ``unkillable`` are not restarted.
+    """
     failed = [w for w in journal.failed if w in views and w not in journal.counted and w not in unkillable]
     decisions = {w: decide_restart(views[w].restarts, views[w].policy, now, chance()) for w in failed}
     restartable = {

@@ -6,8 +6,9 @@ show which workers are outdated or no longer configured, and the state shows whi
 even if the file has changed again.
 
 A stop for a reload is not a failure, and a reload clears the failure history of the workers that it starts. A
-removed worker's tasks go to the worker that now lists them, or to the next one that starts. They move only
-after all of its processes have exited, so that two workers never hold the same task.
+removed worker's tasks go to the worker whose configuration now lists them, or else to the next worker that
+starts. The tasks move only after all processes of the removed worker have exited, so that two workers never
+hold the same task.
 """
 
 from __future__ import annotations
@@ -179,7 +180,7 @@ class Reload:
             self._manager.register_worker_config(worker_id, after[worker_id])
             self._monitor.register_worker(worker_id, after[worker_id])
         self._forget_removed()
-        desired.create_tasks(change.to_start)  # a recovery might be the one that starts them
+        desired.create_tasks(change.to_start)  # a recovery may start these workers before the reload does
         return unkillable
 
     def _unregister(self, worker_id: str) -> None:
@@ -217,7 +218,7 @@ def forget_removed_workers(
 ) -> list[str]:
     """Forget the workers that are no longer configured and have no processes, and return their IDs.
 
-    Workers that no guard has ever run (remote workers that exist only in the state) are kept.
+    Workers that no guard has ever run are kept, such as remote workers that appear only in the state file.
 
     Args:
         state_dir: the directory of the process manager that ran them.

@@ -33,7 +33,7 @@ class _PendingStart:
     on_error: OnError
     dependencies: tuple[str, ...]
     predecessors: set[str]
-    """Direct and indirect dependencies. Those that are queued too must start first."""
+    """Direct and indirect dependencies. Any that are also queued must start before this worker."""
     timeouts: dict[str, float] = field(default_factory=dict)
     """When the ``start_period`` expires, for each dependency that was seen starting."""
 
@@ -77,7 +77,7 @@ class StartQueue:
         unordered = set(due)
         for group in plan.start_order(due, depends_on):
             for worker_id in group:
-                # Only a cycle leaves a dependency in the same or a later group.
+                # Ignore dependencies in the same or a later group, which occur only in a cycle.
                 predecessors = plan.all_dependencies(worker_id, depends_on) - unordered
                 self._pending[worker_id] = _PendingStart(
                     due[worker_id], deadline, on_error, depends_on.get(worker_id, ()), predecessors
@@ -125,7 +125,8 @@ class StartQueue:
             if not ready:
                 return
             for worker_id in ready:
-                if worker_id in self._pending:  # unless its dependency has just failed to start
+                # A worker leaves the queue early if its dependency has just failed to start.
+                if worker_id in self._pending:
                     self._release(worker_id, views)
 
     def _release(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> None:

@@ -154,7 +154,8 @@ class StateManager:
             later: Defer saving until the next change.
 
         Raises:
-            StateError: The change was applied in memory but not saved. Raised once until a save succeeds.
+            StateError: The change was applied in memory but not saved. Not raised again until after a save
+                has succeeded.
         """
         with self._lock:
             changed = change(self._document)
@@ -328,7 +329,10 @@ class StateManager:
         self.update(changed)
 
     def _write_up_to(self, change: int, always_raise: bool) -> None:
-        """Save the state up to at least this change. If ``always_raise``, raise on repeated failures too."""
+        """Save the state, unless the change with this number is already saved.
+
+        Of consecutive failed writes, only the first raises ``StateError``, unless ``always_raise`` is set.
+        """
         if self._file is None:
             return
         with self._writing:
@@ -373,7 +377,7 @@ class StateManager:
         if found.boot_id == self._boot_id:
             return found
         workers = {
-            # The reboot killed all workers, so the wanted ones are due since boot (0.0).
+            # The reboot killed all workers. For those that should run, mark a start as due at boot (0.0).
             worker_id: replace(
                 record,
                 start_due=0.0 if record.wanted and not record.left_out else None,

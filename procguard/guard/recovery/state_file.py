@@ -2,8 +2,8 @@
 
 Workers, tasks, the queue and the journal share one file, so that a single rename both moves tasks and
 completes the journal's step. The content is always synced before the rename. The rename is synced only on
-request, because that costs twenty times as much. Task assignments need it to survive a power failure, but a
-recovery's progress does not, since its processes do not survive either.
+request, because that costs twenty times as much. Task assignments are synced, because they must survive a
+power failure. A recovery's progress is not synced, because a power failure also kills the workers.
 
 An invalid file is renamed, never overwritten. A file from a newer version is left untouched. A separate lock
 file admits one guard at a time; the state file cannot be the lock because each write replaces it.

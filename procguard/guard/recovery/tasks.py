@@ -1,7 +1,7 @@
 """Pure functions that assign tasks to workers and reassign those of failed workers.
 
-An open task always belongs to exactly one worker or to the queue. Each change returns a new table, so the
-state file never holds an intermediate state.
+A task that is not completed always belongs to exactly one worker or to the queue. Each change returns a new
+table, so the state file never holds an intermediate state.
 
 A task that was queued because its worker failed is an *orphan*. Orphans are reassigned at the next worker
 start, preferably to their original worker. Tasks that a user queued stay there until they are taken.

@@ -2,9 +2,9 @@
 
 A worker receives its tasks only at startup, in ``PROCGUARD_TASKS`` (a JSON list of task IDs) and in the file
 named by ``PROCGUARD_TASKS_FILE`` (a JSON list of objects with ``task_id`` and ``payload``). A task moves only
-between one process's exit and another's start, so two workers never own it at once. For the same reason,
-workers are stopped with signals, which target a process. An adapter command targets a name and could reach
-the replacement process.
+between one process's exit and another's start, so two workers never own it at once. To keep that guarantee,
+workers are stopped with signals, which target a process. An adapter command targets a worker ID and could
+reach the replacement process.
 
 This module combines the process manager's state and the monitor's readiness into one state. It makes no
 decisions, and returns worker errors as values instead of raising them.
@@ -44,7 +44,8 @@ _NOT_READY = (
     HealthStatus.DEAD,
     HealthStatus.ZOMBIE,
 )
-"""For a running process, the statuses other than ``STARTING`` mean that the monitor lags behind."""
+"""Health statuses with which a running worker is not ready yet. All except ``STARTING`` mean that the monitor
+has not processed the worker's start yet."""
 
 
 class ManagesProcesses(Protocol):
@@ -76,7 +77,7 @@ class Clock:
     unix_now: Callable[[], float]
     sleep: Callable[[float], object]
     jitter: Callable[[], float]
-    """Returns a random number in [0, 1) that shortens the random part of a delay."""
+    """Returns a random number in [0, 1), for backoff jitter."""
     closing: threading.Event
     """Set when the guard begins to shut down."""
 
@@ -212,7 +213,8 @@ class Workers:
             while blockers or running:
                 ready = [worker_id for worker_id, dependents in blockers.items() if dependents <= exited]
                 blockers = {w: dependents for w, dependents in blockers.items() if w not in ready}
-                # A call returns when its entire batch has exited, so each blocking worker gets its own.
+                # ``stop`` returns only when its entire batch has exited, so each worker that other workers
+                # wait for gets its own batch.
                 batches = [[w] for w in ready if w in blocking] + [[w for w in ready if w not in blocking]]
                 running |= {pool.submit(self.stop, batch, reason): batch for batch in batches if batch}
                 for future in wait(running, return_when=FIRST_COMPLETED).done:
@@ -253,7 +255,10 @@ class Workers:
 
 
 def tasks_path(state_path: Path, worker_id: str) -> Path:
-    """Return a worker's task file. It is in the guard's directory, as guards may share the parent."""
+    """Return the path of a worker's task file.
+
+    The file is in the guard's own directory, because several guards may keep their state files in one place.
+    """
     directory = state_path.with_name(state_path.name + DIRECTORY_SUFFIX)
     return directory / "tasks" / f"{quote(worker_id, safe='')}.json"
 

@@ -52,7 +52,7 @@ class RemoteApi(Protocol):
     def append_log(self, worker_id: str, launcher_id: str, stream: str, offset: int, content: bytes) -> int:
         """Store part of a worker's output, and return the next offset that the guard expects.
 
-        Duplicate bytes are dropped. If ``offset`` is beyond the end, the bytes between are lost.
+        Duplicate bytes are dropped. If ``offset`` is beyond the end of the guard's copy, the copy has a gap.
 
         Raises:
             NotRegistered: as ``heartbeat``.

@@ -2,10 +2,12 @@
 
 This module does no I/O: it takes reports, commands and the time, and returns effects in event order. A
 launcher that misses the heartbeat timeout is *lost*, and its worker may or may not be running. Callers that
-wait for a command then get a result, and starts and stops stay queued until the launcher reconnects.
+are waiting for a command then get a result immediately, but start and stop commands stay queued until the
+launcher reconnects.
 
 A lost launcher counts as a failure only if the guard can still reach other workers. Otherwise, the guard
-assumes that it is the one cut off. It waits for any launcher to reconnect, and then for one more timeout.
+assumes that its own network is down (it is *isolated*). It then waits until any launcher has reconnected, and
+for one more heartbeat timeout, before it reports the failure.
 """
 
 from __future__ import annotations
@@ -129,9 +131,9 @@ class RemoteSession:
         """Commands without a result, by number."""
         self._number = max(self._commands, default=0)
         self._answered = set(self._commands)
-        """Pending commands whose callers have already received a result."""
+        """Commands that are still queued, but whose callers got a result when the launcher was lost."""
         self._process_is_known = False
-        """Whether the worker's current process, if any, has been published."""
+        """Whether subscribers have been notified of the worker's current process, if there is one."""
         self._lost_while_isolated = False
         """Whether the launcher was lost while the guard could reach no other worker."""
         self._fails_at = inf
@@ -207,7 +209,7 @@ class RemoteSession:
         return []
 
     def _adopted(self, worker: WorkerReport) -> list[Effect]:
-        """Publish a process that was already running when this guard learned of its launcher."""
+        """Publish a start event for a process that was running before this guard knew its launcher."""
         self._process_is_known = True
         if worker.pid is None:
             return []
@@ -260,8 +262,8 @@ class RemoteSession:
     def _unreachable(self, number: int, command: RemoteCommand) -> CommandDone:
         """Return the result of a command for a lost launcher.
 
-        A start succeeds, like a delayed start, because it runs on reconnection. A stop succeeds only if the
-        worker is already down.
+        A start succeeds, like a delayed start, because the launcher executes it when it reconnects. A stop
+        succeeds only if the worker is already down.
         """
         ok = command.verb is CommandVerb.START or (command.verb is CommandVerb.STOP and self._is_down)
         return CommandDone(self.worker_id, number, ok, "" if ok else self.timeout_text)
@@ -269,7 +271,7 @@ class RemoteSession:
     # --- time
 
     def next_deadline(self) -> float:
-        """Return when, without a heartbeat, the launcher becomes lost or its worker counts as failed."""
+        """Return when the launcher will count as lost, or its worker as failed, if no heartbeat arrives."""
         return self._fails_at if self.lost else self.heard_at + self._timeout_s
 
     def isolation_ended(self, now: float) -> None:

@@ -72,7 +72,8 @@ class UrlCheck:
         self.ever_succeeded = False
         self._next_at = now
         self.number = number
-        """The last request's number. It spans restarts, so a late response never matches a new request."""
+        """The last request's number. Numbering continues across worker restarts, so a late response never
+        matches a new request."""
         self._requested = False
         self.stuck = False
         """Whether a request timed out and its thread has not returned yet."""
@@ -96,7 +97,7 @@ class UrlCheck:
         return self.number
 
     def skip(self, now: float) -> None:
-        """Advance the schedule past the request that is due."""
+        """If a request is due, schedule the following one instead."""
         if self._next_at <= now:
             self._next_at = max(self._next_at, now - self.rule.interval_s / 2) + self.rule.interval_s
 

@@ -48,7 +48,7 @@ class UrlCheckRule:
     interval_s: float = 5.0
     timeout_s: float = 2.0
     failures_max: int = 3
-    """The number of consecutive failed requests that fails the worker."""
+    """The number of consecutive failed requests after which the worker is marked as failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Started:
 
     pid: int | None = None
     adopted: bool = False
-    """Whether a previous guard started it, and therefore already received its startup messages."""
+    """Whether a previous guard started the process, and therefore already received its startup messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Reported:
-    """A progress report. It resets the heartbeat timeout, but only a heartbeat arms that timeout."""
+    """A progress report. It resets the heartbeat timeout, which applies only after the first heartbeat."""
 
     pid: int
     report: Report
@@ -145,7 +145,7 @@ class TimeoutExtended:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The resource usage of a process or tree. ``output`` changes whenever it writes output."""
+    """The resource usage of a process or tree. ``output`` changes whenever a process writes output."""
 
     cpu_s: float
     memory_bytes: int

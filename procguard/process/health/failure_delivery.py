@@ -1,10 +1,11 @@
 """Calls the failure callback and writes failure reports, each on its own thread.
 
-A recovery that takes minutes therefore never blocks monitoring. Failures from one monitor turn are delivered
-in one call, and those that occur during a call are batched into the next.
+A recovery that takes minutes therefore never blocks monitoring. Failures from one iteration of the monitor's
+loop are delivered in one call, and those that occur during a call are batched into the next.
 
-Stacks and stderr are collected before the callback, because it kills hung workers and restarts failed ones.
-Reports are written shortly after the callback starts, so that the 1.5 ms write does not delay a restart.
+Stacks and stderr are collected before the callback runs, because the callback kills hung workers and restarts
+failed ones. Reports are written shortly after the callback starts, so that the 1.5 ms write does not delay a
+restart.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _log = logging.getLogger(__name__)
 STACKS_AT_ONCE_MAX = 8
 WRITE_DELAY_S = 0.05
 REPORTS_WAITING_MAX = 200
-"""The limit on reports queued for a hung disk. Beyond it, the oldest are dropped."""
+"""The maximum number of reports that wait to be written if the disk hangs. The oldest are dropped."""
 JOIN_TIMEOUT_S = 1.0
 """How long ``close`` waits for each thread."""
 
@@ -67,7 +68,7 @@ class FailureDelivery:
         reports: Where to store the reports.
         stderr_tail: Returns the given number of bytes from the end of a worker's stderr, as text.
         still_failed: Checked just before the callback. If an earlier recovery has already restarted the
-            worker, the failure is reported but not delivered.
+            worker, the report is written but the callback does not receive the failure.
     """
 
     def __init__(
@@ -97,7 +98,7 @@ class FailureDelivery:
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Stop starting callbacks, and wait briefly for a running one and for unwritten reports.
+        """Start no more callbacks, and wait briefly for a running callback and for unwritten reports.
 
         Safe to call from the callback.
         """

@@ -4,8 +4,9 @@ One thread wakes for ``NOTIFY_SOCKET`` datagrams, process exits, health URL resu
 also a few times per timeout. ``monitored_workers`` holds the state and applies the rules. Exits arrive
 immediately from the process manager. Without one, the monitor opens its own pidfds.
 
-A stall of the monitor never fails a worker. If it wakes much later than planned, because the guard or the
-machine was suspended or overloaded, it processes pending messages first and then resets every deadline.
+A stall of the monitor never causes a worker to be marked as failed. If the monitor wakes much later than
+planned, because the guard or the machine was suspended or overloaded, it processes pending messages first and
+then resets every deadline.
 
 Slow work runs elsewhere: health URLs in ``url_checks``, and reports and the failure callback in
 ``failure_delivery``. A heartbeat costs one dict write.
@@ -148,7 +149,8 @@ class ProcessMonitor:
         self._next_turn_at = math.inf
         """The planned wake-up time. Waking much later indicates a stall."""
         self._poll_at = -math.inf
-        """The next periodic check for stalls, a deleted socket, and paused processes that have exited."""
+        """When to check next for a monitor stall, a deleted socket file, and processes that sent progress
+        reports and have since exited or been suspended."""
         self._starting = threading.Lock()
         self._subscribed = False
         if isinstance(worker_configs, Mapping):
@@ -373,4 +375,4 @@ def _worker_id(config: WorkerConfig | Mapping[str, Any]) -> str:
 
 
 def _nothing() -> None:
-    """A no-op callback that wakes the loop, so that it runs its end-of-turn work."""
+    """A no-op callback that wakes the loop, so that the loop calls ``_end_of_turn``."""

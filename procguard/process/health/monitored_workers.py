@@ -61,7 +61,10 @@ class Inbox:
             self._messages.append((self._clock(), worker_id, message))
 
     def post_initial(self, worker_id: str, start: ProcessStart) -> None:
-        """Report a process found by polling, unless an event has already given newer information."""
+        """Post a start message for a process that was found already running.
+
+        Does nothing if a start or exit of this worker has been posted, because that information is newer.
+        """
         with self._lock:
             if worker_id not in self._has_process_event:
                 self._messages.append((self._clock(), worker_id, start))
@@ -234,7 +237,7 @@ class MonitoredWorkers:
                 if worker_id is not None:
                     self._notified(worker_id, datagram, now)
                 elif any(isinstance(event, Reported) for event in datagram.events):
-                    continue  # progress reports are resent, so there is no need to keep it
+                    continue  # progress reports are resent, so this one can be dropped
                 elif all(worker.pid != datagram.pid for worker in self._workers.values()):
                     self._unclaimed.add(datagram, ancestors(datagram.pid), now)
                 # Otherwise it is a late datagram from a process that has exited.

@@ -183,7 +183,7 @@ class NotifySocket:
         received = []
         for _ in range(DATAGRAMS_PER_WAKE_MAX):
             try:
-                with fork_lock:  # a fork could keep a barrier descriptor open
+                with fork_lock:  # a forked child would keep a ``BARRIER=1`` descriptor open
                     received += self._receive_one()
             except BlockingIOError:
                 break
@@ -192,7 +192,7 @@ class NotifySocket:
         return received
 
     def close(self) -> None:
-        """Close the socket and remove its file, so that later datagrams fail instead of being lost."""
+        """Close the socket and remove its file, so that later sends fail instead of being lost."""
         self._socket.close()
         with contextlib.suppress(OSError):
             self.path.unlink()

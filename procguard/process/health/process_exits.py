@@ -30,7 +30,10 @@ class ProcessStart:
 
 @dataclass(frozen=True, slots=True)
 class ProcessExit:
-    """The event for the rules, and the whole exit for the report."""
+    """A worker's process exited.
+
+    ``event`` is passed to the health rules, and ``exit`` holds the details for the failure report.
+    """
 
     event: Ended
     exit: Exit

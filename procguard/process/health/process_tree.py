@@ -1,8 +1,8 @@
 """Measures a process tree's CPU, memory, and output, and maps processes to workers.
 
-Workers are sampled often, so this reads /proc directly. An open ``stat`` takes 5 us compared with 64 us for
-psutil's ``oneshot``, and a tree takes 20 us compared with 1.8 ms for psutil's ``children``, which scans every
-process.
+Workers are sampled often, so this reads /proc directly. Reading an already open ``stat`` file takes 5 us
+compared with 64 us for psutil's ``oneshot``, and listing a tree takes 20 us compared with 1.8 ms for psutil's
+``children``, which scans every process.
 
 This module never signals or reaps. A process that is gone or unreadable gives None instead of an error.
 """
@@ -79,8 +79,8 @@ def descendants(pid: int) -> list[int]:
 def owner_of(pid: int, workers: Mapping[int, K]) -> K | None:
     """Return the worker that owns ``pid``, based on its ancestors, session, or start token.
 
-    A descendant that left the tree, such as a daemon, still has the worker's session or at least the token in
-    its initial environment.
+    A descendant that left the tree, such as a daemon, is still in the worker's session, or at least has the
+    worker's start token in its initial environment.
     """
     for relative in ancestors(pid):
         if relative in workers:
@@ -106,8 +106,8 @@ def ancestors(pid: int) -> tuple[int, ...]:
 def _output(root: int, children: list[int]) -> tuple[int, ...]:
     """Return numbers that change when a process of the tree writes output.
 
-    They include each file's modification time, because rotation can restore an earlier size. If the root
-    writes to a pipe or device, they also include the total number of bytes that it has written.
+    The numbers include each output file's modification time, because rotation can restore an earlier size. If
+    the root writes to a pipe or device, they also include the total number of bytes that it has written.
     """
     root_files = _output_files(root)
     files = {*root_files, *(file for pid in children for file in _output_files(pid))}

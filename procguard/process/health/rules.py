@@ -199,7 +199,7 @@ class WorkerHealth:
             self._stopped, self.failure = True, None
             return ()
         cause = Cause.DEFUNCT if event.defunct else Cause.DIED
-        if self.failure is not None:  # already reported; keep the more informative cause
+        if self.failure is not None:  # already reported; keep the first cause, which is more informative
             self.failure = replace(self.failure, status=_STATUS[cause])
             return ()
         return self._fail(cause, event.text)
@@ -208,7 +208,7 @@ class WorkerHealth:
         if not self._alive:
             if self.started_at is not None:
                 return ()  # sent before the process exited
-            self._begin(now)  # a remote worker, which has no start event
+            self._begin(now)  # a remote worker has no start event, so its first heartbeat is the start
         self._watchdog.step(Signal.ARM, now)
         self._sample_due = None  # heartbeats now replace idle detection
         return self._record_activity(Cause.NO_HEARTBEAT, Cause.IDLE)

@@ -1,7 +1,8 @@
 """Collects the Python stacks of another process, for the guard and for ``procguard-run``.
 
-``py-spy`` needs nothing from the process. Without it, a signal makes the process's ``faulthandler`` dump its
-stacks, even while a thread holds the GIL. A process that does not catch the signal is never sent it.
+``py-spy`` needs no cooperation from the process. If it is unavailable, a signal makes the process's
+``faulthandler`` dump its stacks, even while a thread holds the GIL. A process that does not catch the signal
+is never sent it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ STACKS_BYTES_MAX = 64 << 10
 PY_SPY_TIMEOUT_S, SIGNAL_TIMEOUT_S = 5.0, 2.0
 POLL_S = 0.005
 PROCESSES_MAX = 3
-"""How many processes of a worker are examined. The first may be a shell."""
+"""How many processes of a worker are examined. One is not enough, because the first may be a shell."""
 THREADS_COUNT_MAX = 64
 _COMMAND_LINE = re.compile(r"\A(Process [^:\n]*):(?:.*?\n(?=Python v)|[^\n]*\n)", re.DOTALL)
 """The start of py-spy's output, which may contain secrets."""
@@ -40,7 +41,11 @@ class Stacks(NamedTuple):
 
 
 def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stacks:
-    """Return a worker's stacks. ``stack_signals`` has the PID and signal of processes that dump to stderr."""
+    """Return a worker's stacks.
+
+    ``stack_signals`` holds a ``(pid, signal)`` pair for each process that dumps its stacks to stderr when it
+    receives that signal.
+    """
     tool = find_py_spy()
     if text := _by_py_spy(tool, pid) if tool else "":
         return Stacks(
@@ -57,7 +62,7 @@ def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stac
 
 
 def dump(thread: int, number: int, path: str | Path, quiet_s: float = POLL_S) -> str:
-    """Signal a process or one of its threads, and return what it appends to a regular file.
+    """Signal a process or one of its threads, and return what it then appends to the regular file ``path``.
 
     The dump is complete once the handler has returned and the file has not grown for ``quiet_s``.
     """
@@ -93,7 +98,7 @@ def threads(pid: int) -> list[dict[str, Any]]:
 
 
 def find_py_spy() -> str | None:
-    """Look on the path, and then next to this interpreter, where pip installs it."""
+    """Look for ``py-spy`` on ``PATH``, and then next to this interpreter, where pip installs it."""
     return shutil.which("py-spy") or shutil.which("py-spy", path=os.path.dirname(sys.executable))
 
 

@@ -54,7 +54,8 @@ class WatchedWorker:
         self._stack_signals: dict[int, int] = {}
         self._unsupported: set[str] = set()
         self._measurements: deque[_Measurement] = deque(maxlen=2)
-        """The last two, at least ``CPU_WINDOW_S_MIN`` apart so that frequent queries stay accurate."""
+        """The last two measurements, at least ``CPU_WINDOW_S_MIN`` apart so that frequent queries stay
+        accurate."""
 
     def process_started(self, pid: int | None, at: float) -> None:
         """Record the start of a new process."""
@@ -93,7 +94,10 @@ class WatchedWorker:
         return self.tree.usage() if whole_tree else self.tree.root_usage()
 
     def usage(self, now: float) -> WorkerUsage | None:
-        """Return the memory usage, and the CPU usage since the last sufficiently old measurement."""
+        """Return the memory and CPU usage.
+
+        CPU usage is averaged since the latest measurement that is at least ``CPU_WINDOW_S_MIN`` old.
+        """
         usage = self.sample(whole_tree=True)
         if usage is None:
             return None
@@ -104,7 +108,8 @@ class WatchedWorker:
             self._measurements.append(_Measurement(now, usage))
         if before is None:
             return WorkerUsage(None, usage.memory_bytes)
-        cpu_s = max(usage.cpu_s - before.usage.cpu_s, 0.0)  # can drop after a child exits unobserved
+        # The total CPU time can decrease when a descendant exits.
+        cpu_s = max(usage.cpu_s - before.usage.cpu_s, 0.0)
         return WorkerUsage(cpu_s * 100.0 / (now - before.at), usage.memory_bytes)
 
     def notified(self, datagram: Datagram) -> bool:

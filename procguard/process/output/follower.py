@@ -34,7 +34,7 @@ class LogFollower:
         name: Identifies the log in warnings.
         chunk_bytes: The size of each read. A longer line may be returned in pieces.
         hold_s: How long an unterminated line is held back, so that several logs do not mix within a line.
-        renew_hold: Restart that time whenever the line grows.
+        renew_hold: Restart the ``hold_s`` timer whenever the line grows.
         line_ends: The bytes that each terminate a line.
     """
 

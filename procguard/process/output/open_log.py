@@ -67,7 +67,8 @@ class OpenLog:
         """Append new output to the configured path, and shrink the detached file.
 
         Args:
-            slack_bytes: How much may accumulate before truncating, where that is the only way to shrink.
+            slack_bytes: How much new output may accumulate in the detached file before it is shrunk. This
+                matters where the file can be shrunk only by truncating it.
         """
         status = os.fstat(self._fd)
         if self._archived is None:
@@ -95,12 +96,12 @@ class OpenLog:
         blocks = (self.delivered - start - 1) // BLOCK_BYTES * BLOCK_BYTES
         if not is_final and blocks > 0 and collapse_range(self._fd, start, blocks):
             self.delivered -= blocks
-        elif self._copy() or keep == 0:  # a renamed file keeps what could not be moved
+        elif self._copy() or keep == 0:  # do not truncate a renamed file if its output was not copied
             os.ftruncate(self._fd, keep)
             self.delivered = keep
 
     def _copy(self) -> bool:
-        """Return False if the configured path cannot be written, for example on a full disk."""
+        """Append new output to the configured path. Return False if that fails, as on a full disk."""
         if os.fstat(self._fd).st_size <= self.delivered:
             return True
         try:
