@@ -1,4 +1,4 @@
-"""Pure modules stay free of I/O, and imports stay cheap. `.importlinter` has the layer rules."""
+"""Pure modules perform no I/O, and imports load few modules. ``.importlinter`` checks the layering."""
 
 from __future__ import annotations
 
@@ -293,7 +293,7 @@ def test_a_listener_imports_only_its_own_packages_zmq_and_msgspec() -> None:
     """Every trainer on a machine pays for the startup time and memory of a listener."""
     loaded = loaded_by("import procguard.client.membership.listener")
     unexpected = third_parties(loaded) - {"zmq", "msgspec"}
-    unexpected -= {"typing_extensions"}  # msgspec looks for it
+    unexpected -= {"typing_extensions"}  # msgspec tries to import this module
     assert {name for name in unexpected if not name.startswith(("cython_runtime", "_cython_"))} == set()
     packages = ["errors", "system", "wire", "transport", "client.group", "client.membership"]
     assert {module for module in procguard_modules(loaded) if not is_within(module, packages)} == {"client"}

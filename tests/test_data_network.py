@@ -197,7 +197,7 @@ def test_gradients_use_the_selected_one_of_two_network_interfaces():
                 )
             )
             stack.callback(ranks[-1].kill)
-        for _ in range(4):  # a barrier before each case, and the result
+        for _ in range(4):  # each rank prints a line before each case, and then its result
             lines = [rank.stdout.readline() for rank in ranks]
             for rank in ranks:
                 rank.stdin.write(b"\n")

@@ -1,7 +1,7 @@
-"""Run the proactive example with each way for replica 0 to fail, with and without proactive recovery.
+"""Run the proactive recovery example, making replica 0 fail in each way that the example supports.
 
-All jobs train concurrently on one lighthouse. Each has two replicas, or three if the survivors' weights are
-compared.
+Each failure runs with and without proactive recovery. All jobs train concurrently on one lighthouse. Each has
+two replicas, or three if the survivors' weights are compared.
 """
 
 from __future__ import annotations

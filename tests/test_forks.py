@@ -1,7 +1,7 @@
 """A trainer's forked children, such as data loader workers, neither block it nor hide its crash.
 
-Each trainer is a real process on a real lighthouse, which logs how it detected the exit. Detection by lease
-expiry would be too late.
+Each trainer is a real process connected to a real lighthouse. The lighthouse's log must show that it learned
+of the exit directly, rather than from a heartbeat timeout, which would be too slow.
 """
 
 from __future__ import annotations
@@ -134,7 +134,10 @@ manager.shutdown()
 def test_a_killed_listener_is_replaced_although_a_forked_child_holds_its_socket(
     lighthouse: Lighthouse,
 ) -> None:
-    """Fork from C, bypassing Python's hooks, between creating the link and starting the listener."""
+    """The trainer forks between creating the listener's socket pair and starting the listener process.
+
+    The fork is made from C, so Python's fork hooks do not close the sockets in the child.
+    """
     program = """
 libc, link_pair = ctypes.PyDLL(None), listener_hosts.link_pair
 def inherited():

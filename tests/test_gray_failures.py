@@ -87,7 +87,7 @@ def job(address, request):
         yield Job(address, request.node.name, stack)
 
 
-def test_nonfinite_gradients_are_left_out_of_the_average_until_their_replica_must_exit(job):
+def test_nonfinite_gradients_are_excluded_and_their_replica_is_eventually_quarantined(job):
     is_broken = threading.Event()
     job.start("a", lambda manager: 1.0, on_nonfinite="exclude")
     job.start("b", lambda manager: 2.0, on_nonfinite="exclude")

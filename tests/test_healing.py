@@ -1,4 +1,4 @@
-"""Healing under network faults, with real transports and a real ring in one process.
+"""Healing under network faults, with real transports and a real ring all-reduce in one process.
 
 ``FakeLighthouse`` forms one quorum per step. Each transfer passes through a ``Proxy``
 that can reset the connection, stall or corrupt a byte. In each case the other replicas commit the

@@ -1,4 +1,4 @@
-"""A job of real processes with keys: it trains, recovers, and accepts commands only from an operator."""
+"""A real job with authentication keys trains, recovers, and accepts commands only from an operator."""
 
 from __future__ import annotations
 

@@ -465,6 +465,7 @@ def test_a_restarted_lighthouse_keeps_jobs_apart(trio: VirtualCluster) -> None:
 
 
 def test_a_lost_notification_is_recovered_at_the_next_beacon(trio: VirtualCluster) -> None:
+    """A beacon is a periodic message from the lighthouse that lets a trainer detect missed notifications."""
     listener = trio["a"].listener
     assert listener is not None
     listener.wire.dropped_types = (NoticeBatch,)
@@ -678,7 +679,10 @@ def test_peers_accept_an_evicted_incarnation_that_a_new_lighthouse_readmits(trio
 def test_an_epoch_seen_by_only_one_connection_excludes_no_member(
     trio: VirtualCluster, connection: int
 ) -> None:
-    """A lighthouse with a later epoch ran briefly, and only one connection reached it."""
+    """A lighthouse with a higher epoch (start counter) runs briefly, and only one connection reaches it.
+
+    All members must still join a quorum on the next lighthouse, which starts with a lower epoch.
+    """
     for other in set(trio.wires()) - {list(trio.wires())[connection]}:
         trio.network.cut(other.end)
     trio.restart_lighthouse(EPOCH + 600)

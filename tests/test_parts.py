@@ -1,4 +1,4 @@
-"""The division of the suite into the core and the integrations."""
+"""The ``--part`` pytest option, which splits the suite into core tests and third-party integration tests."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_each_integration_pattern_matches_a_file(pattern):
         ([], "2 passed, 1 skipped"),
     ],
 )
-def test_parts_select_tests_and_fail_on_a_missing_package(tmp_path, monkeypatch, options, summary):
+def test_part_option_selects_tests_and_forbids_skips(tmp_path, monkeypatch, options, summary):
     (tmp_path / "test_suite.py").write_text(SUITE)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     command = [

@@ -1,6 +1,6 @@
 """Faults and bad input on real processes: healthy trainers continue, and only failed ones are reported.
 
-Most tests share one job of three trainers and must leave it complete, with equal weights and no stray
+Most tests share one job of three trainers. They must leave all three running, with equal weights and no stray
 processes. Each test first restores the job, so that one failing test does not break the rest.
 """
 

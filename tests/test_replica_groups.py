@@ -1,6 +1,6 @@
 """Replica groups of two real processes: the ranks of a group fail together, and other groups continue.
 
-The tests share one job of two groups, and each leaves it complete.
+The tests share one job of two groups, and each test must leave both groups running.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def test_a_rank_exit_fails_its_group_until_restarted(agent: Agent, rank: int, nu
     job.check()
 
 
-def test_a_group_survives_losing_the_listener_that_hosts_its_server(agent: Agent) -> None:
+def test_a_group_keeps_training_when_the_listener_process_of_rank_0_is_killed(agent: Agent) -> None:
     incarnations = [trainer.incarnation for group in agent.groups.values() for trainer in group]
     for name in ("0", "1"):
         rank_0 = agent.groups[name][0]
@@ -151,7 +151,8 @@ def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_
         agent.await_training("0", "1")
         agent.groups["1"][1].inject_signal(signal.SIGKILL)
         agent.await_training("0")
-        survivor = agent.groups["1"][0]  # without a listener, it exits only once it is replaced
+        # Rank 0 has no listener process to notify it of the kill, so it exits only once its group restarts.
+        survivor = agent.groups["1"][0]
         agent.start("1")
         assert survivor.exit_code() == LOST_PEERS
         agent.await_training("0", "1")

@@ -1,4 +1,7 @@
-"""Standing quorums with four real trainers, whose steps commit while replicas join and leave."""
+"""Four real trainers keep committing steps with a cached quorum while replicas join and leave.
+
+A cached ("standing") quorum is reused across steps without a request to the lighthouse.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """A step's large buffers are not part of reference cycles, so they are freed when the step ends.
 
-The cyclic garbage collector counts objects, not bytes, so 40 MiB of gradients per step, held by ten small
-objects, would exhaust memory before it runs. These tests disable it and check that the garbage holds no
-array.
+The cyclic garbage collector is triggered by object counts, not bytes. If ten small objects in a cycle held 40
+MiB of gradients per step, memory would run out before a collection. These tests disable the collector and
+check that no array is left in a cycle.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A stop signal to one rank in two groups of two: all affected ranks exit cleanly after the same step."""
+"""When one rank receives a stop signal, all ranks that must stop exit cleanly after the same step.
+
+The job has two replica groups of two ranks each.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replica stops while its peer is saving, on a real lighthouse and ring."""
+"""A replica stops while its peer is saving a checkpoint, with a real lighthouse and ``RingProcessGroup``."""
 
 from __future__ import annotations
 

@@ -210,8 +210,10 @@ def test_a_group_killed_mid_step_is_restarted_and_heals(job: Job, fsdp: str) -> 
     zero, one = job.start("0", FSDP=fsdp), job.start("1", FSDP=fsdp)
     job.train(*zero, *one, groups=2)
 
-    os.kill(one[1].pid, signal.SIGSTOP)  # Gloo does not detect this, and an abort does not unblock it
-    os.kill(one[0].pid, signal.SIGKILL)  # notifies all ranks, even those that wait for the suspended one
+    # Gloo does not detect a suspended rank, and an abort does not unblock a collective that waits for one.
+    os.kill(one[1].pid, signal.SIGSTOP)
+    # All ranks of the other group are notified of this kill, even one that waits for the suspended rank.
+    os.kill(one[0].pid, signal.SIGKILL)
     job.train(*zero, groups=1)
     assert all("Peer failure received: replica 1:" in trainer.log for trainer in zero)
     os.kill(one[1].pid, signal.SIGKILL)

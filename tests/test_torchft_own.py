@@ -1,4 +1,4 @@
-"""Run the Manager, LocalSGD and DiLoCo tests from the torchft package on ProcGuard."""
+"""Run torchft's own Manager, LocalSGD and DiLoCo tests with ProcGuard as the coordination backend."""
 
 from __future__ import annotations
 

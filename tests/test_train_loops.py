@@ -36,5 +36,5 @@ def test_survivors_are_notified_while_the_killed_trainers_loader_workers_run() -
     (case,) = report["cases"]
     assert (case["n"], case["note"]) == (2, "killed by SIGKILL"), errors
     missed = [target["name"] for target in report["targets"] if not target["met"]]
-    latency = "the longest notification time in ms (workers variant)"  # a loaded machine may miss it
+    latency = "the longest notification time in ms (workers variant)"  # may be missed under load
     assert set(missed) <= {latency}, errors

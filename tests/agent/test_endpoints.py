@@ -1,4 +1,7 @@
-"""Address rules that the torchrun comparison cannot cover: default ports, remote hosts and lighthouses."""
+"""Resolving rendezvous endpoints: default ports, remote hosts and lighthouse addresses.
+
+These cases cannot be tested by comparing ``procguard-run`` with torchrun.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def test_rendezvous_options_resolve_to_the_expected_plan(options, plan):
     assert resolve(JOB._replace(**options)) == plan
 
 
-def test_keys_prevent_an_unauthenticated_fallback():
+def test_with_authentication_keys_the_endpoint_must_be_an_existing_lighthouse():
     assert resolve(JOB._replace(endpoint="a:7", node_rank=0), has_keys=True).mode is Mode.EXTERNAL
 
 

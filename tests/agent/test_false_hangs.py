@@ -86,7 +86,7 @@ def test_a_suspension_of_the_whole_job_is_not_a_hang(run, tmp_path):
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
-def test_sends_receives_and_compilation_are_progress_and_destroying_the_group_ends_the_timer(run):
+def test_send_recv_compilation_and_work_after_destroy_process_group_are_not_hangs(run):
     program = """\
 import time, torch, torch._dynamo, torch.distributed as dist
 dist.init_process_group("gloo")

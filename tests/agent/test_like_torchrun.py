@@ -1,4 +1,4 @@
-"""The same scripts under torchrun and under procguard-run: the same output, the same errors."""
+"""A script produces the same output and errors under ``procguard-run`` as under torchrun."""
 
 from __future__ import annotations
 

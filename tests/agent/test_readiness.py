@@ -66,7 +66,7 @@ def test_a_restart_waits_until_the_memory_is_free(environment: dict[str, str]) -
     assert gpus.outputs == ["0, 11\n1, 7"]
 
 
-def test_memory_that_stays_in_use_is_waited_for_once(
+def test_gpu_memory_that_is_never_freed_delays_only_one_restart(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     gpus = FakeGpus("0, 10", "0, 70010")

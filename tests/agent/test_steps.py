@@ -1,4 +1,4 @@
-"""How an agent uses step reports to detect hangs and restarts without progress."""
+"""How an agent uses its workers' step reports to detect hangs and to count restarts that make no progress."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_canceled_round_does_not_count_as_a_stalled_restart() -> None:
     ]
 
 
-def test_setting_a_second_timer_counts_as_progress() -> None:
+def test_a_worker_that_sets_two_timers_in_one_attempt_has_made_progress() -> None:
     assert stalled_counts([100, 100], [100], [101, 100], [100, 100]) == [0, 1, 2, 0]
 
 
@@ -72,7 +72,7 @@ class WatchedWorker:
             self.watch.on_report(Report(100, round(self.now / each_s)))
 
 
-def test_an_early_hang_check_precedes_the_progress_timeout() -> None:
+def test_an_early_alert_is_raised_once_before_the_progress_timeout_expires() -> None:
     worker = WatchedWorker(40.0)
     worker.steps(2, 1.0)
     assert worker.watch.check() is None
@@ -84,7 +84,7 @@ def test_an_early_hang_check_precedes_the_progress_timeout() -> None:
     assert worker.watch.check() is None
 
 
-def test_a_learned_timeout_restarts_only_after_enough_steps() -> None:
+def test_a_learned_timeout_causes_a_restart_only_after_enough_steps_were_observed() -> None:
     for count, is_confident in (50, False), (1000, True):
         worker = WatchedWorker("auto")
         worker.steps(count, 1.0)
@@ -95,7 +95,8 @@ def test_a_learned_timeout_restarts_only_after_enough_steps() -> None:
 @pytest.mark.parametrize(
     ("timeout", "has_manager", "restarts"), [(60.0, False, True), (None, False, False), (60.0, True, False)]
 )
-def test_collectives_start_the_timer_unless_a_manager_will_report_steps(timeout, has_manager, restarts):
+def test_hang_after_collectives_causes_a_restart(timeout, has_manager, restarts):
+    """The restart requires an explicit progress timeout and a script that has no Manager to report steps."""
     worker = WatchedWorker(timeout)
     worker.watch.on_report(Report(100, collectives=True))
     if has_manager:
@@ -107,7 +108,7 @@ def test_collectives_start_the_timer_unless_a_manager_will_report_steps(timeout,
     assert bool(worker.after(10.0).not_restarting) is not restarts
 
 
-def test_collectives_do_not_hide_missing_steps():
+def test_collectives_do_not_reset_the_progress_timeout_once_steps_are_reported():
     worker = WatchedWorker(10.0)
     worker.steps(1, 1.0)
     assert worker.after(8.0).is_early
@@ -115,7 +116,7 @@ def test_collectives_do_not_hide_missing_steps():
     assert not worker.after(2.0).not_restarting
 
 
-def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
+def test_progress_report_without_a_step_starts_the_timeout_but_records_no_step():
     report = parse(b'{"version":1,"pid":100,"progress":1,"paused":0}')
     worker = WatchedWorker(10.0)
     worker.watch.on_report(report)
@@ -224,7 +225,7 @@ def test_a_line_that_is_not_a_step_report_is_not_parsed(line: bytes) -> None:
 
 
 @pytest.mark.parametrize("is_worker_older", [True, False])
-def test_a_worker_and_an_agent_of_different_releases_use_the_pipe(run, tmp_path, is_worker_older):
+def test_step_reports_and_pauses_work_across_releases(run, tmp_path, is_worker_older):
     program = "from procguard.client import *; import time\nreport_step(7)\n"
     program += "with pause_progress(): time.sleep(1.5)\nprint('survived', flush=True); time.sleep(1000)"
     if is_worker_older:
@@ -295,7 +296,7 @@ time.sleep(1000)
 
 
 @pytest.mark.parametrize(("last_steps", "stalled"), [([80, 10, 20, 30], 0), ([50, 50, 50, 50], 3)])
-def test_a_group_that_rolled_back_makes_progress_by_passing_its_previous_attempt(last_steps, stalled):
+def test_progress_after_a_rollback_is_relative_to_the_last_attempt(last_steps, stalled):
     steps = Steps(follows_rollbacks=True)
     for attempt, step in enumerate(last_steps):
         steps.report(1, step)

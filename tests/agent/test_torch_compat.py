@@ -75,7 +75,7 @@ def handlers(backend):
 
 @pytest.mark.parametrize("max_restarts", [0, 1])
 @pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=pytest.mark.chaos)])
-def test_nodes_on_torch_handlers_share_their_result(tmp_path, backend, max_restarts):
+def test_nodes_using_torch_rendezvous_get_the_same_result(tmp_path, backend, max_restarts):
     script = f"id=$TORCHELASTIC_RESTART_COUNT-$RANK-$WORLD_SIZE; touch {tmp_path}/$id; [ $id != 0-2-3 ]"
 
     def run(handler, size):
@@ -92,7 +92,7 @@ def test_nodes_on_torch_handlers_share_their_result(tmp_path, backend, max_resta
     assert sorted(path.name for path in tmp_path.glob("1-*")) == ["1-0-3", "1-1-3", "1-2-3"] * max_restarts
 
 
-def test_lost_node_on_a_torch_handler_is_not_a_success(monkeypatch):
+def test_losing_a_node_under_torch_rendezvous_cancels_the_round(monkeypatch):
     monkeypatch.setattr(rendezvous, "KEEP_ALIVE_S", 0.3)
     nodes = [rendezvous.TorchRendezvous(handler, 1, 0) for handler in handlers("static")]
     with ThreadPoolExecutor() as pool:

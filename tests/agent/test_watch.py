@@ -1,4 +1,4 @@
-"""Hang detection by timers and uninterruptible sleep (state D), and the HTTP health check."""
+"""Detecting hangs from expired timers or uninterruptible sleep (state D), and the HTTP health check."""
 
 from __future__ import annotations
 

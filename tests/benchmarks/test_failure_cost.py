@@ -12,7 +12,7 @@ def commits(*entries):
     ]
 
 
-def test_a_replica_that_heals_loses_no_step_and_the_longest_pause_counts():
+def test_cost_of_a_healed_fault_is_the_longest_pause_and_no_lost_steps():
     both, survivor = (0, 1), (0,)
     journal = commits((0, 1, both), (9, 2, both), (10, 3, survivor), (13, 4, both), (14, 5, both))
     assert failure_cost.cost_of(journal, fault_at=9.5) == (3, 0)

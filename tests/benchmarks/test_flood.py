@@ -1,4 +1,4 @@
-"""The flood benchmark, at a small size."""
+"""A small run of the benchmark that floods a lighthouse with malformed frames."""
 
 from __future__ import annotations
 

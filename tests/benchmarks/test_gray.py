@@ -1,4 +1,4 @@
-"""The gray failure benchmarks at a small size. Their times are not checked."""
+"""Small runs of the gray failure benchmarks (faulty replicas that stay alive), without timing checks."""
 
 from __future__ import annotations
 

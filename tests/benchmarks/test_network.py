@@ -1,4 +1,4 @@
-"""The network benchmark with a small model. Its byte counts are exact enough to check; its times are not."""
+"""A run of the network benchmark with a small model. It checks the bytes transferred, but not the timings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/benchmarks.md is generated from the reports and the notes."""
+"""Generating docs/benchmarks.md from the saved benchmark reports and the handwritten notes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_placeholder_selects_exactly_one_case() -> None:
             render(invalid, REPORTS)
 
 
-def test_origin_has_date_commit_and_missed_targets() -> None:
+def test_rendered_report_shows_its_date_commit_and_missed_targets() -> None:
     text = render("{{quorum}}", REPORTS)
     assert all(part in text for part in ("2026-12-21", "abc1234", "slow is 3"))
     assert "fast" not in text

@@ -15,6 +15,7 @@ def test_a_round_lasts_from_the_last_request_to_the_last_reply() -> None:
 
 
 def test_a_small_quorum() -> None:
+    """A small run reports the latency of each implementation at each quorum size."""
     report = report_of("quorum", "--rounds=1", "--members=2", "--members=3")
     kinds = {PROCGUARD, BARE} | ({TORCHFT} if find_spec("torchft") else set())
     assert cases(report) == {(kind, members, "ms") for kind in kinds for members in (2, 3)}

@@ -30,7 +30,7 @@ def test_quantiles_require_enough_samples(n, p50, p99) -> None:
     assert (case.p50, case.p99) == (p50, p99)
 
 
-def test_cut_off_trials_are_not_measurements() -> None:
+def test_trials_that_hit_the_time_limit_are_not_counted_as_samples() -> None:
     some = Case.of_trials("hang", 4, [1, 2, 3, 4, 5, None], limit_s=30)
     assert (some.n, some.cut_off, some.p50, some.max) == (5, 1, None, 5)
     none = Case.of_trials("hang", 4, [None], limit_s=30)

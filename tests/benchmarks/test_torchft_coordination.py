@@ -1,4 +1,4 @@
-"""torchft's lighthouse and members, without trainers."""
+"""The benchmark helpers that run torchft's lighthouse and its clients without any training."""
 
 from __future__ import annotations
 

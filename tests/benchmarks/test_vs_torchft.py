@@ -1,4 +1,4 @@
-"""The torchft comparison: parsing the survivors' journals, and one real kill."""
+"""The benchmark that compares recovery with torchft: parsing the survivors' logs, and a run with one kill."""
 
 from __future__ import annotations
 

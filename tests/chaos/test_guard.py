@@ -1,6 +1,7 @@
 """Kill the guard during recoveries, using the scenario in ``guard_moments``.
 
-The default suite runs a few kill times across the recovery. ``-m chaos`` runs fifty per set of options.
+The default suite kills the guard at a few points in a recovery. ``-m chaos`` tries fifty points for each set
+of options.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Kill the guard during reloads, using the scenario in ``reload_moments``.
+"""Kill the guard during configuration reloads, using the scenario in ``reload_moments``.
 
-The default suite runs a few kill times across the reload. ``-m chaos`` runs fifty.
+The default suite kills the guard at a few points in a reload. ``-m chaos`` tries fifty points.
 """
 
 from __future__ import annotations

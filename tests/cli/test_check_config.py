@@ -47,7 +47,7 @@ def test_an_invalid_file_prints_one_line_per_problem_and_exits_with_2(path: Path
     assert second.startswith(f"{path}, line 3: recovery.recovery_timeout = 0 must be greater than 0")
 
 
-def test_elsewhere_skips_the_check_for_programs(path: Path) -> None:
+def test_the_elsewhere_option_skips_checks_of_local_paths(path: Path) -> None:
     path.write_text("workers: [{worker_id: a, command: /no/such/program, working_dir: /no/such}]\n")
     assert check(path).exit_code == 2
     assert check(path, "--elsewhere").exit_code == 0

@@ -1,4 +1,4 @@
-"""``procguard drain`` survives a lighthouse restart. See also ``test_locked_job``."""
+"""``procguard drain`` survives a lighthouse restart. ``test_job_with_keys`` tests it on a real job."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_the_wait_for_a_replica_that_left_during_the_outage_is_bounded(
     assert capsys.readouterr().out == "Replica b has left\n"
 
 
-def test_a_replica_known_only_from_a_claim_is_drained_once_it_reconnects() -> None:
+def test_drain_waits_until_a_member_of_the_previous_quorum_reconnects() -> None:
     drain = DrainDuringRestart({"a": 0.5, "b": 1.5}, in_quorum=True)
     wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
     assert drain.requested_at == [1.5]

@@ -1,4 +1,4 @@
-"""``procguard kill``: replica selection and its errors. See also ``test_locked_job``."""
+"""How ``procguard kill`` selects the replica to evict. ``test_job_with_keys`` evicts one from a real job."""
 
 from __future__ import annotations
 

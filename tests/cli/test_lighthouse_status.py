@@ -1,4 +1,4 @@
-"""``procguard status`` for a lighthouse: its output, and the errors when none responds."""
+"""``procguard status`` for a lighthouse: its output, and its errors when no lighthouse responds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes of the working tree communicate with real processes of earlier releases."""
+"""Processes that run the current code communicate with real processes that run earlier releases."""
 
 from __future__ import annotations
 
@@ -84,13 +84,13 @@ def test_guard_and_worker_exchange_heartbeats_and_commands(guard_release, worker
     assert "mismatch" not in guard.output + worker.output
 
 
-def test_legacy_trainer_is_rejected_with_the_upgrade_step(start, lighthouse):
+def test_legacy_trainer_is_rejected_with_an_upgrade_hint(start, lighthouse):
     server = lighthouse("current")
     start(LEGACY, TRAINER, 1).expect("LighthouseRejected.*version mismatch: replica.*Upgrade")
     server.expect("version mismatch: replica")
 
 
-def test_legacy_lighthouse_is_reported_with_the_upgrade_step(start, lighthouse):
+def test_trainer_reports_a_legacy_lighthouse_with_an_upgrade_hint(start, lighthouse):
     lighthouse(LEGACY)
     trainer = start("current", TRAINER, 1)
     trainer.expect("version mismatch: the lighthouse.*Upgrade")
@@ -136,6 +136,7 @@ def next_release(tmp_path_factory):
 def test_new_failure_cause_reaches_only_capable_peers(
     server, survivor, cause, next_release, start, lighthouse
 ):
+    """A failure cause added in a later release is replaced with a known cause for older peers."""
     releases = {"next": next_release, PREVIOUS: PREVIOUS}
     lighthouse(releases[server], "--disconnect-grace-ms=4000")
     observer = start(releases[survivor], TRAINER, 2, REPLICA_GROUP_ID="1")

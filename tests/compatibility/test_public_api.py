@@ -35,7 +35,7 @@ SUPERSEDED = {
 @pytest.mark.parametrize(
     ("release", "section"), [(release, section) for release in RELEASES for section in SNAPSHOTS[release]]
 )
-def test_released_surface_is_intact(release, section):
+def test_public_api_of_each_release_is_still_supported(release, section):
     released = SNAPSHOTS[release][section]
     if framework := FRAMEWORKS.get(section.removeprefix("procguard.adapters.")):
         pytest.importorskip(framework)
@@ -91,7 +91,7 @@ def test_check_reports_only_breaking_changes(changed, broken):
         ("guard.process.spawn", "process.spawn", "spawn"),
     ],
 )
-def test_alias_provides_the_current_object(old, new, name):
+def test_old_import_path_resolves_to_the_same_object_as_the_new_one(old, new, name):
     assert getattr(import_module(f"procguard.{old}"), name) is getattr(
         import_module(f"procguard.{new}"), name
     )

@@ -1,4 +1,4 @@
-"""The examples of every release run unchanged on the working tree."""
+"""The examples of every release run unchanged with the current code."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ def test_guard_state_survives_loading_and_saving(stored):
             state.update_worker_state("other", note="forces a write")
 
 
-def test_lighthouse_epoch_continues(stored):
+def test_lighthouse_increments_the_epoch_that_an_earlier_release_stored(stored):
     with closing(EpochFile(stored / "lighthouse", wall_clock_ms=1)) as file:
         assert (file.epoch, file.set_aside) == (1_800_000_000_001, None)
 

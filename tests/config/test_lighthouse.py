@@ -166,7 +166,7 @@ def test_bind_may_include_the_port(write_yaml: WriteYaml, text: str, bind: str, 
         assert (config.bind, config.port) == (bind, port)
 
 
-def test_port_in_bind_has_the_precedence_of_its_source(write_yaml: WriteYaml) -> None:
+def test_port_from_a_higher_priority_source_overrides_others(write_yaml: WriteYaml) -> None:
     path = write_yaml("bind: 127.0.0.1:1\n")
     assert load_lighthouse_config(path, {"port": 2}, {}).port == 2
     flags = {"bind": "127.0.0.1:4", "port": 4}

@@ -1,4 +1,4 @@
-"""Detection of disagreements between the lighthouse's incident report and the survivors' journals."""
+"""The demo checks the lighthouse's incident report against the events that the surviving replicas logged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parsing of the journal that the example script writes."""
+"""Parsing the journal, the event log that the demo's training script writes."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def test_a_fault_affects_all_ranks_of_its_replica(kills: int) -> None:
     assert job.step % END_EVERY_STEPS < END_EVERY_STEPS // 4, "all ranks get the request in time"
 
 
-def test_a_fault_comes_after_its_undisturbed_steps() -> None:
+def test_a_fault_is_injected_only_after_its_planned_number_of_normal_steps() -> None:
     job = simulated_run(Fault(Kind.KILL, "1", 0, 80, 0.0), Fault(Kind.STOP, "2", 0, 100, 0.0))
     first, second = job.history.incidents
     assert first.step == 1 + 80 + 1

@@ -1,4 +1,4 @@
-"""What ``RunHistory`` infers from journal entries, including late and interleaved ones."""
+"""What ``RunHistory`` infers from the events that replicas log, even if they arrive late or interleaved."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_a_graceful_departure_is_not_a_failure() -> None:
     assert not incident.notified
 
 
-def test_the_next_step_is_the_first_without_the_victim() -> None:
+def test_recovery_time_lasts_until_all_survivors_commit_a_step_without_the_failed_replica() -> None:
     history, incident = after_fault()
     history.add_entry(Stepped("0", 2.001, 11, True, 5))  # its collective was complete before the kill
     history.add_entry(Stepped("1", 2.002, 10, False, 5))
@@ -135,7 +135,7 @@ def test_a_resumed_replica_has_not_healed_by_finishing_its_old_step() -> None:
     assert incident.healed_ms == pytest.approx(40)  # since the SIGCONT
 
 
-def test_progress_counts_only_present_replicas() -> None:
+def test_job_step_is_the_lowest_step_of_the_replicas_that_are_not_down() -> None:
     history, _ = after_fault()
     for replica_id in "01":
         history.add_entry(Stepped(replica_id, 2.5, 20, True, 6))

@@ -59,5 +59,5 @@ def test_rules_use_exposed_series():
         'procguard_replica_compute_seconds{job_id="train",replica_id="c"} 0.15',
     ],
 )
-def test_health_metrics_have_the_snapshots_values(sample):
+def test_health_metrics_match_the_lighthouse_snapshot(sample):
     assert sample in scrape().splitlines()

@@ -76,7 +76,7 @@ def test_lighthouse_ports_match_in_the_options_container_and_service() -> None:
     assert service["selector"] == pods["metadata"]["labels"]
 
 
-def test_trainers_outlast_the_loss_of_the_lighthouses_node() -> None:
+def test_quorum_lease_outlasts_rescheduling_the_lighthouse_pod_after_a_node_loss() -> None:
     tolerations = CONTAINERS["lighthouse.yaml"].pod["tolerations"]
     evicted_s = NODE_GRACE_S + max(toleration["tolerationSeconds"] for toleration in tolerations)
     # 20 s to restart and reconnect

@@ -80,7 +80,8 @@ def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
     assert "SIGKILL" in output_of(failures)
 
     until(lambda: steps(output, 1, 2, after=alone), "the restarted replica trains")
-    # It may commit one step without contributing, but only one that the survivor has taken too.
+    # The restarted replica may commit one step without contributing gradients. The survivor must have
+    # committed that step too.
     abstained = steps(output, 1, 1, after=together)
     assert len(abstained) <= 1 and set(abstained) <= set(steps(output, 0, 1))
     launcher.terminate()

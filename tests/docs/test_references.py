@@ -21,7 +21,7 @@ def test_every_trainer_and_worker_variable_is_documented():
 
 
 def test_documented_lighthouse_timeouts_are_the_defaults():
-    """The configuration reference includes this file, whose comments state each default."""
+    """The configuration reference includes configs/lighthouse.yaml, whose comments state each default."""
     rows = re.findall(r"Default (\d+)\b[^\n]*\n(?:#.*\n)?(\w+_ms):", text_of("configs/lighthouse.yaml"))
     defaults = {name: value for name, value in LighthouseConfig() if name.endswith("_ms")}
     assert {name: int(value) for value, name in rows} == defaults

@@ -1,4 +1,4 @@
-"""Slow exits and failed dependencies, with a real guard."""
+"""``depends_on`` with a real guard: workers that exit slowly, shutdown order, and dependencies that fail."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def test_exited_worker_is_not_logged_as_healthy() -> None:
     ]
 
 
-def test_since_resumes_after_a_sequence_number() -> None:
+def test_since_returns_the_events_after_a_sequence_number() -> None:
     event_log = EventLog()
     for number in range(1, 6):
         event_log.add("health", f"{number}")

@@ -1,4 +1,4 @@
-"""In-process tests of the guard's wiring, including components that fail to open or close."""
+"""How the guard connects its components, including ones that fail to open or close. Runs in one process."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_port_in_use_exits_with_a_retryable_code(tmp_path: Path) -> None:
     assert "is in use on 127.0.0.1" in (tmp_path / "guard.log").read_text()
 
 
-def test_graceful_shutdown_clears_the_ending_flag(tmp_path: Path) -> None:
+def test_graceful_shutdown_clears_the_shutdown_in_progress_flag(tmp_path: Path) -> None:
     guard = guard_with(tmp_path)
     guard.start_workers()
     guard.close()
@@ -131,7 +131,7 @@ def test_before_stop_is_called_while_a_hung_worker_is_still_running(tmp_path: Pa
         guard.close()
 
 
-def test_start_workers_notifies_systemd_without_run(tmp_path: Path, notify_socket: socket.socket) -> None:
+def test_systemd_is_notified_even_if_run_is_not_called(tmp_path: Path, notify_socket: socket.socket) -> None:
     guard = guard_with(tmp_path)
     try:
         guard.load_config()

@@ -189,7 +189,7 @@ def test_command_with_an_invalid_config_exits_with_2(tmp_path: Path) -> None:
         assert "Traceback" not in started.stderr
 
 
-def test_python_m_procguard_main_with_every_key(tmp_path: Path) -> None:
+def test_guard_process_runs_with_a_config_that_sets_every_key(tmp_path: Path) -> None:
     with Guard(tmp_path, []) as guard:
         guard.config.write_text(EVERY_KEY.replace("health_check_url: http://127.0.0.1:9/health", ""))
         guard.state_file = tmp_path / "procguard_state.json"
@@ -368,7 +368,7 @@ def test_mock_adapter_accepts_commands_and_heartbeats() -> None:
     until(lambda: heartbeats == ["w0"], "the heartbeat callback is called")
 
 
-def test_zmq_adapter_receives_heartbeats_from_beat() -> None:
+def test_zmq_adapter_receives_heartbeats_from_the_client_library() -> None:
     heartbeats = threading.Event()
     adapter = ZMQCommunicationAdapter(host="127.0.0.1", port_base=free_ports(), timeout=5000)
     adapter.set_heartbeat_callback(lambda worker_id: heartbeats.set())

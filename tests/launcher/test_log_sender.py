@@ -1,4 +1,7 @@
-"""``LogSender`` uploads every byte, and reports a backlog for as long as the guard accepts output."""
+"""``LogSender`` uploads all of a remote worker's output to the guard.
+
+It reports a backlog while unsent output remains and the guard is accepting uploads.
+"""
 
 from __future__ import annotations
 

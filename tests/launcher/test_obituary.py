@@ -32,7 +32,7 @@ KILLED = Exit(ExitKind.SIGNAL, signal="SIGKILL")
         (Exit(ExitKind.UNKNOWN), Cause(CauseKind.PROCESS_EXIT)),
     ],
 )
-def test_clean_or_requested_exit_is_reported_as_left(exit_: Exit, cause: Cause) -> None:
+def test_only_a_clean_or_requested_exit_is_reported_as_a_departure(exit_: Exit, cause: Cause) -> None:
     assert cause_of(exit_) == cause
 
 

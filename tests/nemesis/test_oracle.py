@@ -1,4 +1,4 @@
-"""The nemesis oracle accepts correct run histories and reports each kind of violation."""
+"""The checker (oracle) of the ``nemesis`` fault injector accepts correct runs and reports each violation."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_one_wrong_weight_in_one_commit_is_a_violation(history, weights):
     assert "step 7" in violation
 
 
-def test_shard_is_compared_at_its_offset(history):
+def test_shard_is_compared_with_the_matching_slice_of_the_reference_weights(history):
     history.journal[-1].weights = [(1, reference(20)[1:])]
     assert history.violations() == []
 
@@ -172,6 +172,7 @@ def test_exit_code_must_match_the_outcome(history, has_finished, cause, code, co
 
 @pytest.mark.parametrize(("code", "count"), [(1, 0), (0, 1)])
 def test_node_of_a_disabled_replica_may_fail_early_but_not_succeed(history, code, count):
+    """A replica is disabled if a permanent fault keeps it from training. Its node must not exit with 0."""
     history.record.disabled.add(1)
     history.exit(1, code)
     assert len(history.violations()) == count

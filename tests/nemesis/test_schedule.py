@@ -1,4 +1,7 @@
-"""Seeds become valid, repeatable plans that together cover all faults and layouts."""
+"""The ``nemesis`` fault injector turns each seed into a valid, repeatable plan of faults.
+
+Together, the plans cover every kind of fault and every layout of replicas on nodes.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def test_twenty_seeds_cover_every_fault_and_layout(first):
         assert conflict(plan.layout, [FAULTS[name] for name in plan.faults]) is None
 
 
-def test_the_checkpoint_seeds_cover_the_other_faults_with_a_hundred_kills():
+def test_checkpoint_plans_cover_all_checkpoint_faults_and_contain_a_hundred_kills():
     plans = [make_checkpoint_plan(seed, Settings()) for seed in range(1, CHECKPOINT_SEEDS + 1)]
     names = [name for plan in plans for name in plan.faults]
     assert set(names) == FAULTS.keys() - REGULAR_FAULTS.keys()

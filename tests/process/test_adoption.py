@@ -107,7 +107,7 @@ def test_worker_whose_pid_was_not_recorded_yet_is_adopted(manager: ProcessManage
     assert record["pid"] == pid
 
 
-def test_start_intent_without_a_process_counts_as_an_unknown_exit(
+def test_recorded_start_without_a_live_process_counts_as_an_unknown_exit(
     manager: ProcessManager, heard: EventRecorder
 ) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})

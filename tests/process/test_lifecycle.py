@@ -252,7 +252,7 @@ def test_adopted_process_becomes_running() -> None:
     assert harness.state is WorkerState.RUNNING
 
 
-def test_late_tick_escalates_by_only_one_stage() -> None:
+def test_overdue_stop_sends_sigkill_and_still_waits_the_full_time_for_the_exit() -> None:
     harness = Harness().running()
     harness.step(StopRequested(2, OPERATOR))
     assert harness.advance(3600.0) == [KillProcessGroup()]

@@ -75,7 +75,7 @@ def test_without_backups_the_oldest_content_is_discarded(log_files: LogFiles, tm
     assert path.stat().st_size < 4096 + len(b"the end")
 
 
-def test_the_tail_reaches_into_the_backup_but_not_into_an_earlier_run(
+def test_the_tail_includes_the_backup_file_but_not_the_output_of_an_earlier_run(
     log_files: LogFiles, tmp_path: Path
 ) -> None:
     path = tmp_path / "x.log"

@@ -42,7 +42,7 @@ def test_tokens_are_read_from_the_environment() -> None:
     assert tokens_of(child.pid) == ()
 
 
-def test_tokens_of_raises_when_out_of_descriptors() -> None:
+def test_reading_process_tokens_raises_when_out_of_descriptors() -> None:
     with no_descriptor_left(), pytest.raises(OSError, match="Too many open files"):
         tokens_of(os.getpid())
 
@@ -141,7 +141,7 @@ def test_an_orphan_seen_alive_is_reaped_even_if_it_leads_a_session(
     until(gone, "the zombie reaped")
 
 
-def test_closing_one_finder_keeps_the_process_a_subreaper() -> None:
+def test_process_stays_a_subreaper_while_another_orphan_finder_is_open() -> None:
     first = OrphanFinder()
     second = OrphanFinder()
     second.close()

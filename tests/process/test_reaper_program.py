@@ -1,4 +1,7 @@
-"""The reaper's input and its behavior when the guard dies. See test_adoption for end-to-end tests."""
+"""The reaper, a helper process that kills workers when their guard dies.
+
+These tests run the reaper alone. See ``test_adoption`` for end-to-end tests.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ def test_reaper_works_without_pythons_pidfd_functions() -> None:
         assert worker.wait(TIMEOUT_S) < 0
 
 
-def test_reaper_spares_replaced_tokens_and_kills_nothing_after_quit() -> None:
+def test_reaper_spares_an_earlier_run_of_a_worker_and_kills_nothing_after_quit() -> None:
     with process(SLEEP_FOREVER, TOKEN) as old, process(SLEEP_FOREVER) as guard:
         with running_reaper(guard.pid, ticks_of(guard.pid)) as first:
             assert first.stdin is not None
@@ -94,7 +97,7 @@ def test_reaper_ignores_sigterm() -> None:
             def ignores() -> bool:
                 with open(f"/proc/{running.pid}/status") as status:
                     line = next(line for line in status if line.startswith("SigIgn"))
-                return bool(int(line.split()[1], 16) & 1 << 14)  # SIGTERM
+                return bool(int(line.split()[1], 16) & 1 << 14)  # bit 14 is SIGTERM (signal 15)
 
             until(ignores, "the reaper ignores SIGTERM")
             running.terminate()

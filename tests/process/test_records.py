@@ -1,4 +1,4 @@
-"""Process records: round trips, corrupt files and write errors."""
+"""The files in which a guard records its worker processes: round trips, corrupt files and write errors."""
 
 from __future__ import annotations
 

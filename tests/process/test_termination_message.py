@@ -1,4 +1,7 @@
-"""Extracting the cause of an exit from real stderr of torchrun 2.13 and Python, and from random bytes."""
+"""Extracting the cause of an exit from stderr.
+
+The inputs are real output of torchrun 2.13 and of Python, and random bytes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading jobs from a stand-in for squeue."""
+"""Parsing the output of a fake ``squeue``, and how ``procguard slurm`` acts on the parsed jobs."""
 
 from __future__ import annotations
 

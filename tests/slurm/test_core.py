@@ -1,4 +1,4 @@
-"""The runner's decisions, in virtual time."""
+"""When ``procguard slurm`` resubmits a replica's job and which nodes it excludes, in virtual time."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def test_completed_jobs_of_an_earlier_run_are_ignored() -> None:
     assert sim.poll() == [0]
 
 
-def test_rejected_submission_is_fatal_at_first_and_retried_later() -> None:
+def test_rejected_first_submission_is_fatal_but_a_rejected_resubmission_is_retried() -> None:
     sim = Simulation()
     sim.core.step(Polled(()), 0)
     assert Exit(2) in sim.core.step(SubmitFailed(0, "invalid partition"), 0)

@@ -1,4 +1,4 @@
-"""``procguard slurm`` as a user starts it, on a real Slurm."""
+"""The ``procguard slurm`` command, run as a subprocess on a real Slurm cluster."""
 
 from __future__ import annotations
 

@@ -51,7 +51,8 @@ def test_ready_descriptors_are_handled_before_queued_calls(loop: EventLoop) -> N
 
     loop.call_soon(both)
     until(lambda: len(order) == 3, "all three")
-    # The deadline fires in the turn that set it. In the next turn, the descriptor precedes the call.
+    # The deadline fires in the loop iteration that set it. In the next iteration, the ready descriptor is
+    # handled before the queued call.
     assert order == ["due", "readable", "queued"]
     os.close(read)
     os.close(write)

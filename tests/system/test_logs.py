@@ -102,7 +102,7 @@ def test_a_blocked_log_drops_lines_and_reports_how_many(pipe: Pipe, monkeypatch:
     writer = LineWriter(pipe.writing)
     writer.setFormatter(TextLines())
     line = logging.makeLogRecord({"levelname": "INFO", "msg": "x" * 32_768})
-    for _ in range(100):  # a pipe holds two of them, the queue ten
+    for _ in range(100):  # the pipe holds two lines, and the queue ten
         writer.handle(line)
     seen, deadline = b"", time.monotonic() + DEADLINE_S
     while not (warning := re.search(rb"WARNING \D*(\d+) ", seen)):

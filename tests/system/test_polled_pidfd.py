@@ -1,4 +1,7 @@
-"""Process supervision without pidfds. The end-to-end tests block the system calls with seccomp."""
+"""Process supervision on systems without pidfds, where ProcGuard emulates them by polling.
+
+The end-to-end tests block the pidfd system calls with seccomp.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def blocking(call, error=errno.EPERM):
 
 
 @pytest.mark.parametrize("open_pidfd", [proc.pidfd_open, poller.open], ids=["native", "polled"])
-def test_substitute_behaves_like_a_pidfd(open_pidfd):
+def test_emulated_pidfd_behaves_like_a_real_one(open_pidfd):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         fd = open_pidfd(child.pid)
         assert (proc.pid_of(fd), proc.has_ended(fd)) == (child.pid, False)
@@ -75,7 +78,7 @@ def test_procguard_run_restarts_a_failed_worker():
     assert done.stderr.count("psutil") == 1
 
 
-def test_monitor_process_reads_the_trainer_through_an_inherited_substitute():
+def test_monitor_process_finds_its_trainer_through_an_inherited_emulated_pidfd():
     monitor = """
 import sys
 from procguard.system import kernel_calls, proc

@@ -1,4 +1,4 @@
-"""Reading /proc: the parsers on real lines, the rest on real processes."""
+"""Reading /proc. The parsers are tested on real /proc content, and the other functions on real processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The progress model, in virtual time."""
+"""Hang detection in virtual time: ``Watchdog`` measures idle time, and ``Pace`` learns a timeout."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ def test_idle_time_accumulates_unless_one_rank_pauses_or_all_wait(states, idle_s
     ("other", "idle_s"), [(Signal.WAIT, 1.0), (Signal.PAUSE, 0.0), (Signal.RESUME, 51.0)]
 )
 def test_resuming_resets_the_idle_time_only_if_the_timer_was_suspended(other, idle_s):
+    """The timer is suspended while any rank has paused it or while all ranks are waiting."""
     watchdog = armed_watchdog(Signal.WAIT, other)
     watchdog.step(Signal.RESUME, 50.0, 0)
     assert watchdog.idle_s(51.0) == idle_s
@@ -76,7 +77,7 @@ def test_the_learned_timeout_is_ten_step_times_and_at_least_the_floor():
     assert paced((100, 0.1)).limit_s(15.0) == 15.0
 
 
-def test_only_a_recurring_gap_raises_the_learned_timeout():
+def test_long_step_raises_the_learned_timeout_only_if_it_recurs():
     period = (50, 1.0), (1, 40.0)
     assert paced(*period, (10, 1.0)).limit_s(15.0) == 15.0
     assert paced(*period * 2, (200, 1.0)).limit_s(15.0) == 80.0
@@ -84,7 +85,7 @@ def test_only_a_recurring_gap_raises_the_learned_timeout():
     assert paced(*period * 2, (300, 1.0)).limit_s(15.0) == 15.0
 
 
-def test_slow_first_steps_are_not_regular_gaps():
+def test_slow_first_steps_do_not_raise_the_learned_timeout():
     pace = paced((50, 1.0))
     for _ in range(3):
         pace.observe(50.0, 1, is_first=True)

@@ -1,4 +1,8 @@
-"""``run_promptly`` only shortens the time slice and never raises. ``stay_in_memory`` may be denied."""
+"""The functions that lower a process's wake-up latency.
+
+``run_promptly`` shortens the scheduler time slice without changing the priority. ``stay_in_memory`` locks the
+process's memory. Both return False instead of raising if the system does not allow the change.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Signals by name and by number."""
+"""Parsing and formatting signal names and numbers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stacks from frames and from faulthandler have the same form."""
+"""A stack parsed from a faulthandler dump equals the stack built from Python frame objects."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import threading
 from procguard.system.stacks import parse_dump, stack_of, walk
 
 
-def test_dump_agrees_with_the_frames_for_a_non_ascii_path(tmp_path):
+def test_faulthandler_dump_matches_the_frames_for_a_non_ascii_path(tmp_path):
     with open(tmp_path / "dump", "w") as file:
         scope = {"faulthandler": faulthandler, "sys": sys, "file": file, "stack_of": stack_of, "walk": walk}
         source = "faulthandler.dump_traceback(file); stack = stack_of(walk(sys._getframe()))"

@@ -1,4 +1,4 @@
-"""Tables align by terminal columns, and show control characters and markup as text."""
+"""Table cells align by their terminal width. Control characters are escaped, and markup is shown as is."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def server():
         server.shutdown()
 
 
-def test_text_cannot_mention_link_or_format_in_slack(server):
+def test_slack_mentions_links_and_formatting_in_event_text_are_disabled(server):
     text = "bad sample: <!channel> <https://example.com|log> & *more*"
     server.hook.send({"text": text})
     until(lambda: server.events, "the event arrives")
@@ -79,6 +79,6 @@ def test_a_hung_endpoint_does_not_block_the_sender(server, monkeypatch):
 def test_a_lighthouse_posts_the_failure_of_a_replica(server):
     with Lighthouse("--port=0", f"--webhook-url=http://127.0.0.1:{server.server_port}/") as lighthouse:
         lighthouse.listening()
-        lighthouse.answer(Trainer("train:a", 1).hello())  # and never sends a heartbeat
+        lighthouse.answer(Trainer("train:a", 1).hello())  # joins, but never sends a heartbeat
         (event,) = until(lambda: [e for e in server.events if e["event"] == "replica_failed"], "the event")
     assert (event["job_id"], event["replica_id"]) == ("train", "a")

@@ -15,7 +15,7 @@ def test_lost_seconds_count_only_time_that_is_certainly_lost() -> None:
     assert 'procguard_job_lost_seconds_total{job_id="train"} 2.0' in text
 
 
-def test_built_in_checkpoints_report_only_the_ages_that_exist() -> None:
+def test_checkpoint_age_metric_is_omitted_until_a_checkpoint_exists() -> None:
     train = job()._replace(saved=SavedState(1.5, None, None, True))
     text = exposition(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
     assert 'procguard_job_snapshot_age_seconds{job_id="train"} 1.5' in text

@@ -273,8 +273,8 @@ def test_a_standalone_lighthouse_shows_its_replicas_and_evicts_one(browser: Any,
 
 
 @pytest.mark.chaos  # a slow machine may exceed the limit on the CPU share
-def test_500_workers_that_change_all_the_time_leave_the_browser_idle(browser: Any) -> None:
-    """This measures the CPU time of the page's thread, which gets less CPU on a loaded machine."""
+def test_frequent_updates_of_500_workers_use_little_browser_cpu(browser: Any) -> None:
+    """This measures the CPU time of the page's thread, so load from other processes does not inflate it."""
     guard = SimulatedGuard(500)
     with fake_site(guard) as (url, _), browsers.page(browser) as page:
         page.goto(url)

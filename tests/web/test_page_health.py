@@ -1,4 +1,4 @@
-"""The dashboard shows whether a job commits steps, in a real browser."""
+"""The dashboard shows whether a job is committing steps or has stalled. Runs in a real browser."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ while True:
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1440, "light"), (360, "dark")])
-def test_plots_conditions_and_stack_of_a_stalled_job(browser, width, scheme):
+def test_page_shows_the_plot_conditions_and_stack_of_a_stalled_job(browser, width, scheme):
     from axe_playwright_python.sync_playwright import Axe
 
     snapshot = as_json(Snapshot(7, 600.0, SETTINGS, (stalled_job(MARKUP)._replace(saved=SAVED),), ()))

@@ -1,4 +1,4 @@
-"""GPU counting, with a stand-in for the NVML library."""
+"""Counting the visible GPUs, with a fake NVML library."""
 
 from __future__ import annotations
 

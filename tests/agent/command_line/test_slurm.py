@@ -38,7 +38,7 @@ def test_a_task_of_srun_is_a_node_of_the_run(monkeypatch: pytest.MonkeyPatch) ->
     assert (found["rdzv_id"], found["forward_signals"]) == ("slurm-1234.0", "USR1")
 
 
-def test_jobs_that_share_a_machine_have_ports_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_slurm_job_id_gets_its_own_port_range(monkeypatch: pytest.MonkeyPatch) -> None:
     ports = {options(monkeypatch, SLURM_JOB_ID=str(job))["master_port"] for job in range(700, 1400)}
     assert len(ports) == 700
     assert min(ports) == 15_000 and max(ports) < 32_768 - 20
@@ -75,7 +75,7 @@ def test_from_slurm_outside_srun_gives_an_error_with_a_hint() -> None:
         subprocess.TimeoutExpired("scontrol", 20.0),
     ],
 )
-def test_without_scontrol_nothing_is_guessed(error: Exception) -> None:
+def test_a_failing_scontrol_is_a_usage_error(error: Exception) -> None:
     def run_command(command: Sequence[str]) -> str:
         raise error
 

@@ -1,4 +1,7 @@
-"""Seeded faults in plain PyTorch scripts, as the attempts of one real job."""
+"""``procguard-run`` names the rank and line of a fault that is injected into a plain PyTorch script.
+
+Several faults share one real job: each restart of the workers runs the next fault.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The hook in real workers that do not import torch."""
+"""The diagnosis hook, which ``procguard-run`` loads into Python workers to collect stacks and exceptions.
+
+The workers in these tests do not import torch.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ print(json.dumps([sitecustomize.MINE, os.environ["PYTHONPATH"], hidden, threadin
 
 
 @pytest.mark.parametrize(("setting", "modes"), [("on", [0o700] * 2), ("off", [])])
-def test_hook_is_private_and_invisible_to_the_script(run, tmp_path, setting, modes):
+def test_hook_directories_are_private_and_imports_are_unaffected(run, tmp_path, setting, modes):
     (tmp_path / "own").mkdir()
     (tmp_path / "own/sitecustomize.py").write_text("MINE = 7")
     path = f"{tmp_path}/own:{REPOSITORY}"
@@ -134,7 +137,7 @@ if __name__ == "__main__":
         ("logging.exception('retrying')", "os.abort()", "failed in <module> (train.py:8)"),
     ],
 )
-def test_caught_exception_is_the_cause_only_if_it_ends_the_script(run, handler, after, text):
+def test_caught_exception_is_blamed_only_if_the_script_exits_on_it(run, handler, after, text):
     program = (
         "import logging, os, sys\ndef step():\n    raise KeyError(7)\n"
         f"try:\n    step()\nexcept KeyError as error:\n    {handler}\n{after}"
@@ -203,6 +206,7 @@ def test_native_waits_are_recognized_from_the_frame():
     ],
 )
 def test_logged_exception_expires_when_the_rank_continues(monkeypatch, now, age_s, is_exiting, when):
+    """A logged exception stops counting as recent once the rank completes more collectives or time passes."""
     positions = iter([{"0": (7, 6)}, {"0": now}])
     log = exceptions.ExceptionLog(lambda: next(positions), lambda: None)
     monkeypatch.setattr(exceptions, "RECENT_S", 60 - age_s)
@@ -221,7 +225,9 @@ def test_exception_from_a_process_pool_has_the_line_in_the_child(run):
     assert "raised KeyError in work (train.py:3)" in root_cause(run, program)
 
 
-def test_unnamed_groups_of_a_manager_are_not_taken_for_a_destroyed_default_group(monkeypatch):
+def test_unnamed_process_groups_do_not_imply_that_the_default_group_was_destroyed(monkeypatch):
+    """A Manager creates unnamed process groups, and its script may never initialize the default group."""
+
     def entries(*names):
         common = {"is_p2p": False, "pg_id": 0, "collective_seq_id": 1, "profiling_name": "gloo:barrier"}
         common |= {"input_dtypes": [], "input_sizes": [], "retired": True}

@@ -1,4 +1,4 @@
-"""Which rank is blamed for which evidence."""
+"""Choosing the rank that caused a hang or failure from each rank's stack, collectives and exceptions."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_minority_is_blamed_for_a_mismatch():
         assert "mismatched" in found.summary
 
 
-def test_tie_blames_the_unusual_call_or_else_no_rank():
+def test_in_a_tie_only_a_rank_with_an_unusual_collective_call_is_blamed():
     assert stalled(waiting(0), waiting(1, "barrier", is_unusual=True)).culprits == (1,)
     assert stalled(waiting(0), waiting(1, "barrier")).culprits == ()
 
@@ -153,7 +153,8 @@ def test_rank_in_a_store_or_work_wait_is_not_blamed():
     assert stalled(blocked(0), waiting(1), waiting(2), waiting(3)).culprits == ()
 
 
-def test_receive_blames_only_its_peer_and_an_unknown_wait_needs_one_suspect():
+def test_blocked_rank_implicates_its_peer_or_else_the_only_possible_suspect():
+    """If the peer that a rank waits for is unknown, a rank is blamed only if there is no other candidate."""
     elsewhere = replace(loading(2), stack=(Frame("/job/train.py", 9, "evaluate"),))
     assert stalled(blocked(0, 1), loading(1), elsewhere).culprits == (1,)
     assert stalled(blocked(0), loading(1), elsewhere).culprits == ()
@@ -198,7 +199,7 @@ def test_a_timeout_raised_by_the_script_in_a_pending_collective_blames_the_absen
     assert failed(replace(waiting(0), error="ValueError: in backward"), loading(1)).culprits == (0,)
 
 
-def test_collective_after_the_majority_has_finished_is_the_fault():
+def test_rank_that_calls_a_collective_after_most_ranks_have_finished_is_blamed():
     finished = [replace(loading(rank), stack=(), has_succeeded=True) for rank in ALL]
     assert failed(replace(waiting(0), error=LOST), *finished[1:]).culprits == (0,)
     assert failed(replace(waiting(0), error=LOST), finished[1], loading(2), loading(3)).culprits == (1,)
@@ -210,17 +211,17 @@ def test_last_running_rank_is_named_even_if_it_does_not_respond():
     ).culprits == (1,)
 
 
-def test_unresponsive_rank_is_not_blamed_next_to_a_proven_culprit():
+def test_unresponsive_rank_is_not_blamed_if_another_rank_provably_missed_the_collective():
     assert stalled(waiting(0), RankState(1, "a", condition="is unresponsive"), loading(2)).culprits == (2,)
 
 
-def test_thread_that_holds_the_gil_overrides_a_waiting_main_thread():
+def test_rank_is_blamed_for_a_thread_that_holds_the_gil_even_if_its_main_thread_waits():
     held = RankState(1, "a", WAITING, helpers=(Helper("thread that holds the GIL", LOADING, True),))
     found = stalled(waiting(0), held)
     assert (found.culprits, re.findall(r"\w+\.py:\d+", found.summary)[0]) == ((1,), "data.py:88")
 
 
-def test_communication_error_is_separated_from_the_exceptions_around_it():
+def test_communication_error_is_found_inside_a_chain_of_exceptions():
     def state(*errors):
         chain = [{"error": error, "stack": [list(LOADING[0])], "wait": None} for error in errors]
         return parse(
@@ -256,7 +257,7 @@ def test_summary_contains_rank_numbers_if_and_only_if_there_are_culprits():
         assert bool(re.search(r"ranks? \d", found.summary)) == bool(found.culprits), states
 
 
-def test_rank_that_finishes_early_is_shown_with_the_exception_that_it_skipped():
+def test_summary_shows_the_exception_that_a_rank_caught_before_finishing_early():
     caught = Caught("OutOfMemoryError: batch 7", LOADING, when="earlier")
     finished = replace(loading(1), stack=(), has_succeeded=True, caught=caught)
     assert "OutOfMemoryError in load_batch" in failed(replace(waiting(0), error=LOST), finished).summary
@@ -300,7 +301,7 @@ def test_sender_of_a_larger_tensor_is_blamed_even_if_its_own_call_completed():
     assert failed(replace(aborted, stack=LOADING), sender).culprits == (0,)
 
 
-def test_calls_that_gloo_has_not_retired_yet_do_not_shift_the_blame():
+def test_collective_still_recorded_as_pending_does_not_clear_a_rank_that_failed_or_is_exiting():
     replaced = replace(waiting(0), error="ValueError: the step failed", exit="exit code 1")
     assert failed(replaced, replace(loading(1), has_succeeded=True)).culprits == (1,)
     assert failed(replaced, replace(loading(1), error=LOST, is_exiting=True)).culprits == (0,)

@@ -1,4 +1,4 @@
-"""Seeded faults in a plain PyTorch script on two nodes. Both nodes must name the faulty rank and line."""
+"""Faults injected into a plain PyTorch script on two nodes. Both nodes must name the faulty rank and line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The run record of a killed agent is found only by an agent with the same run ID."""
+"""The run record, a file that lets a new agent with the same run ID resume after an agent is killed."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ def test_filters_match_the_line_and_not_its_prefix(tee: Tee, tmp_path: Path) -> 
     assert found == b"[w0]:loss 1\n[w0]:step\n"
 
 
-def test_a_closed_console_is_marked_as_gone_without_an_error(tee: Tee, tmp_path: Path) -> None:
+def test_writing_to_a_closed_console_marks_it_closed_without_raising(tee: Tee, tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"x\n")
     reading, writing = os.pipe()

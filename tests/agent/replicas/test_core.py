@@ -1,4 +1,7 @@
-"""Launchers against the real lighthouse core in virtual time: restart decisions and exit codes."""
+"""When ``procguard-run --replicas`` restarts a replica, and which exit code it returns.
+
+The launcher's state machine runs against the lighthouse's state machine in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -268,7 +271,7 @@ def test_a_node_waits_for_the_exit_code_of_a_finished_replica_whose_launcher_is_
     assert [node.exit_code for node in nodes] == [0, 0]
 
 
-def test_a_replica_that_rolled_back_is_stopped_if_an_evicted_one_finishes(job, launcher):
+def test_a_rolled_back_replica_is_stopped_when_an_evicted_peer_finishes_the_job(job, launcher):
     job.silence("a")
     job.kill("b")
     job.start("b", attempt=1)
@@ -302,7 +305,7 @@ def test_a_replica_that_stays_evicted_at_the_last_step_is_logged_and_eventually_
     assert launcher.count(StopAgent("b")) == 1
 
 
-def test_a_requeued_job_resumes_training_with_the_launch_id_of_the_stopped_job(job, launcher):
+def test_a_requeued_job_resumes_training_although_it_reuses_the_launch_id(job, launcher):
     for group in "ab":
         leave_and_exit(launcher, group, LeaveReason.JOB_STOPPED)
     run(launcher)

@@ -1,4 +1,4 @@
-"""A replica with ``checkpoint_dir`` that hangs permanently is evicted, restarted and healed."""
+"""With ``checkpoint_dir`` set, a replica that hangs permanently is evicted, restarted and healed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How groups are placed, and which options their agents get."""
+"""How ``--replicas`` assigns replica groups to nodes and GPUs, and which options each group's agent gets."""
 
 from __future__ import annotations
 
@@ -104,7 +104,8 @@ def test_a_step_resets_the_restart_count_only_if_max_restarts_is_not_given():
     assert [(job.max_restarts, job.refills) for job in jobs] == [(3, True), (3, False)]
 
 
-def test_agents_on_several_nodes_outlast_an_outage_as_long_as_their_trainers():
+def test_agents_use_the_trainers_quorum_timeout_as_their_connect_timeout():
+    """Agents on several nodes then tolerate a lighthouse outage for as long as their trainers do."""
     options = [
         "--replicas=2",
         "--from-slurm",

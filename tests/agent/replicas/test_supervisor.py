@@ -38,7 +38,7 @@ def finish(tmp_path, group):
     (tmp_path / f"exit-{group}").touch()
 
 
-def test_only_the_failed_group_restarts_and_not_after_the_job_has_finished(run, tmp_path):
+def test_only_the_failed_group_restarts_and_no_group_restarts_once_the_job_is_done(run, tmp_path):
     port = free_ports()
     job = run(SCRIPT, "--replicas=3", "--nproc-per-node=2", f"--master-port={port}")
     pids = [starts(tmp_path, group, 2) for group in range(3)]

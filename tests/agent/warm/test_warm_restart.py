@@ -1,4 +1,8 @@
-"""Workers forked from the standby behave like cold ones. Packages here are small fakes in site-packages."""
+"""Warm restarts, which fork workers from a standby process that has already imported their packages.
+
+A forked (warm) worker must behave like a newly started (cold) one. Most tests use small fake packages in a
+temporary site-packages directory.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +89,7 @@ def is_gone(pid):
         return True
 
 
-def test_warm_workers_equal_cold_ones_and_an_unusable_standby_starts_cold(job, tmp_path):
+def test_warm_workers_match_cold_ones_and_a_package_upgrade_forces_a_cold_start(job, tmp_path):
     cold, first = states(tmp_path, 0), standby(tmp_path)
     (tmp_path / "mine.py").write_text("VERSION = 22")
     os.kill(cold[1]["pid"], signal.SIGKILL)
@@ -193,7 +197,7 @@ def test_preload_rejects_what_is_not_an_import_name(names):
         parse([f"--preload={names}", "train.py"], {})
 
 
-def test_plan_skips_the_main_package_and_finds_variables_that_differ():
+def test_preload_plan_skips_the_main_package_and_finds_env_vars_that_differ_by_rank():
     modules = [[name, f"{name}.py", 0] for name in ("app", "app.model", "numpy")]
     reports = [{"modules": modules, "own": [], "changes": [{"CACHE": rank, "SAME": "1"}]} for rank in "01"]
     plan = Plan(["python", "-u", "-m", "app.train"])

@@ -1,4 +1,4 @@
-"""Finding notifications, false notifications and diverged weights in synthetic journals."""
+"""Finding true and false failure notifications, and diverged weights, in synthetic trainer event logs."""
 
 from __future__ import annotations
 

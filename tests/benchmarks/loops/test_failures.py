@@ -1,4 +1,4 @@
-"""Fault schedules, lost steps and goodput, computed from synthetic journals."""
+"""The benchmarks' fault schedules, and the lost steps and goodput computed from synthetic trainer logs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_schedule_uses_each_fault_equally_and_never_hits_a_replica_twice_in_a_ro
     assert failures(seed=2, count=40, groups=4) != chosen
 
 
-def test_a_job_advances_with_the_first_replica_that_commits_a_step_for_the_first_time() -> None:
+def test_only_the_first_commit_of_each_step_counts_as_job_progress() -> None:
     one = [step(1.0, 1), step(2.1, 2), step(5.0, 2), step(6.0, 3)]  # rolls back after step 2
     two = [step(1.1, 1), step(2.0, 2), step(3.0, 2, committed=False), step(5.1, 2)]
     steps = in_order({(0, 0): one, (1, 0): two})

@@ -1,4 +1,4 @@
-"""The guard registry lists only guards that are listening."""
+"""The registry of a user's guards lists only those that are listening on their control socket."""
 
 from __future__ import annotations
 

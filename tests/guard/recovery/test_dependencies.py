@@ -23,12 +23,12 @@ def make_guard(settings, **hooks):
     return Guard(World(), None, CONFIGS, lambda place: None, settings, **hooks)
 
 
-def test_stop_order_reaches_through_workers_that_keep_running():
+def test_stop_order_respects_indirect_dependencies_through_workers_that_keep_running():
     depends_on = {"a": ["b"], "b": ["c"], "x": ["y"], "y": ["x"]}
     assert stop_order("acxy", depends_on) == {"a": set(), "c": {"a"}, "x": set(), "y": set()}
 
 
-def test_longest_stop_follows_the_slowest_path():
+def test_longest_stop_time_is_the_sum_along_the_slowest_dependency_chain():
     depends_on = {"a": ["b"], "b": ["c"], "d": ["c"]}
     assert longest_stop({"c": 1, "b": 2, "a": 4, "d": 5, "e": 6}, depends_on) == 7
     assert longest_stop({}, depends_on) == 0

@@ -110,7 +110,7 @@ def test_simultaneous_failures_cause_one_recovery(machine: Machine) -> None:
     assert machine.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_failure_during_the_stop_phase_joins_the_recovery(machine: Machine) -> None:
+def test_failure_during_the_stop_phase_is_handled_in_the_same_recovery(machine: Machine) -> None:
     guard = machine.running(**NO_STOP_ALL)
 
     def die_too(worker_id: str) -> None:
@@ -371,7 +371,7 @@ def test_tasks_do_not_move_while_the_disk_is_full(machine: Machine, caplog: pyte
 
 def test_tasks_too_large_for_the_environment_are_passed_only_by_file(machine: Machine) -> None:
     guard = machine.running()
-    guard.state._auto_save = False  # Avoids 6000 writes.
+    guard.state._auto_save = False  # Avoids writing the state file for each of the 6000 tasks.
     for number in range(6000):
         guard.state.add_task(f"a task with quite a long name {number}", worker_id="b")
     guard.state._auto_save = True
@@ -786,7 +786,8 @@ def test_next_guard_completes_an_interrupted_stop(machine: Machine) -> None:
     assert set(machine.world.living) == {"a", "b"}
 
 
-def test_next_guard_honors_a_start_that_a_full_disk_did_not_record(machine: Machine) -> None:
+def test_manually_started_worker_is_kept_by_the_next_guard(machine: Machine) -> None:
+    """The disk is full during the start, so the state file still says that the worker must not run."""
     never = workers_with_tasks("a", restart="never") | workers_with_tasks("b")
     guard = machine.running(never, **NO_STOP_ALL)
     machine.fail(guard, "a")
@@ -855,7 +856,7 @@ def test_next_guard_performs_a_pending_delayed_start(machine: Machine) -> None:
     assert "b" in machine.world.living
 
 
-def test_exit_without_a_guard_is_a_failure_if_other_workers_still_run(machine: Machine) -> None:
+def test_exit_while_no_guard_runs_is_a_failure_if_other_workers_run(machine: Machine) -> None:
     machine.running()
     machine.world.end("b")
     guard = machine.guard()
@@ -864,12 +865,12 @@ def test_exit_without_a_guard_is_a_failure_if_other_workers_still_run(machine: M
 
 
 @pytest.mark.parametrize("c_is_unreachable", [False, True])
-def test_worker_stopped_by_a_shutdown_is_not_a_failure_if_another_survives(
+def test_worker_stopped_by_an_incomplete_shutdown_has_not_failed(
     machine: Machine, c_is_unreachable: bool
 ) -> None:
     configs = workers_with_tasks("ab", restart="never") | workers_with_tasks("c")
     guard = machine.running(configs)
-    if c_is_unreachable:  # Otherwise, "c" was slow to exit and the guard was killed first.
+    if c_is_unreachable:  # If it is reachable, "c" is still exiting when the guard is killed.
         machine.world.unreachable["c"] = {}
     guard.failures.close()
     for worker_id in "ab":
@@ -880,8 +881,8 @@ def test_worker_stopped_by_a_shutdown_is_not_a_failure_if_another_survives(
     assert all(record.start_due is None for record in guard.state.document.workers.values())
 
 
-def test_worker_adopted_only_to_complete_a_shutdown_has_not_failed(machine: Machine) -> None:
-    """Another worker keeps running on a remote machine."""
+def test_worker_adopted_during_a_shutdown_restarts_without_a_failure(machine: Machine) -> None:
+    """The first guard is killed while it shuts down. Worker "a" keeps running on a remote machine."""
     guard = machine.running()
     machine.world.unreachable["a"] = {}
     guard.failures.close()
@@ -893,10 +894,10 @@ def test_worker_adopted_only_to_complete_a_shutdown_has_not_failed(machine: Mach
     assert machine.world.starts == {"b": 1, "c": 1}
 
 
-def test_ending_flag_is_cleared_on_disk_without_auto_save(machine: Machine) -> None:
-    """Without auto_save, the state is written once all workers run and at a graceful shutdown.
+def test_shutdown_flag_is_cleared_on_disk_without_auto_save(machine: Machine) -> None:
+    """The ``ending`` flag marks a shutdown in progress, and must be saved even if ``auto_save`` is off.
 
-    Otherwise, the third guard would mistake the running workers for those that the first guard was stopping.
+    If it stayed set, a later guard would treat a crashed worker as one that the shutdown had stopped.
     """
     for _ in range(2):
         guard = machine.guard()
@@ -919,6 +920,7 @@ def test_ending_flag_is_cleared_on_disk_without_auto_save(machine: Machine) -> N
 
 
 def test_shutdown_before_adoption_does_not_hide_later_failures(machine: Machine) -> None:
+    """A guard that shuts down before it adopts the running workers must not mark them as being stopped."""
     machine.running()
     machine.end()
     blind = Guard(World(), machine.path, ABC, lambda place: None, {})
@@ -947,7 +949,7 @@ def test_finished_worker_runs_again_only_after_a_graceful_shutdown(machine: Mach
     assert ("c" in machine.world.living) == graceful
 
 
-def test_operator_start_wins_over_a_late_finished_record(machine: Machine) -> None:
+def test_worker_restarted_by_an_operator_is_not_marked_finished(machine: Machine) -> None:
     guard = machine.running(**NO_STOP_ALL)
     with guard.failures._desired._starting:  # Holding this lock delays recording the worker as finished.
         machine.world.end("c", WorkerState.FINISHED)
@@ -958,7 +960,7 @@ def test_operator_start_wins_over_a_late_finished_record(machine: Machine) -> No
     assert machine.fail(guard, "c").restarted == ("c",)
 
 
-def test_start_in_progress_wins_over_a_finished_record(machine: Machine) -> None:
+def test_worker_that_is_being_started_is_not_marked_finished(machine: Machine) -> None:
     guard = machine.running()
     machine.world.end("c", WorkerState.FINISHED)
 
@@ -1017,7 +1019,7 @@ def test_remote_workers_that_return_together_are_handled_in_one_batch(machine: M
     assert not guard.failures._returned
 
 
-def test_completed_delayed_start_clears_start_due(machine: Machine) -> None:
+def test_scheduled_start_time_is_cleared_after_the_delayed_start(machine: Machine) -> None:
     guard = machine.running()
     guard.state.update_worker("a", start_due=machine.world.now + 5.0)
     guard.failures.worker_started("a")
@@ -1117,7 +1119,9 @@ def test_next_guard_resumes_a_recovery_interrupted_by_close(machine: Machine) ->
     assert not guard.failures.in_progress
 
 
-def test_resumed_quorum_wait_first_restarts_workers_stopped_by_the_shutdown(machine: Machine) -> None:
+def test_next_guard_starts_stopped_workers_before_the_quorum_wait(machine: Machine) -> None:
+    """The first guard shuts down, stopping all workers, while its recovery is waiting for a quorum."""
+
     class Together(SlowQuorumAdapter):
         def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
             super().wait_ready(worker_ids, timeout_s)

@@ -1,4 +1,4 @@
-"""If a guard is killed at any point of a recovery, the next guard completes it, each step once.
+"""If a guard is killed at any point of a recovery, the next guard completes it and repeats no step.
 
 The guard is killed before and after each side effect: state file writes, process manager calls and hooks.
 Only the state file and the running workers survive.
@@ -182,7 +182,7 @@ def test_recovery_killed_with_a_full_disk_loses_and_duplicates_no_task(name: str
         guard.state.full = True
         for worker_id in case.failed:
             scenario.world.end(worker_id)
-        with contextlib.suppress(Killed):  # A full disk has fewer kill points.
+        with contextlib.suppress(Killed):  # With a full disk, the recovery may end before this kill point.
             guard.failures.handle_failure(case.failed)
         scenario.resume()
         assert scenario.world.duplicated_tasks == []

@@ -41,11 +41,11 @@ def journal_for(
         (WorkerView(WorkerState.RUNNING, wanted=True, out=True), False),
     ],
 )
-def test_to_run_follows_the_worker_state_and_record(view: WorkerView, runs: bool) -> None:
+def test_whether_a_worker_should_run_depends_on_its_state(view: WorkerView, runs: bool) -> None:
     assert view.to_run is runs
 
 
-def test_stop_set_depends_on_stop_all_and_reassignment() -> None:
+def test_workers_to_stop_depend_on_stop_all_and_task_reassignment() -> None:
     views = {
         "a": DEAD,
         "b": RUNNING,
@@ -70,7 +70,7 @@ def test_optional_steps_are_planned_only_on_request() -> None:
     assert done.step is None
 
 
-def test_joining_failure_extends_the_stop_set_with_new_task_targets() -> None:
+def test_second_failure_in_a_recovery_also_stops_the_workers_that_receive_its_tasks() -> None:
     views = {"a": DEAD, "b": RUNNING, "c": RUNNING}
     tasks = table(t1="a", t2="b")
     first = journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
@@ -138,7 +138,9 @@ def test_tasks_move_only_to_workers_with_takes_tasks() -> None:
         ("", {"a": ["b"]}, []),
     ],
 )
-def test_start_order(starting: str, depends_on: dict[str, list[str]], expected: list[list[str]]) -> None:
+def test_start_order_follows_depends_on(
+    starting: str, depends_on: dict[str, list[str]], expected: list[list[str]]
+) -> None:
     assert start_order(starting, depends_on) == expected
 
 

@@ -65,14 +65,14 @@ def test_another_worker_recovers_during_a_restart(restart):
     assert restart.world.starts == {"a": 2, "b": 2}
 
 
-def test_recovery_that_needs_the_restarted_worker_for_a_quorum_starts_it(restart):
+def test_recovery_starts_a_restarting_worker_that_it_needs_for_a_quorum(restart):
     restart.needs_quorum = True
     restart.world.end("b")
     assert restart.fail("b").attempts == 1
     assert restart.future.result(TIMEOUT_S) == {"a": True}
 
 
-def test_exit_for_a_restart_is_not_a_failure_but_the_next_one_is(restart):
+def test_exit_caused_by_a_restart_is_not_a_failure_but_a_later_exit_is(restart):
     assert restart.fail("a").kind is OutcomeKind.NOTHING_TO_DO
     restart.exit.set()
     restart.future.result(TIMEOUT_S)

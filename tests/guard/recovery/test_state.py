@@ -1,4 +1,4 @@
-"""StateManager: workers, tasks and the queue, including concurrent use and a full disk."""
+"""``StateManager`` stores workers, tasks and the task queue, even with concurrent use or a full disk."""
 
 from __future__ import annotations
 
@@ -172,6 +172,7 @@ def test_full_disk_is_reported_once_and_writes_are_retried(
 
 
 def test_update_if_kept_changes_nothing_on_a_full_disk(path: Path) -> None:
+    """``update_if_kept`` applies a change only if it can also write the change to the state file."""
     state = FullDisk(path)
     state.add_task("t1", worker_id="a")
     state.full = True

@@ -1,4 +1,4 @@
-"""The state file is written atomically, set aside when corrupt, and locked by one guard.
+"""The state file is written atomically, renamed if it is corrupt, and locked by one guard at a time.
 
 The tests may run as root, so they provoke errors without relying on file permissions.
 """

@@ -1,4 +1,4 @@
-"""Task ownership: every open task belongs to exactly one worker or to the queue."""
+"""Task ownership: every unfinished task belongs to exactly one worker or to the queue."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_tasks_without_a_healthy_target_are_queued_and_assigned_later() -> None:
     assert tasks.assign_orphans(after, ["c"], []) is after, "c does not accept tasks"
 
 
-def test_orphans_go_to_the_configured_worker_unless_their_previous_owner_starts() -> None:
+def test_orphaned_task_goes_to_its_configured_worker_unless_its_previous_owner_starts() -> None:
     before = table(t1="gone", t2="gone", t3="a")
     orphans = tasks.apply_moves(before, tasks.plan_moves(before, {"gone", "a"}, []))
     configured = {"t1": "new", "t2": "new", "t3": "new"}

@@ -125,7 +125,7 @@ def test_heartbeat_timeout_marks_the_remote_worker_as_failed() -> None:
     assert remote.status(0.0).state is WorkerState.RUNNING
 
 
-def test_isolated_guard_defers_failures_until_another_agent_reconnects() -> None:
+def test_guard_that_reaches_no_agent_defers_failures_until_another_agent_reconnects() -> None:
     remote = session()
     assert [type(effect) for effect in remote.time_passed(10.0, reaches_others=False)] == [HealthChanged]
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
@@ -151,8 +151,11 @@ def test_a_stopped_worker_has_not_failed_when_its_launcher_is_lost() -> None:
 
 
 @pytest.mark.parametrize("state", [WorkerState.FAILED, WorkerState.STOPPED])
-def test_a_lost_launchers_worker_is_unreachable_because_it_may_have_restarted(state: WorkerState) -> None:
-    """The exception is a worker that was reported to stay down. Stopping that worker succeeds."""
+def test_worker_of_a_lost_agent_is_unreachable(state: WorkerState) -> None:
+    """A lost agent may have restarted its worker, so a stop of that worker fails.
+
+    The stop succeeds only if the agent had reported that it would not restart the worker.
+    """
     remote = session(WorkerReport(state=state))
     remote.time_passed(10.0)
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
@@ -166,7 +169,10 @@ def test_a_lost_launchers_worker_is_unreachable_because_it_may_have_restarted(st
 
 
 def test_commands_complete_immediately_when_the_agent_is_lost() -> None:
-    """A stop fails and a start succeeds. Both run when the agent returns, but a signal is dropped."""
+    """When the agent is lost, a pending stop returns failure and a pending start returns success.
+
+    Both commands are still sent when the agent reconnects. A pending signal fails and is dropped.
+    """
     remote = session()
     for command in (SIGNAL, STOP, START):
         remote.command(command)

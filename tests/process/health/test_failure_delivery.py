@@ -1,4 +1,7 @@
-"""Simultaneous failures share one callback call, and each gets a report even if the call is skipped."""
+"""``FailureDelivery`` passes simultaneous worker failures to the failure callback in one call.
+
+It writes a report for each failure, even one that is stale and therefore not passed to the callback.
+"""
 
 from __future__ import annotations
 

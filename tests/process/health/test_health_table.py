@@ -1,4 +1,4 @@
-"""The health of many workers: each is ticked when it is due, and a heartbeat costs no heap entry."""
+"""``HealthTable`` checks each worker at its own deadline. Heartbeats do not grow its deadline heap."""
 
 from __future__ import annotations
 

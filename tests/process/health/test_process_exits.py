@@ -73,7 +73,7 @@ def test_exit_status_of_a_reaped_process_needs_a_pidfd() -> None:
         assert known in (
             Ended(False, "exit code 0"),
             from_pid(child.pid).event,
-        )  # The second value applies before Linux 6.15.
+        )  # Before Linux 6.15, a pidfd does not give the exit status of a reaped process.
         os.close(pidfd)
 
 

@@ -1,4 +1,4 @@
-"""Process trees of real workers: their use of CPU and memory, their output, their members."""
+"""The process tree of a real worker: its CPU and memory use, its output, and which processes belong to it."""
 
 from __future__ import annotations
 

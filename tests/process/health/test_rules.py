@@ -261,7 +261,7 @@ def test_timeout_extension_delays_the_heartbeat_deadline() -> None:
     assert worker.advance(0.1).causes == [Cause.NO_HEARTBEAT]
 
 
-def test_notification_before_ready_means_starting_until_the_start_period_expires() -> None:
+def test_worker_that_notifies_without_ready_is_starting_until_the_start_period_ends() -> None:
     worker = SimulatedWorker(NO_IDLE_DETECTION).send(Notified())
     assert worker.status is HealthStatus.STARTING
     assert worker.advance(30.0).status is HealthStatus.HEALTHY
@@ -278,7 +278,7 @@ def test_a_worker_may_set_its_own_heartbeat_timeout() -> None:
     assert worker.advance(0.1).failures[0].text == "no heartbeat for 60.0 s"
 
 
-def test_stopping_replaces_the_heartbeat_timeout_with_the_stop_timeout() -> None:
+def test_worker_that_announces_its_stop_gets_the_stop_timeout_instead_of_the_heartbeat_timeout() -> None:
     worker = SimulatedWorker(Rules(stop_timeout_s=20.0)).send(Heartbeat(), Stopping()).advance(19.9)
     assert worker.causes == []
     assert worker.advance(0.1).causes == [Cause.NOT_STOPPING]
@@ -298,7 +298,7 @@ def test_clean_exit_after_stopping_is_not_a_failure() -> None:
 # --- idleness ---
 
 
-def test_idle_for_a_whole_timeout_after_the_start_period_is_unresponsive() -> None:
+def test_worker_idle_for_the_full_timeout_after_its_start_period_is_unresponsive() -> None:
     worker = SimulatedWorker().advance(30.0)
     assert worker.advance(10.0).causes == []
     assert worker.advance(8.0).causes == [Cause.IDLE]
@@ -533,7 +533,7 @@ def test_monitor_stall_resets_the_idle_timer() -> None:
     assert worker.advance(7.0).causes == [Cause.IDLE]
 
 
-def test_progress_reports_renew_and_pause_the_heartbeat_timeout_but_do_not_arm_it():
+def test_progress_reports_renew_and_pause_the_heartbeat_timeout_but_do_not_start_it():
     health = WorkerHealth(NO_IDLE_DETECTION)
     health.step(Started(1), 0.0)
     health.step(Reported(1, Report(1, step=1)), 1.0)

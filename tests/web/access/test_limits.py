@@ -157,7 +157,7 @@ def test_unrelated_cookies_do_not_hide_the_token_cookie(other_cookie: str) -> No
             assert httpx.get(f"{url}/api/workers", headers={"Cookie": cookies}).status_code == 200
 
 
-def test_https(tmp_path: Path) -> None:
+def test_https_is_served_with_the_configured_certificate(tmp_path: Path) -> None:
     key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"
     words = (
         f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN={HOST} -days 2"

@@ -122,7 +122,8 @@ def test_server_shutdown_answers_pending_long_polls(remote: FakeRemote) -> None:
         assert time.monotonic() - began < DEADLINE_S
 
 
-def test_a_worker_named_logs_gets_the_body_limit_and_parsing_of_each_route(client: httpx.Client) -> None:
+def test_worker_id_logs_is_not_confused_with_the_log_upload_route(client: httpx.Client) -> None:
+    """Log uploads have their own body size limit and parsing, which must not apply to the other routes."""
     register(client, "logs")
     heartbeat = json.dumps({"launcher_id": LAUNCHER, "epoch": 7, "worker": WORKER})
     form = {"Content-Type": "application/x-www-form-urlencoded"}  # what `curl -d` sends
