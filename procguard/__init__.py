@@ -1,7 +1,7 @@
 """ProcGuard keeps distributed training alive.
 
 Importing this package loads no submodules or third-party packages, because every import adds startup time and
-memory to each trainer's listener and to ``--help``. ``__getattr__`` loads the exports on first use.
+memory to each trainer's monitor process and to ``--help``. ``__getattr__`` loads the exports on first use.
 """
 
 from __future__ import annotations

@@ -42,7 +42,10 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "utils": (),
     "utils.logger": ("system.logs",),
 }
-"""Old module to current modules, relative to ``procguard``. The first module that has a name provides it."""
+"""Maps each old module path to current modules, all relative to ``procguard``.
+
+If several of the current modules define a name, the first one provides it.
+"""
 
 MOVED = {
     # Release 25e89d7
@@ -52,7 +55,7 @@ MOVED = {
     "guard.remote.messages": "process.remote_messages",
     "guard.stop_signals": "process.stop_signals",
 }
-"""Old to current path of a module, or of a package and all its modules."""
+"""Maps the old path of a module or package to its current path. A package entry covers all its modules."""
 
 RENAMED = {"messages": {"Killed": "OperatorAnswer", "KillResult": "OperatorResult"}}
 

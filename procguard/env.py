@@ -139,7 +139,7 @@ def parse_seconds(text: str) -> timedelta:
 
 
 def parse_seconds_or_auto(text: str) -> timedelta | Literal["auto", "off"]:
-    """Parse a duration in seconds, ``auto`` for a learned one, or ``off``."""
+    """Parse a duration in seconds, ``auto`` (learn the timeout from step times), or ``off``."""
     return cast(Literal["auto", "off"], text) if text in ("auto", "off") else parse_seconds(text)
 
 
@@ -286,7 +286,7 @@ class TrainerSettings:
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> TrainerSettings:
         """Read the settings. Raises one ``ConfigError`` with a line per invalid value."""
-        return cls(**_read_fields(cls, environ))  # each value comes from its own field's parse
+        return cls(**_read_fields(cls, environ))  # each field's parser returns a value of that field's type
 
 
 @dataclass(frozen=True, slots=True)

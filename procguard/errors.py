@@ -69,7 +69,7 @@ class ReplicaQuarantined(LighthouseError):
 
 
 class JobFinished(LighthouseError):
-    """The job finished while this replica was down, and the replica would now train alone from step 0."""
+    """The job finished while this replica was down, so continuing would mean training alone from step 0."""
 
 
 class RendezvousTimeout(LighthouseError, TimeoutError):
@@ -195,7 +195,8 @@ def without_frames(error: E) -> E:
 
     A stored traceback would keep local variables, such as gradients, alive in a reference cycle.
     """
-    is_plain = isinstance(error, ProcGuardError) and error.__cause__ is None  # the message is sufficient
+    # A ProcGuard error without a cause is explained by its message, so it needs no traceback text.
+    is_plain = isinstance(error, ProcGuardError) and error.__cause__ is None
     if error.__traceback__ is not None and not is_plain:
         error.__cause__ = Origin("".join(traceback.format_exception(type(error), error, error.__traceback__)))
     error.__traceback__ = error.__context__ = None

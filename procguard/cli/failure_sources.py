@@ -1,7 +1,8 @@
 """Selects and queries the sources of failure data: a guard for workers, and a lighthouse for jobs.
 
 By default, both the local guard and the lighthouse in ``PROCGUARD_LIGHTHOUSE`` are queried. If there is
-neither, the lighthouse on localhost is used. Passing options for only one source excludes the other.
+neither, the lighthouse on localhost is used. If options are passed for only one source, the other source is
+not queried.
 
 With ``--config``, the reports of a guard that has exited are read from its state directory.
 """
@@ -80,7 +81,7 @@ class Sources(NamedTuple):
     guard: FailureSource | None
     lighthouse: Target | None
     job_id: str
-    """Empty selects all jobs."""
+    """The job to query, or an empty string for all jobs."""
     timeout_s: float
     is_fallback: bool = False
     """Whether the default lighthouse is used because no source was specified and no guard is running."""

@@ -1,12 +1,12 @@
 """Finds the guard that a subcommand should connect to.
 
 ``--socket PATH`` or ``--config FILE`` takes precedence over ``PROCGUARD_GUARD_SOCKET``. Without any of them,
-the registry of running guards (``guard.control.registry``) is used. If it has several, they are listed with
-the option that selects each.
+the registry of running guards (``guard.control.registry``) is used. If several guards are running, the error
+lists them with the option that selects each one.
 
 A guard is matched by its configuration *path*, so it stays reachable after an edit breaks the file. Several
-guards can share a file whose ``state_file`` contains an environment variable. The match is then the guard
-whose state file equals that path as expanded in the current environment.
+guards can share a file whose ``state_file`` contains an environment variable. In that case, ``state_file`` is
+expanded in the current environment, and the guard that uses the resulting path is selected.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def _has_listener(place: Path) -> bool:
     try:
         return listener_pid(place) is not None
     except PermissionError:
-        return True  # the later connection attempt reports the owner
+        return True  # the later connection attempt fails with an error that names the socket's owner
 
 
 def state_file_in(config: Path) -> Path:

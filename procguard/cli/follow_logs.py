@@ -1,10 +1,11 @@
 """``procguard logs``: tails and follows a worker's log files across rotations.
 
 The CLI reads the files directly, which puts no load on the guard. A log can be rotated in three ways: its
-front is copied to ``x.log.1`` and removed, the whole file is copied and truncated, or it is renamed and
-replaced. A rename changes the inode. In the other cases, the new backups followed by the file equal the old
-content, so the last bytes read are looked up at the same offset in that concatenation. If they are not there,
-because more was rotated out between polls than is kept, reading restarts at the top of the file.
+oldest part is moved to ``x.log.1``, the whole file is copied and truncated, or it is renamed and replaced. A
+rename changes the inode. In the other two cases, concatenating the new backups and the log file reproduces
+the old content, so reading continues at the same offset in that concatenation. The last bytes read are
+compared to confirm the position. If they differ, because the needed backups were deleted between two polls,
+reading restarts at the top of the file.
 
 Only regular files are read, so reading never blocks.
 """
@@ -35,9 +36,9 @@ POLLS_PER_PATH_REQUEST = 10
 BLOCK_BYTES = 64 << 10
 TAIL_BYTES_MAX = 16 << 20
 READ_BYTES_MAX = 4 << 20
-"""The limit per poll. The next poll reads the rest."""
+"""The maximum number of bytes to read per poll. The next poll reads the rest."""
 LOST_POLLS_MAX = 10
-"""How many polls to wait for the backup of a truncated log, which gets its name only after the truncation."""
+"""How many polls to wait for the backup of a truncated log, which appears only after the truncation."""
 TAIL_ATTEMPTS_MAX = 3
 BACKUPS_MAX = 100
 """The maximum number of new backups to follow between two polls."""
@@ -92,7 +93,8 @@ class RotatingFile:
     """Polls a log file for new output.
 
     Args:
-        path: The file, which need not exist yet. Existing content is new unless ``tail`` is called first.
+        path: The file, which need not exist yet. ``read`` starts at the top of the file unless ``tail`` is
+            called first.
     """
 
     def __init__(self, path: Path) -> None:
@@ -186,7 +188,7 @@ class RotatingFile:
                 self._last_bytes = self._last_bytes[-self._position :] if self._position else b""
                 self._known_backup, self._lost_polls = latest, 0
                 return rest + self._read_new()
-        if self._position_is_valid():  # the backup changed, but the file was not cut
+        if self._position_is_valid():  # the backup changed, but the file was not truncated
             self._known_backup = latest
             return self._read_new()
         self._lost_polls += 1
@@ -243,7 +245,7 @@ class LogPrinter:
         return LogFollower(stream, read, READ_BYTES_MAX, hold_s=inf if self._by_line else 0.0)
 
     def switch_to(self, paths: dict[str, Path]) -> None:
-        """Continue at the top of each path that has changed."""
+        """For each stream whose path has changed, switch to the new file and read it from the top."""
         for stream, path in paths.items():
             if (file := self._files.get(stream)) is None or file.path != path:
                 if file is not None:

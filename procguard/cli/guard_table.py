@@ -50,7 +50,7 @@ _STATE_STYLES = {
     **dict.fromkeys(("stopped", "finished"), Style.DIM),
 }
 _NORMAL_HEALTH = {"healthy", "starting", "stopped", "unknown", ""}
-"""Health values that do not replace the displayed state."""
+"""Health values that indicate no problem. Any other value is shown in place of the state ``running``."""
 _UP = {"running", "starting", "stopping"}
 _ORDER = {Style.BAD: 0, Style.BUSY: 1, Style.GOOD: 2, Style.DIM: 3}
 _STATE_WORDS = {"exhausted": "gave up", "gave_up": "gave up"}
@@ -219,7 +219,7 @@ def _cells(worker: Worker, now: float) -> list[str]:
 
 
 def _fit_columns(rows: Sequence[Sequence[str]], width: int | None) -> list[list[str]]:
-    """Return the aligned titles and rows, without empty columns and those that do not fit.
+    """Return the aligned titles and rows, omitting columns that are empty or do not fit.
 
     If the required columns alone are too wide, the worker names are truncated.
     """

@@ -1,9 +1,9 @@
 """The subcommands that control a running guard.
 
-These are ``start``, ``stop``, ``restart``, ``reload``, ``logs``, ``tasks``, ``events``, and the guard's side
-of ``status`` and ``kill``. Each sends a request over the guard's socket and prints text or JSON. Starting a
-running worker or stopping a stopped one succeeds. The exit code is 0 on success, 1 if the guard failed or did
-not respond, and 2 for a usage error.
+These are ``start``, ``stop``, ``restart``, ``reload``, ``logs``, ``tasks``, ``events``, and the guard
+variants of ``status`` and ``kill``. Each sends a request over the guard's socket and prints text or JSON.
+Starting a running worker or stopping a stopped one succeeds. The exit code is 0 on success, 1 if the guard
+failed or did not respond, and 2 for a usage error.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Describes a job's health for ``procguard status``, ``failures`` and ``report``.
 
-The results contain text from trainers. Callers escape it for their output format.
+The results contain untrusted text from trainers. Callers must escape it for their output format.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ DEPARTURE_COST_S_MIN = 0.1
 
 
 def notable_incidents(incidents: Sequence[IncidentView]) -> list[IncidentView]:
-    """Return the failures and the departures that had a cost, oldest first."""
+    """Return the failures, and the graceful departures that cost steps or time, oldest first."""
     return [
         incident
         for incident in reversed(incidents)
@@ -55,12 +55,14 @@ def table_lines(
 
 
 def as_lines(headings: Sequence[str], cells: Sequence[str], width: int) -> list[str]:
-    """Format a row for a narrow terminal: the leading cells, and below them the rest with headings."""
+    """Format a row for a narrow terminal.
+
+    The first ``UNLABELED_CELLS`` cells come first. The other cells follow below, each with its heading.
+    """
     first = textwrap.wrap("  ".join(cells[:UNLABELED_CELLS]), width, subsequent_indent="    ")
     rest = zip(headings[UNLABELED_CELLS:], cells[UNLABELED_CELLS:], strict=True)
-    fields = [
-        f"{heading.lower()} {cell}".replace(" ", "\0") for heading, cell in rest
-    ]  # NUL keeps each heading and its cell on one line
+    # Spaces temporarily become NUL, so that textwrap keeps each heading and its cell on one line.
+    fields = [f"{heading.lower()} {cell}".replace(" ", "\0") for heading, cell in rest]
     wrapped = textwrap.wrap("; ".join(fields), width, initial_indent="    ", subsequent_indent="    ")
     return [*first, *(line.replace("\0", " ") for line in wrapped)]
 

@@ -168,7 +168,8 @@ def _resend_after_restart(
 ) -> None:
     """Resend the request after a lighthouse restart, once the replica has reconnected.
 
-    A request for a replica that is known only through its peers would be lost when it reconnects.
+    Until then, the lighthouse knows the replica only from its peers' reports, and would discard the request
+    when the replica reconnects.
     """
     for replica, epoch in draining.items():
         member = replica.seen_in(snapshot)

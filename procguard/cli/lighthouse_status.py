@@ -49,7 +49,7 @@ _WAITING = "  Waiting: "
 _HEALTH = "  Health: "
 _LOST = "  Lost: "
 JOB_LINES_MIN = 4
-"""Room for a job's name, its quorum, what it is waiting for, and a truncation note."""
+"""The minimum lines per job: its name, its quorum, what it is waiting for, and a truncation note."""
 
 
 def as_text(
@@ -96,7 +96,7 @@ def _urgency(member: MemberView) -> tuple[int, bool]:
 
 
 def _wrapped(lines: Iterable[str], columns: int) -> Iterator[str]:
-    """Wrap, instead of truncating, lines that end in key details such as the missing replicas."""
+    """Wrap the lines that end in important details, such as the missing replicas, instead of cutting them."""
     for line in lines:
         if line.startswith((_WAITING, _HEALTH, _LOST)):
             yield from textwrap.wrap(line, max(columns, 20), subsequent_indent="    ", break_on_hyphens=False)

@@ -4,7 +4,7 @@ The target is the lighthouse in ``--lighthouse`` or ``PROCGUARD_LIGHTHOUSE``, el
 lighthouse on localhost. ``--guard`` forces the guard. The first word of the status output identifies the
 target. See docs/decisions/guard.md.
 
-Each side's code is imported only after it is selected.
+The code for the guard or the lighthouse is imported only after that target is selected.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ def choose_guard(
     config: str | None,
     socket: str | None,
 ) -> GuardLocation | None:
-    """Return the guard to use, or None to use a lighthouse. The mappings hold each side's options."""
+    """Return the guard to use, or None to use a lighthouse.
+
+    ``for_guard`` and ``for_lighthouse`` map the options that apply to only that target to their values.
+    """
     guard = [flag for flag, value in for_guard.items() if value]
     lighthouse = [flag for flag, value in for_lighthouse.items() if value]
     if guard and lighthouse:

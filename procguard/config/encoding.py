@@ -1,11 +1,12 @@
-"""Decodes configuration and environment files as editors on any platform save them."""
+"""Decodes configuration and environment files, accepting the Unicode encodings and line endings of any OS."""
 
 from __future__ import annotations
 
 import codecs
 
 _BYTE_ORDER_MARKS = (
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # first, because it starts like UTF-16
+    # Checked first, because the UTF-32 LE mark begins with the UTF-16 LE mark.
+    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 )
 _DOS_END_OF_FILE = "\x1a"

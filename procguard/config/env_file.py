@@ -33,7 +33,7 @@ _ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
 def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
     """Return the file's environment variables and its errors. The last duplicate of a name wins.
 
-    Each error is a phrase that follows the path in a message, and gives the problem, the line, and the fix.
+    Each error gives the problem, the line, and the fix, and is worded to follow the file's path in a message.
     """
     try:
         if not path.is_file():

@@ -10,7 +10,8 @@
 - ``$VAR`` without braces is literal, because passwords may contain ``$``.
 - ``keys`` and ``state_dir`` in the lighthouse's own file follow the same rules.
 
-An unset variable without a default is an error, because it would silently produce a different path.
+An unset variable without a default is an error, because expanding it to nothing would silently produce a
+different path.
 """
 
 from __future__ import annotations

@@ -365,7 +365,8 @@ def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterato
                     "extension"
                 )
                 yield Broken(("workers", index, "log_file"), worker.log_file, phrase)
-            break  # ``_duplicates`` reports an identical log_file, so skip its stderr file
+            # Report at most one collision per worker. _duplicates reports identical log_file values.
+            break
 
 
 def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: list[str]) -> Iterator[Broken]:

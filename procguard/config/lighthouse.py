@@ -94,7 +94,8 @@ class LighthouseConfig(BaseModel):
     disconnect_grace_ms: Milliseconds = 300
     join_timeout_ms: Milliseconds = 60_000
     standing_lease_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 45_000
-    stall_timeout_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 0  # 0 learns the timeout
+    # With 0, the timeout is learned from the job's step times.
+    stall_timeout_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 0
     quarantine_after: Annotated[int, Field(ge=0, le=1000)] = 3  # 0 disables quarantine
     quarantine_backoff_ms: Milliseconds = 2000
     quarantine_probes: Annotated[int, Field(ge=1, le=1000)] = 5
@@ -194,7 +195,8 @@ _BIND_WITH_PORT = re.compile(
 def _move_port_out_of_bind(source: dict[str, _Setting]) -> Iterator[str]:
     """Split a value such as ``bind = "[::]:29510"`` into ``bind`` and ``port``, in place.
 
-    The port keeps the precedence of its source. Yields an error if that source also sets a different port.
+    The port gets the same precedence as the ``bind`` value. Yields an error if ``source`` also sets a
+    different port.
     """
     bind = source.get("bind")
     found = _BIND_WITH_PORT.fullmatch(bind.value) if bind and isinstance(bind.value, str) else None
@@ -231,7 +233,7 @@ def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[
             yield f"{setting.place}: {key} = {shown(setting.value)} {error}"
             del file[key]
             continue
-        # Earlier releases used the working directory.
+        # For backward compatibility, fall back to a path that is relative to the working directory.
         if not os.path.exists(path) and os.path.isdir(setting.value):
             expected, path = path, os.path.abspath(setting.value)
             _log.warning(

@@ -48,7 +48,10 @@ _PATHS: tuple[KeyPath, ...] = (
 )
 _WORKER_PATHS = ("working_dir", "pid_file", "log_file")
 _PREREQUISITE_KEYS = {"working_dir", "env", "env_file", "restart_delay", "restart_delay_max"}
-"""Worker keys whose removal could make other keys look invalid."""
+"""Worker keys that other checks depend on.
+
+If one is invalid, the worker is not validated again without it, because that could report false errors.
+"""
 _EXTENSION_PREFIX = "x-"
 """Top-level keys with this prefix are ignored and can hold YAML anchors, as in Docker Compose files."""
 
@@ -278,7 +281,10 @@ class ConfigLoader:
         return path, variables
 
     def _numbers_as_text(self, env: dict[str, Any], path: KeyPath) -> dict[str, Any]:
-        """Convert numbers to their source text. Booleans have many spellings and are not converted."""
+        """Replace numbers with their text as written in the file.
+
+        Booleans are not converted, because YAML accepts many spellings for them.
+        """
         return {
             name: self._file.written((*path, name)) if type(value) in (int, float) else value
             for name, value in env.items()
@@ -293,7 +299,10 @@ class ConfigLoader:
     def _expand(
         self, content: dict[str, Any], path: KeyPath, expand: Callable[[str], str], above: KeyPath = ()
     ) -> None:
-        """Expand the string at ``path``, if any. Copy its parent mappings, which YAML aliases may share."""
+        """Expand the string at ``path``, if there is one.
+
+        Its parent mappings are copied first, because YAML aliases may share them with other keys.
+        """
         for part in path[:-1]:
             inner = content.get(str(part))
             if not isinstance(inner, dict):

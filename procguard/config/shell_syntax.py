@@ -1,4 +1,4 @@
-"""Detects shell syntax in worker commands, which do not run in a shell. The only I/O is ``which``.
+"""Detects shell syntax in worker commands, which do not run in a shell. The only I/O is a PATH lookup.
 
 A ``command`` is split into words by shell rules and executed directly, so ``|`` or ``> out.log`` would reach
 the program as arguments, which is almost never intended.
@@ -53,7 +53,8 @@ def shell_syntax_problem(command: str, which: Callable[[str], str | None] = shut
     """Describe any unquoted shell syntax in ``command`` and its fix, or return an empty string.
 
     Args:
-        which: Looks up a program. A later line counts as a second command only if it starts with one.
+        which: Looks up a program. A line after the first counts as a second command only if it starts with
+            the name of a program.
     """
     words = _WORD.findall(command)
     if problem := leading_assignment(command):
@@ -70,7 +71,7 @@ def shell_syntax_problem(command: str, which: Callable[[str], str | None] = shut
             f"{_SHELL_HINT}, or indent continuation lines"
         )
     if any(word.rpartition("/")[2] in _SHELLS for word in words):
-        return ""  # that shell interprets the rest
+        return ""  # the command runs a shell, which interprets the remaining syntax
     unquoted = re.sub(r"'[^']*'|\\.", "", command)
     if found := _SUBSTITUTION.search(unquoted):
         return f"contains {found[0]!r}, which is passed literally; for shell syntax, {_SHELL_HINT}"

@@ -93,7 +93,8 @@ def not_writable(path: Path, *, creates_directories: bool) -> str:
     """Return why the file cannot be written, worded to follow ``key = value``, or an empty string.
 
     Args:
-        creates_directories: The writer creates missing parent directories, so check the nearest existing one.
+        creates_directories: Whether the writer creates missing parent directories. If so, the nearest
+            existing parent is checked.
     """
     if own_descriptor(path) in (1, 2):
         return ""

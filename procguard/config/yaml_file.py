@@ -137,7 +137,7 @@ class _StrictLoader(yaml.SafeLoader):
 
 
 class _LibyamlLoader(_StrictLoader):
-    """Takes only the events from libyaml, whose own composer overflows the C stack on deep nesting."""
+    """Uses libyaml only for parsing, because libyaml's node builder overflows the C stack on deep nesting."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)

@@ -81,7 +81,8 @@ class Slurm:
     def _hosts(self, nodes: str, state: str) -> tuple[str, ...]:
         if "[" not in nodes:
             return tuple(nodes.split(",")) if nodes else ()
-        if state in ("RUNNING", "COMPLETING"):  # only displayed, so not worth a call to scontrol
+        # The nodes of an active job are only displayed, so skip the scontrol call that expands the list.
+        if state in ("RUNNING", "COMPLETING"):
             return (nodes,)
         return tuple(self._run(["scontrol", "show", "hostnames", nodes]).split())
 

@@ -25,9 +25,10 @@ NO_FAILURE = frozenset({"TIMEOUT", "PREEMPTED", "NODE_FAIL"})
 STOPPED = SIGNAL_BASE + 15
 """The exit code of an unfinished replica that received SIGTERM or stopped ahead of its time limit."""
 STOPS = RestartPolicy(max_restarts=100, window_s=300.0, delay_s=10.0, delay_max_s=600.0)
-"""Restart policy for early stops: immediate after a five-minute run, and with backoff if they repeat sooner.
+"""The restart policy for early stops.
 
-``max_restarts`` is never reached.
+A replica that ran for at least five minutes restarts immediately. Stops in quicker succession restart with
+backoff. The backoff keeps the count below ``max_restarts``.
 """
 UNKNOWN = "UNKNOWN"
 """The state of a job that Slurm no longer has a record of."""
@@ -35,7 +36,11 @@ ENDED = NO_FAILURE | {"BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED
 
 
 class Options(NamedTuple):
-    """Runner options. A node is excluded after ``quarantine_after`` failures in the window (0: never)."""
+    """Runner options.
+
+    A node is excluded after ``quarantine_after`` failures within the policy's restart window. With 0, nodes
+    are never excluded.
+    """
 
     replicas: int
     policy: RestartPolicy
@@ -90,7 +95,7 @@ class SubmitFailed:
 
 @dataclass(frozen=True, slots=True)
 class Signaled:
-    """The runner received a stop signal. If ``cancels``, it cancels its jobs."""
+    """The runner received a stop signal. If ``cancels`` is True, the runner cancels its jobs."""
 
     number: int
     cancels: bool
@@ -158,7 +163,7 @@ class RunnerCore:
         self._quarantined: set[str] = set()
         self._has_polled = self._has_submitted = self._has_finished = False
         self._old: frozenset[int] = frozenset()
-        """Jobs of an earlier run of this name."""
+        """The IDs of jobs from an earlier run that had the same name."""
 
     @property
     def running_jobs(self) -> dict[int, int]:
@@ -210,7 +215,8 @@ class RunnerCore:
                 if replica.due is not None:
                     yield Log(f"Replica {replica.index} is already running as job {job.id}")
                 replica.job, replica.due, self._has_submitted = job, None, True
-        for replica, job in ended:  # second pass: this needs to know which replicas are running
+        # This is a separate pass, because _ended needs to know which replicas are still running.
+        for replica, job in ended:
             yield from self._ended(replica, job, now, event.chance)
         yield from self._start(now)
 

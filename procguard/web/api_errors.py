@@ -49,7 +49,7 @@ _STATUSES: tuple[tuple[type[Exception], int, str], ...] = (
     (LighthouseError, 502, "the lighthouse request failed"),
     (GuardError, 503, "the guard is unavailable"),
 )
-"""The first matching row wins."""
+"""The HTTP status for each exception type. The first matching row wins."""
 
 
 def as_api_error(error: Exception, status: int | None = None) -> ApiError:

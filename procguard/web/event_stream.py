@@ -102,7 +102,11 @@ class EventStream:
             self._task.cancel()
 
     def _seq_of(self, last_id: str) -> int | None:
-        """Return the sequence number to resume after: None without a valid ID, or 0 for an earlier guard."""
+        """Return the sequence number after which to resume the stream.
+
+        The result is None if ``last_id`` is not a valid event ID, and 0 if it is from an earlier run of the
+        guard.
+        """
         started, _, seq = last_id.partition("-")
         if not (started.isdecimal() and seq.isdecimal()):
             return None

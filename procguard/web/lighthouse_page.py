@@ -17,7 +17,7 @@ def main(text: str) -> int:
     options = json.loads(text)
     signal.signal(signal.SIGTERM, lambda number, frame: os._exit(0))
 
-    # These imports are slow, so they follow the signal handler.
+    # These imports are slow, so the signal handler is installed first.
     import socket
     from pathlib import Path
 

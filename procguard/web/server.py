@@ -124,7 +124,8 @@ class WebServer:
             lifespan="off",
             loop="asyncio",
             log_config=None,
-            log_level="critical",  # any client could flood the log, and Gate logs internal errors
+            # At a lower level, any client could flood the log. Gate logs internal errors itself.
+            log_level="critical",
             access_log=False,  # a URL may hold a token
             proxy_headers=False,  # use the real peer address, not a forwarded one
             server_header=False,

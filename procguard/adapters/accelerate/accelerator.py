@@ -1,4 +1,4 @@
-"""``Accelerator``: runs Accelerate's training loop on top of ``prepare``."""
+"""``Accelerator``: runs Accelerate's training loop on top of ProcGuard's ``prepare`` function."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 
 class Accelerator(accelerate.Accelerator):
-    """A fault-tolerant ``accelerate.Accelerator``. Each replica is one process, or one launcher job.
+    """A fault-tolerant ``accelerate.Accelerator``. Each replica is one process, or one ``torchrun`` job.
 
     The first ``DataLoader`` passed to ``prepare`` is the training data. The replica joins the job once that
     loader, a model and an optimizer are prepared. ``num_processes``, ``gather`` and ``wait_for_everyone``
@@ -46,16 +46,18 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader. With
-            several, a scheduler that is prepared with that loader advances once per process of the job.
-        global_batch_size: Samples per step over all replicas, however many are alive. It replaces
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader. If it is
+            greater than 1, a scheduler that is prepared before the replica joins the job advances once per
+            process of all participating replicas in each step.
+        global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
             on which rank computes it.
-        loader: Additional data arguments of ``prepare``, such as ``shuffle_buffer``.
+        loader: Additional data arguments of ProcGuard's ``prepare`` function, such as ``shuffle_buffer``.
         manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
-        checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass its
-            other checkpoint arguments, such as ``checkpoint_every``, in ``manager``.
+        checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ProcGuard's
+            ``prepare`` function. Pass the other checkpoint arguments, such as ``checkpoint_every``, in
+            ``manager``.
         **kwargs: Passed to ``accelerate.Accelerator``.
 
     Attributes:
@@ -88,7 +90,7 @@ class Accelerator(accelerate.Accelerator):
         self._own_schedulers: list[Any] = []
         self._objects: list[Any] = []
         self._resumed: dict[str, list[Any]] | None = {}
-        """Until the first step, the saved states of the objects that are not prepared yet."""
+        """The checkpoint's states for objects that are not prepared yet. None once the first step begins."""
         self._data: TrainLoader | None = None
         self._gradients = KeptGradients()
         self._manager: TrainingManager | None = None
@@ -120,7 +122,10 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def replicas_in_step(self) -> int:
-        """The replicas whose batches the last step used, or ``replicas`` with a fixed global batch."""
+        """The number of replicas that contributed batches to the last step.
+
+        With a fixed global batch, this is always the ``replicas`` argument.
+        """
         is_fixed = self._options["global_batch_size"] is not None
         return self._replicas if is_fixed else max(1, self.manager.num_participants())
 
@@ -140,7 +145,8 @@ class Accelerator(accelerate.Accelerator):
         return result
 
     def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
-        if is_sharded(model):  # it already averages over the ranks, so Accelerate must not add DDP
+        # A sharded model already averages gradients over the ranks, so Accelerate must not add DDP.
+        if is_sharded(model):
             device_placement, evaluation_mode = False, True
         model = super().prepare_model(model, device_placement, evaluation_mode)
         if model not in self._modules:
@@ -182,7 +188,7 @@ class Accelerator(accelerate.Accelerator):
         self._resume_prepared()
 
     def _adopt(self, wrapper: Any, kind: type, known: list[Any]) -> Any:
-        """Change the class in place, because Accelerate has already registered the wrapper."""
+        """Change the class of ``wrapper`` to ``kind`` in place, because Accelerate already references it."""
         if wrapper not in known:
             wrapper.__class__, wrapper.accelerator = kind, self
             known.append(wrapper)
@@ -213,7 +219,8 @@ class Accelerator(accelerate.Accelerator):
         self._manager = manager
         self._data.connect(elastic)
         loop_of(manager).has_scaler = self.scaler is not None
-        manager.register_state_dict_fn("accelerator", self._resume, self._healing_state)  # loads a checkpoint
+        # The first registration loads the checkpoint, if there is one. The second replaces it for healing.
+        manager.register_state_dict_fn("accelerator", self._resume, self._healing_state)
         manager.register_state_dict_fn("accelerator", self._heal, self._healing_state)
         manager.exclude_from_state_check([f"accelerator.{OBJECTS}"])
         # An unsharded model is saved by rank 0 alone, so save_state also works under is_main_process.
@@ -274,14 +281,15 @@ class Accelerator(accelerate.Accelerator):
         for optimizer in self._own_optimizers:
             optimizer.zero_grad()
         if self.scaler is not None and self.scaler.is_enabled():
-            self.scaler.update(self.scaler.get_scale())  # forgets unscale_() without counting the step
+            # Reset the scaler's record of unscale_() without changing its scale or counting the step.
+            self.scaler.update(self.scaler.get_scale())
         self.sync_gradients = False
         return False
 
     def check_trigger(self) -> bool:
-        """Return whether any rank of any replica has called ``set_trigger``. All of them must call this.
+        """Return whether any rank of any replica has called ``set_trigger``. All ranks must call this.
 
-        If a failure interrupts the exchange, the trigger stays set for the next call.
+        If a failure interrupts the exchange between replicas, the trigger stays set for the next call.
         """
         is_set, manager = bool(super().check_trigger()), self._manager
         if manager is None or self._has_ended or manager.should_stop() or not manager.steps_begun():
@@ -321,7 +329,10 @@ class Accelerator(accelerate.Accelerator):
             )
 
     def _stateful(self) -> dict[str, list[Any]]:
-        """Everything to heal, except for the model and first optimizer, which ``prepare`` registers."""
+        """Return the objects whose state a healing replica loads from a peer.
+
+        The model and the first optimizer are left out, because ProcGuard's ``prepare`` registers them.
+        """
         return {
             "optimizers": [each.optimizer for each in self._own_optimizers[1:]],
             "schedulers": self._own_schedulers,
@@ -339,7 +350,10 @@ class Accelerator(accelerate.Accelerator):
         self._resume_prepared()
 
     def _resume_prepared(self) -> None:
-        """A script may prepare its scheduler and register its objects after the replica has resumed."""
+        """Load the checkpoint's states into the objects that have been prepared or registered so far.
+
+        A script may prepare its scheduler and register its objects after the checkpoint was loaded.
+        """
         for name, states in (self._resumed or {}).items():
             for index, part in enumerate(self._stateful()[name][: len(states)]):
                 if states[index] is not None:
@@ -377,7 +391,10 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def is_main_process(self) -> bool:
-        """True on rank 0 of the first live replica. Before its first batch, every replica counts as first."""
+        """True on rank 0 of the live replica that is elected to write checkpoints and logs.
+
+        The election starts with a replica's first batch. Until then, this is True on rank 0 of every replica.
+        """
         return bool(super().is_main_process) and self._is_main_replica
 
     def on_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -400,7 +417,8 @@ class Accelerator(accelerate.Accelerator):
         if self._manager is not None and not self._has_ended:
             self._writer.finish(self._options.get("timeout", DEFAULT_TIMEOUT))
             self._has_ended = True
-            self.wait_for_everyone()  # the first rank to leave announces that the whole replica is done
+            # Wait for all ranks, because the first rank to leave reports the whole replica as finished.
+            self.wait_for_everyone()
             self._manager.shutdown()
         super().end_training()
 
@@ -414,7 +432,9 @@ class Accelerator(accelerate.Accelerator):
         elif output_dir is None:
             raise UsageError("save_state() requires output_dir unless automatic_checkpoint_naming is enabled")
         place = Path(output_dir).absolute()
-        data = self._data  # the previous run may have ended between its last checkpoint and this call
+        # Do not save in an epoch that the job has already completed. The exception is a missing checkpoint
+        # right after a resume, because the previous run may have exited before it reached this call.
+        data = self._data
         if data is not None and data.is_catching_up and (place.exists() or not data.has_just_resumed):
             return place
         if config.automatic_checkpoint_naming and place.exists() and not is_complete(manager, place):
@@ -466,7 +486,7 @@ class Accelerator(accelerate.Accelerator):
         separate_generators(self.manager.current_step())
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
-        """Return the training loader unchanged, because ``load_state`` restores its position."""
+        """Skip batches, except in the training loader, whose position ``load_state`` already restores."""
         return dataloader if dataloader is self._data else super().skip_first_batches(dataloader, num_batches)
 
     @property

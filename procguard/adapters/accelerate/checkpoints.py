@@ -10,7 +10,7 @@ from procguard.errors import UsageError
 
 
 def number_of(checkpoint: Path) -> int | None:
-    """Return the number in an automatic name."""
+    """Return N for a directory named ``checkpoint_N``, or None for any other name."""
     match = re.fullmatch(r"checkpoint_(\d+)", checkpoint.name)
     return int(match[1]) if match else None
 

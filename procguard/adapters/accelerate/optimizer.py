@@ -27,11 +27,15 @@ class CommittingOptimizer(AcceleratedOptimizer):
 
 
 class CommittingScheduler(AcceleratedScheduler):
-    """Ignores failed steps, and epochs that the state it healed from already includes."""
+    """A scheduler that does not advance after a failed step, or while the loop skips completed epochs."""
 
     accelerator: Any
     counts_replicas = False
-    """Whether it was created before the data was divided, and so advances once per process of the job."""
+    """Whether to advance once per process of all participating replicas in each step.
+
+    This applies to a scheduler that was created before the data was divided among the replicas. Other
+    schedulers advance once per process of this replica.
+    """
 
     def step(self, *args: Any, **kwargs: Any) -> None:
         if self.accelerator.step_failed or self.accelerator.is_catching_up:

@@ -12,7 +12,7 @@ from procguard.errors import UsageError
 
 
 class TrainLoader:
-    """Yields the job's n-th epoch in the n-th pass over it.
+    """A loader whose n-th pass yields the batches of the job's n-th epoch.
 
     A restarted replica runs its ``for epoch in range(...)`` loop from the beginning. The passes for epochs
     that the job has completed are empty, so the loop catches up and ends together with the other replicas.
@@ -29,7 +29,7 @@ class TrainLoader:
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
         self._is_counted = False
-        """The loop uses ``epochs``, so no pass may be empty."""
+        """Whether the loop uses ``epochs``. That method skips completed epochs, so no pass may be empty."""
 
     def connect(self, elastic: ElasticLoader) -> None:
         """Take batches from this loader."""
@@ -63,11 +63,14 @@ class TrainLoader:
 
     @property
     def has_just_resumed(self) -> bool:
-        """Whether the loop has passed all epochs of its checkpoint, and has not begun a step yet."""
+        """Whether the loop has skipped all of the job's completed epochs, and has not begun a step yet."""
         return self._next_epoch >= self.epoch and not self._accelerator.manager.steps_begun()
 
     def __len__(self) -> int:
-        """Return the batches per epoch with the expected replicas, or the steps with a fixed global batch."""
+        """Return the number of batches per epoch, assuming the expected number of replicas.
+
+        With a fixed global batch, return the number of steps per epoch instead.
+        """
         sampler = self.elastic.sampler
         if self.elastic.is_streaming:
             raise TypeError("a stream has no length")
@@ -96,7 +99,7 @@ class TrainLoader:
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
         while self._has_batches_left or (elastic.epoch == epoch and not self._has_stopped()):
-            accelerator.begin_step()  # may heal
+            accelerator.begin_step()  # may load a peer's state, which can change the epoch
             if elastic.epoch != epoch:
                 if not self._is_counted:
                     self.is_catching_up = True
@@ -107,11 +110,15 @@ class TrainLoader:
             if self._moves_batches:
                 batch = send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
             yield batch
-            # Only healing moves the job to another epoch without a commit.
+            # If the epoch changed although the step did not commit, this replica healed into a later epoch.
             self.is_catching_up = accelerator.step_failed and elastic.epoch != epoch
 
     @property
     def _has_batches_left(self) -> bool:
-        """Whether a step that ``epochs`` discarded still has to reach the optimizer."""
+        """Whether the loop uses ``epochs`` and the current step has more batches.
+
+        A step in which the replica healed into another epoch does not commit, but its remaining batches are
+        still yielded so that the loop reaches ``optimizer.step()``.
+        """
         sampler = self.elastic.sampler
         return self._is_counted and sampler.is_serving_step() and not sampler.has_all_batches

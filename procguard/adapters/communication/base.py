@@ -4,9 +4,9 @@ ProcGuard includes ``MockCommunicationAdapter`` (in memory), ``ZMQCommunicationA
 and ``LighthouseAdapter`` (for members of a lighthouse). A custom adapter subclasses ``CommunicationAdapter``
 and should pass ``tests/adapters/communication/test_contract.py``, which tests these guarantees:
 
-- While an adapter cannot observe heartbeats, it reports them for each worker that was last known to be
-  healthy. Otherwise, an adapter outage would get healthy workers killed.
-- A worker's behavior never causes an exception. A failed call returns False, or an answer with ``ok`` unset
+- While an adapter cannot observe heartbeats, it reports heartbeats on behalf of each worker that was last
+  known to be healthy. Otherwise, the guard would kill healthy workers during an adapter outage.
+- A worker's behavior never causes an exception. A failed call returns False, or an answer with ``ok=False``
   and a reason. ``UsageError`` is reserved for errors that the caller can fix.
 - No call blocks for longer than the adapter's timeout, or the timeout passed to it.
 - Callbacks run on an adapter thread or on the thread that calls ``send_heartbeat``. They should return

@@ -1,20 +1,22 @@
 """``adapter_type: lighthouse``: monitors workers that are members of an existing lighthouse.
 
 The workers send heartbeats to the lighthouse, not to the guard. The adapter polls the lighthouse like
-``procguard status`` and subscribes to its notifications like a listener, without becoming a member:
+``procguard status`` and subscribes to its notifications like a trainer's monitor process, without becoming a
+member:
 
 - A heartbeat that the lighthouse received counts as a heartbeat for the guard.
 - Failures that only the lighthouse can detect (a heartbeat timeout, a suspended or hung trainer, an eviction)
-  go to the failure callback. Process exits do not, because the guard sees those first as the parent.
+  go to the failure callback. Process exits do not, because the guard is the workers' parent and detects those
+  first.
 - ``wait_ready`` waits until the workers are in a quorum together.
 
-An unreachable lighthouse provides no information about its members, and neither does a newly started one
-about members that have yet to reconnect. In both cases, the adapter reports heartbeats for the workers that
-were last known to be healthy.
+The state of a member is unknown while the lighthouse is unreachable, and after a lighthouse restart until the
+member reconnects. In both cases, the adapter reports heartbeats for the workers that were last known to be
+healthy.
 
-A lighthouse carries no commands, so ``send_command`` returns False. Notifications can be lost, so the adapter
-also reads the recent ones from each snapshot. A worker's replica ID is its worker ID, unless ``replica_ids``
-overrides it.
+A lighthouse does not relay commands, so ``send_command`` returns False. Notifications can be lost, so the
+adapter also reads the recent ones from each snapshot. A worker's replica ID is its worker ID, unless
+``replica_ids`` overrides it.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ EAGER_INTERVAL_S = 0.05
 """The polling interval while a ``wait_ready`` call is in progress."""
 CLOSE_TIMEOUT_S = 5.0
 RECONNECT_TIMEOUTS = 2.0
-"""How many heartbeat timeouts after a lighthouse starts its members are still expected to reconnect."""
+"""The time that members have to reconnect after a lighthouse starts, as a number of heartbeat timeouts."""
 
 UNKNOWN = Process("", "", 0, 0)
 PROCESS_EXIT_CAUSES = frozenset(
@@ -203,7 +205,8 @@ class LighthouseAdapter(CommunicationAdapter):
         host = f"[{self._host}]" if ":" in self._host else self._host
         return {
             "PROCGUARD_LIGHTHOUSE": f"{host}:{self._port}",
-            "PROCGUARD_JOB_ID": self._job_id,  # even the default, to override the guard's own variable
+            # Set even for the default job, so that the worker does not inherit the guard's value.
+            "PROCGUARD_JOB_ID": self._job_id,
             "REPLICA_ID": self.replica_id(worker_id),
         }
 
@@ -294,7 +297,7 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._handle_notification(frame)
 
     def _run_without_transport(self) -> None:
-        """Report assumed heartbeats until the adapter is closed."""
+        """Until the adapter is closed, report heartbeats for the workers last known to be healthy."""
         with self._changed:
             self._transport_lost = True
             self._changed.notify_all()
@@ -327,9 +330,8 @@ class LighthouseAdapter(CommunicationAdapter):
             self._changed.notify_all()
         self._report_heartbeats(*heartbeats, *self._assumed_healthy(absent=True))
         notices = [view.notice for view in job.notices] if job else []
-        self._report_failures(
-            notices, notify=self._has_first_snapshot
-        )  # skip failures that predate the first snapshot
+        # Failures in the first snapshot are not passed to the callback, because they predate this adapter.
+        self._report_failures(notices, notify=self._has_first_snapshot)
         self._has_first_snapshot = True
 
     def _note_joined(self, job: JobView | None) -> None:
@@ -383,7 +385,7 @@ class LighthouseAdapter(CommunicationAdapter):
         try:
             batch = decode(frame[frame.find(b"\0") + 1 :])
         except ProtocolError:
-            return  # another version's format; the snapshot reports that
+            return  # sent by another ProcGuard version; _read_snapshot warns about that
         if isinstance(batch, NoticeBatch):
             self._report_failures(batch.notices, notify=True)
 

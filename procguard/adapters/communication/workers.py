@@ -1,8 +1,8 @@
 """Tracks which connected process represents which worker, without I/O.
 
-Several processes, such as a worker's children, may send heartbeats for one worker, and any of them counts.
-Commands go to the process that sent ``Hello`` last. There is no authentication: any client that reaches the
-port is trusted.
+Several processes, such as a worker's children, may send heartbeats for one worker, and a heartbeat from any
+of them counts for that worker. Commands go to the process that sent ``Hello`` last. There is no
+authentication: any client that reaches the port is trusted.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from procguard.wire.messages import (
 )
 
 PROCESSES_PER_WORKER_MAX = 256
-"""Beyond this, the oldest process is forgotten and must send ``Hello`` again."""
+"""Above this number of processes per worker, the oldest one is dropped and must send ``Hello`` again."""
 
 
 class Connection(NamedTuple):
@@ -39,7 +39,7 @@ class WorkerConnections:
     """The registered workers and their processes' connections.
 
     Args:
-        epoch: identifies this guard's start. It must exceed that of every earlier guard.
+        epoch: a number that identifies this run of the guard. It must be greater than in all earlier runs.
         settings: the settings to send to workers.
     """
 
@@ -72,7 +72,7 @@ class WorkerConnections:
         return self._by_token[next(reversed(tokens))].peer if tokens else None
 
     def hello(self, peer: bytes, hello: Hello) -> Welcome | Rejected:
-        """Return the reply to a ``Hello``. A ``Welcome`` means that it counts as a heartbeat."""
+        """Return the reply to a ``Hello``. An accepted ``Hello`` also counts as a heartbeat."""
         if hello.job_id != JOB:
             text = "this address belongs to a guard, not a lighthouse; check the port in PROCGUARD_LIGHTHOUSE"
             return Rejected(Rejection.UNSUPPORTED, text, "", 0)

@@ -2,14 +2,15 @@
 
 The worker's side is in ``procguard.client``. The guard uses the lighthouse's transport and its ``Hello`` and
 ``Heartbeat`` messages (see ``guard_messages``), so workers reuse the same client code and get the same
-behavior: a heartbeat is one frame with no reply, lost connections are restored automatically, and no frame
-can stop the guard.
+behavior: a heartbeat is one frame with no reply, lost connections are restored automatically, and a malformed
+frame cannot crash the guard.
 
 One thread owns the transport. A caller puts its command in an outbox, wakes that thread, and waits for the
-answer with the same number.
+answer that carries the command's sequence number.
 
-If the transport fails, which takes a bug or resource exhaustion, heartbeats can no longer arrive. The adapter
-then reports heartbeats for the workers that were connected, so that they are not treated as failed.
+If the transport fails, which happens only through a bug or resource exhaustion, heartbeats can no longer
+arrive. The adapter then reports heartbeats for the workers that were connected, so that they are not treated
+as failed.
 """
 
 from __future__ import annotations
@@ -301,7 +302,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 reply = connections.hello(frame.peer, message)
                 sender_id = message.replica_id if isinstance(reply, Welcome) else None
         if isinstance(message, Hello) and is_legacy(frame.payload):
-            # The worker keeps repeating its Hello, which still counts as a heartbeat.
+            # A worker with an older protocol version is rejected, but keeps resending its Hello, which still
+            # counts as a heartbeat.
             reply = reject_legacy("worker", message)
             if sender_id is not None and sender_id not in self._legacy_workers:
                 self._legacy_workers.add(sender_id)

@@ -45,7 +45,10 @@ def is_written(path: Any, state: dict[str, int]) -> bool:
 
 @lru_cache(maxsize=16)
 def _read_manager_state(path: str, written_at: int) -> Any:
-    """Return the Manager state in a checkpoint without reading its weights. ``written_at`` keys the cache."""
+    """Return the Manager state in a checkpoint without reading its weights.
+
+    ``written_at`` is used only in the cache key, so that a rewritten file is read again.
+    """
     try:
         return torch.load(path, "cpu", mmap=True, weights_only=False).get(MANAGER_KEY)
     except Exception:  # noqa: BLE001  # an unreadable or just replaced file counts as not written

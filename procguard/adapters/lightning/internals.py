@@ -40,14 +40,14 @@ METRICS = "callback_metrics"
 """The key of the latest metrics, which may come from a validation that the healing replica missed."""
 VALIDATED = "validation_metrics"
 REPLACED = "replaced_weights"
-"""The key of the weights that a hook saves in place of the module's, as weight averaging does."""
+"""The key of the weights that a checkpoint hook, such as weight averaging, saves instead of the module's."""
 
 
 class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
     """Gives public names to the private parts of ``Strategy``.
 
-    Lightning accepts compiled modules only with the first base, and divides evaluation data only with the
-    second.
+    It has two base classes, because Lightning accepts compiled modules only with ``SingleDeviceStrategy``,
+    and divides evaluation data among ranks only with ``ParallelStrategy``.
     """
 
     _checkpoint_io: Any
@@ -84,7 +84,8 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
 
     @checkpoint_io.setter
     def checkpoint_io(self, plugin: Any) -> None:
-        if getattr(plugin, "checkpoint_io", plugin) is None:  # usually an AsyncCheckpointIO
+        # If a wrapper such as AsyncCheckpointIO has no inner plugin yet, give it the atomic one.
+        if getattr(plugin, "checkpoint_io", plugin) is None:
             plugin.checkpoint_io = AtomicCheckpointIO()
         self._checkpoint_io = plugin
 
@@ -129,7 +130,11 @@ class TrainingLoops:
             self.load_state_dict(resumed)
 
     def end_training(self) -> None:
-        """Record the final counters. An epoch cut short by a step limit continues if the limit is raised."""
+        """Record the final counters.
+
+        An epoch that a step limit cut short is recorded as unfinished, so that a run with a higher limit
+        continues it.
+        """
         self._at_step = self._counters()
         if not self._epoch.batch_progress.is_last_batch:
             for counters in self._at_step[EPOCHS].values():
@@ -149,7 +154,7 @@ class TrainingLoops:
         return self._trainer._val_check_time_interval is not None
 
     def validation_metrics(self) -> set[str]:
-        """Return the names that validations have logged, including those before this replica healed."""
+        """Return the metric names that validations have logged, including the names loaded from a peer."""
         for each in self._epoch.val_loop._results.values():
             self._validation_metrics.update(
                 _metric_name(each.meta, on_step) for on_step in (None, True, False)
@@ -211,11 +216,11 @@ class TrainingLoops:
         self._resumed = state[MANAGER_KEY] if epochs["started"] > epochs["processed"] else None
 
     def remove_sigterm_handler(self) -> None:
-        """Undo Lightning's SIGTERM handler, which would exit without waiting for the other ranks."""
+        """Remove Lightning's SIGTERM handler, which would exit without waiting for the other ranks."""
         self._trainer._signal_connector.teardown()
 
     def heal(self, state: dict[str, Any]) -> None:
-        """Load a peer's state within an epoch. If the peer is in another epoch, call that epoch's hooks."""
+        """Load a peer's state within an epoch. If that changes the epoch, call ``on_train_epoch_start``."""
         epoch = self.epochs_done
         self.load(state)
         if self.epochs_done != epoch:
@@ -266,7 +271,7 @@ class TrainingLoops:
         """Make the time limit, and the choice and names of checkpoints, the same on all replicas."""
 
         def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
-            # This condition has the same value on all replicas, as the collective requires.
+            # average() is a collective, so this condition must have the same value on all replicas.
             if callback._train_time_interval is None and not self.validates_by_time:
                 average(callback, metrics, self.validation_metrics())
             type(callback)._save_topk_checkpoint(callback, trainer, metrics)
@@ -288,7 +293,7 @@ class TrainingLoops:
                 vars(callback).pop(name, None)
 
     def validate_within(self, context: Callable[[], AbstractContextManager[None]]) -> None:
-        """Run each validation inside ``context()``, entered before its loaders start their workers."""
+        """Run each validation inside ``context()``, which is entered before the loader workers start."""
         validation = self._epoch.val_loop
 
         def run() -> Any:
@@ -309,7 +314,10 @@ class TrainingLoops:
         self._fit._data_fetcher.prefetch_batches = 0
 
     def set_last_batch(self, is_last: bool) -> None:
-        """Set whether the batch just fetched ends the data's epoch. Lightning's epoch may end earlier."""
+        """Tell Lightning whether the batch that was just fetched is the last one of an epoch over the data.
+
+        With ``limit_train_batches``, Lightning may end its epoch before that batch.
+        """
         fetcher, progress, trainer = self._fit._data_fetcher, self._epoch.batch_progress, self._fit.trainer
         if fetcher.length is not None:  # the length is limit_train_batches
             fetcher.fetched = fetcher.length if is_last else progress.current.ready
@@ -332,7 +340,7 @@ class TrainingLoops:
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()
 
     def accumulate_within(self, batch: Any, optimizer: Any) -> Any:
-        """Add the gradients of a batch that Lightning does not count, and return its loss."""
+        """Accumulate the gradients of an extra batch without advancing ``batch_idx``, and return its loss."""
         loop = self._epoch.automatic_optimization
         arguments = self._epoch._build_kwargs({}, batch, self._epoch.batch_idx)
         return Closure(loop._make_step_fn(arguments), loop._make_backward_fn(optimizer))()
@@ -343,7 +351,7 @@ class TrainingLoops:
 
 
 class SharedMetrics(ExperimentWriter):
-    """The ``metrics.csv`` of a ``CSVLogger``, to which successive writing replicas append."""
+    """The ``metrics.csv`` of a ``CSVLogger``, to which the replica that currently writes logs appends."""
 
     def _check_log_dir_exists(self) -> None:
         """Do nothing, because Lightning's implementation would delete what other replicas wrote."""
@@ -402,7 +410,10 @@ def _progress(loop: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _logged(results: Any, metric: str) -> list[Any]:
-    """Return the metadata of the results logged as ``metric``. With several loaders, names have a suffix."""
+    """Return the metadata of the results that were logged as ``metric``.
+
+    With several data loaders, ``metric`` must include Lightning's ``/dataloader_idx_N`` suffix.
+    """
     logged = [each.meta for each in results.values()]
     return [each for each in logged if metric in map(partial(_metric_name, each), (None, True, False))]
 
@@ -414,7 +425,7 @@ def _metric_name(meta: Any, on_step: bool | None) -> str:
 
 
 def _fast_state_dict(progress: Any) -> dict[str, Any]:
-    """Return ``progress.state_dict()`` about four times faster, because this runs in every step."""
+    """Return the same as ``progress.state_dict()``, about four times faster. This runs in every step."""
     return {
         name: _fast_state_dict(value) if isinstance(value, _BaseProgress) else value
         for name, value in vars(progress).items()

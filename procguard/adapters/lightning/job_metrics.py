@@ -19,14 +19,15 @@ def average_metrics(
 ) -> None:
     """Replace the metrics that a callback monitors or puts in file names by their mean over the replicas.
 
-    All replicas of the last step must call this.
+    All replicas that took part in the last step must call this.
 
     Args:
         identical: the metrics that need no exchange, because every replica computes them from the same data.
     """
     used = {callback.monitor, *re.findall(r"\{(.*?)[:}]", callback.filename or "")}
     names = sorted(used - {None, *COUNTERS, *identical})
-    if not names or manager.should_stop():  # a replica that stops ends its epoch alone
+    # A stopping replica ends its epoch before its peers do, so they would not join the exchange.
+    if not names or manager.should_stop():
         return
     own = [float(metrics.get(name, math.nan)) for name in names]
     rows = manager.gather_between_steps([*own, *(name in metrics for name in names)]) or []

@@ -12,9 +12,10 @@ from procguard.adapters.torch.event_files import remove_own_events
 
 
 class LogDirectories:
-    """Each replica numbers its own version at startup, and adopts the job's when it heals or resumes.
+    """Switches a replica's loggers to the job's ``version_N`` directory when the replica heals or resumes.
 
-    Create it before Lightning opens the loggers. A version that the script chose is kept.
+    At startup, Lightning gives each replica its own version number. A version that the script set explicitly
+    is kept. Create this object before Lightning opens the loggers.
     """
 
     def __init__(self, loggers: list[Any]) -> None:

@@ -21,7 +21,8 @@ from procguard.errors import UsageError
 class ReplicaStrategy(BaseStrategy):
     """A strategy whose ``torch.distributed`` world is one replica, started by a launcher such as torchrun."""
 
-    # Lightning reads these from its cluster environment, which would merge replicas that share a Slurm job.
+    # By default, Lightning reads these from its cluster environment, which would treat replicas that share a
+    # Slurm job as a single world.
     global_rank = local_rank = node_rank = 0
     world_size = 1
 
@@ -76,8 +77,11 @@ class ReplicaStrategy(BaseStrategy):
 
     @property
     def is_distributed(self) -> bool:
-        """Enables ``sync_dist``. It is False while Lightning sets up the training data, which it would
-        otherwise divide among the ranks before ``ElasticLoader`` does."""
+        """Whether Lightning treats this run as distributed, which enables ``sync_dist``.
+
+        This is False while Lightning sets up the training data. Otherwise, Lightning would divide the data
+        among the ranks before ``ElasticLoader`` does.
+        """
         is_logging = self._is_in_epochs and self.is_in_hook
         return self.world_size > 1 and (is_logging or not self.lightning_module.trainer.training)
 

@@ -9,7 +9,7 @@ from math import inf
 def count_steps(sizes: Sequence[tuple[int, int]], epochs: int, per_epoch: float = inf) -> int:
     """Return the steps until the last epoch ends.
 
-    Batches continue across epochs, so only the last step of the job is rounded up.
+    A step may span two epochs, so the count is rounded up once for the whole job and not per epoch.
 
     Args:
         sizes: for each training loader, its samples per epoch and per step.

@@ -1,8 +1,8 @@
 """``ProcGuardStrategy``: makes each optimizer step of Lightning's ``Trainer`` one committed step.
 
 Lightning counts a step when ``optimizer_step`` returns. That method therefore retries a step that did not
-commit, in a new quorum and on the batch that this replica is assigned there. Loops, schedulers, callbacks and
-loggers see only committed steps.
+commit. The retry uses a new quorum, and the batch that this replica is assigned in that quorum. Loops,
+schedulers, callbacks and loggers see only committed steps.
 """
 
 from __future__ import annotations
@@ -82,12 +82,12 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     Args:
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, from which ``estimated_stepping_batches`` is computed
-            without ``global_batch_size``. Defaults to the number that the launcher started.
+        replicas: The expected number of replicas, which determines ``estimated_stepping_batches`` unless
+            ``global_batch_size`` is set. Defaults to the number that the launcher started.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
-        seed: The seed for shuffling. It must be the same on all replicas. With 0, a loader that has a
-            ``generator`` follows that.
-        global_batch_size: Samples per step over all replicas, however many are alive. It replaces
+        seed: The seed for shuffling. It must be the same on all replicas. If it is 0 and the loader has a
+            ``generator``, the generator determines the order.
+        global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``accumulate_grad_batches``, and Lightning counts one batch per step.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
             on which rank computes it.
@@ -121,7 +121,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._counted_steps: float | None = None
         """The last result of ``count_steps``."""
         self._last_step = inf
-        """The step at which training ends, because the module's schedule was sized for it."""
+        """The step count that the module sized its learning rate schedule for. Training ends at this step."""
         self._log_directories: LogDirectories
         self._has_global_batch = self._replica.global_batch_size is not None
         self._manager: TrainingManager | None = None
@@ -234,7 +234,9 @@ class ProcGuardStrategy(ReplicaStrategy):
         saved, self._resumed = self._resumed, None
         if saved is None and not self._loops.epochs_done:
             return
-        if saved is None or MANAGER_KEY not in saved:  # earlier fit() or another strategy: start an epoch
+        # After an earlier fit(), or with another strategy's checkpoint, there is no saved data position, so
+        # start at the beginning of an epoch.
+        if saved is None or MANAGER_KEY not in saved:
             order = self._loaders[0].loader.sampler.order
             batches = -(-self._loops.epochs_done * order.dataset_size // order.share_size)
             saved = {MANAGER_KEY: {"step": self._trainer.global_step, "batches_committed": batches}}
@@ -246,7 +248,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self.manager.request_stop("job", "the Trainer's time limit was reached")
 
     def teardown(self) -> None:
-        self._resumed = None  # a validation may have loaded it
+        self._resumed = None  # discard a checkpoint that was loaded only for validation
         if self._manager is not None:
             self._loops.restore_callbacks()
             # Lightning exits with 0 after SIGTERM, which would otherwise count as a finished job.
@@ -284,7 +286,10 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._loops.begin_step()
 
     def _after_batch(self) -> None:
-        """Now that the quorum is known, elect the writer and determine whether this step ends the epoch."""
+        """Elect the checkpoint writer, and determine whether this step ends the epoch.
+
+        Both depend on the step's quorum, which is known only after the batch was fetched.
+        """
         self._writer.elect()
         epochs = min(each.epochs_after_step for each in self._loaders)
         is_last_of_step = self._has_global_batch or self._has_all_batches
@@ -293,7 +298,10 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def _ends_schedule(self) -> bool:
-        """Whether this is the last step of ``count_steps``. With fewer replicas, data would be left over."""
+        """Whether this is the last of the steps that ``count_steps`` estimated.
+
+        Training ends there even if data is left over because fewer replicas took part than expected.
+        """
         return bool(self._trainer.global_step + 1 == self._last_step != self._trainer.max_steps)
 
     @property
@@ -314,7 +322,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _log_replicas(self) -> None:
         """Log the replica count only when it changes or the loggers write.
 
-        ``log`` costs a fifth of a small model's step.
+        Calling ``log`` in every step would take about a fifth of a small model's step time.
         """
         replicas = self.manager.num_participants()
         if replicas != self._logged_replicas or self._loops.is_logging:
@@ -363,14 +371,15 @@ class ProcGuardStrategy(ReplicaStrategy):
         self.model.step_counted()
         self._log_directories.has_logged = True
         self._trainer.should_stop |= self._ends_schedule
-        # With checkpoint_dir the next step exits instead, so that Lightning does not end the epoch.
+        # With checkpoint_dir, the process exits in the next step instead. Setting should_stop would make
+        # Lightning end the epoch early.
         if self.manager.should_stop() and not self.manager.has_checkpoints:
             self._trainer.should_stop = True
         self._writer.clear()
         return loss
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Validate, and become the logging replica if all replicas ahead of this one have failed."""
+        """Run a validation step. Take over logging if all earlier members of the quorum have failed."""
         if self._manager is not None and WriterElection(self._manager).is_first_alive():
             self._take_rank(0)
         return super().validation_step(*args, **kwargs)
@@ -412,7 +421,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._batch, ahead = None, self._trainer.accumulate_grad_batches
         while True:
             batch, ahead = self._loops.fetch(), ahead - 1
-            if self._has_healed:  # the hooks ran for an earlier step
+            if self._has_healed:  # on_train_batch_start ran before the heal, so call it again
                 self._loops.call_batch_start_hooks(batch, ahead)
             if self._has_global_batch or self._has_all_batches:
                 self._has_healed = False
@@ -454,10 +463,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         )
 
     def _is_taken(self, filepath: Any, exists: bool) -> bool:
-        """Return whether a checkpoint needs another name.
+        """Return whether a checkpoint path is already in use, so that Lightning must choose another name.
 
-        Lightning checks only on the first replica, so the others would reuse the name of an earlier run's
-        checkpoint.
+        Lightning's own check runs only on global rank 0, so the other replicas would reuse the name of an
+        earlier run's checkpoint.
         """
         is_taken = str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
         return bool(is_taken if self.world_size == 1 else all_gather_values(is_taken)[0])
@@ -472,7 +481,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         self.checkpoint_io.teardown()  # finish background writes before peers learn that this replica left
         self._loops.end_training()
         self.manager.finish_checkpoints()
-        self.barrier()  # the first rank to leave announces that the whole replica is done
+        # Wait for all ranks, because the first rank to leave reports the whole replica as finished.
+        self.barrier()
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, weights_only)

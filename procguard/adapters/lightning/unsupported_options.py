@@ -36,7 +36,7 @@ CALLBACKS = {
 
 
 def reject_unsupported_options(trainer: Any) -> None:
-    """Raise ``UsageError`` for unsupported options that the trainer's arguments reveal."""
+    """Raise ``UsageError`` if the trainer's arguments or callbacks request an unsupported feature."""
     for callback in trainer.callbacks:
         for kind, reason in CALLBACKS.items():
             if isinstance(callback, kind):
@@ -52,7 +52,10 @@ def reject_unsupported_options(trainer: Any) -> None:
 
 
 def _reject_epoch_fractions(trainer: Any) -> None:
-    """Reject fractional intervals. Lightning would do so later, but blame an ``IterableDataset``."""
+    """Reject intervals that are a fraction of an epoch.
+
+    Lightning would reject them later, with a misleading message about ``IterableDataset``.
+    """
     for name, example in COUNTED_IN_BATCHES.items():
         value = getattr(trainer, name, 1.0)  # a time-based val_check_interval leaves this unset
         if 0 < value < 1:

@@ -1,8 +1,8 @@
 """``LighthouseBackend``: implements torchrun's rendezvous handler with a lighthouse.
 
-While its workers are healthy, the agent polls ``num_nodes_waiting`` and restarts them if it is positive,
-without counting a failure. This backend returns a positive value for a new node and, unlike torch's backends,
-also for a lost one. The call does no network I/O.
+While its workers are healthy, torchrun's agent polls ``num_nodes_waiting``. If the result is positive, the
+agent restarts its workers without counting a failure. This backend returns a positive value when a node joins
+and, unlike torch's backends, also when a node is lost. The call does no network I/O.
 
 The workers get a new store on a free port in each round. The first node's agent hosts it.
 """
@@ -129,7 +129,7 @@ class LighthouseBackend(RendezvousHandler):
         self._rendezvous.close("closed by an agent")
 
     def shutdown(self) -> bool:
-        """Leave the run. This ends it for all nodes only if it is complete or out of restarts."""
+        """Leave the run. It ends for all nodes only if it is complete or has reached its restart limit."""
         error = sys.exc_info()[1]  # torch calls this while the fatal exception is propagating
         if isinstance(error, ChildFailedError):
             rank, failure = error.get_first_failure()
@@ -142,12 +142,14 @@ class LighthouseBackend(RendezvousHandler):
 
 
 def share_restart_count(count: int) -> None:
-    """Set the calling agent's count to the job's. Does nothing if no compatible agent is on the stack.
+    """Set the calling agent's restart count to the restart count of the whole job.
 
     Each agent counts only its own workers' failures. ``TORCHELASTIC_RESTART_COUNT`` would therefore differ
     between nodes, and a ten-node job could fail ten times as often as ``--max-restarts`` allows. Ranks would
     also disagree on names that ProcGuard's replica groups derive from that variable. torch has no API for
     setting the count, so this sets a private attribute that the agent reads on each restart.
+
+    Does nothing if no compatible agent is on the call stack.
     """
     frame = inspect.currentframe()
     for _ in range(FRAMES_MAX):

@@ -1,9 +1,9 @@
 """Notifies the other nodes immediately when this node receives a stop signal.
 
 torchrun's agent turns SIGTERM into an exception, spends up to 30 s stopping its workers, and never calls the
-rendezvous again. Meanwhile, the other nodes' workers fail because their peers are gone, which would count as
-their own failure. Python writes each signal number to a wakeup descriptor before it runs any handler, so a
-thread waits on that descriptor.
+rendezvous again. Meanwhile, the other nodes' workers fail because their peers are gone, and each of those
+nodes would count that as a failure of its own. Python writes each signal number to a wakeup descriptor before
+it runs any handler, so a thread waits on that descriptor.
 """
 
 from __future__ import annotations

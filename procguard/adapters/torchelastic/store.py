@@ -25,9 +25,13 @@ _log = logging.getLogger(__name__)
 
 EXIT_BARRIER = "torchelastic/agent/terminal_state"
 ROLE = "torchelastic/role_info/"
-"""By group rank: a node's role and the number of its workers."""
+"""The prefix of the keys that hold each node's role and worker count. The node's group rank follows it."""
 RANKS = "torchelastic/assigned_ranks/"
-"""By group rank: first global rank, global size, first rank in the role, size of the role."""
+"""The prefix of the keys that hold each node's assigned ranks. The node's group rank follows it.
+
+A value lists the node's first global rank, the global world size, the node's first rank in its role, and the
+role's world size.
+"""
 TIMEOUT = timedelta(seconds=300)
 
 
@@ -73,7 +77,8 @@ class RoundStore(Store):
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
             self._rendezvous.finished(for_good=True)
-            return 0  # never the node count, because the lighthouse tracks the barrier
+            # Returning the node count would make this agent open the barrier, but the lighthouse does that.
+            return 0
         try:
             return self._request(StoreOperation.ADD, [key], amount=amount)[1]
         except RoundOver as over:
@@ -90,8 +95,9 @@ class RoundStore(Store):
             raise DistStoreError(str(over)) from None
 
     def _await_success(self) -> None:
-        """Raise ``SystemExit`` unless the job succeeds: torch's agent exits with 0 after any ``Exception``.
+        """Wait for all nodes to finish, and raise ``SystemExit`` unless the job succeeded.
 
+        An ordinary ``Exception`` would not work, because torch's agent catches it and exits with code 0.
         torchrun's barrier timeout is ignored, because a slow node can still fail.
         """
         try:
@@ -117,7 +123,10 @@ class RoundStore(Store):
             raise DistStoreError(str(error)) from None
 
     def _placeholder(self, key: str, over: RoundOver) -> bytes:
-        """Return a placeholder that keeps torch's agent running, assuming that all nodes match this one."""
+        """Return a placeholder value that keeps torch's agent running after the round was canceled.
+
+        The value assumes that all nodes have this node's role and worker count.
+        """
         _, _, rank = key.rpartition("/")
         workers = self._role["local_world_size"]
         if key.startswith(ROLE):

@@ -3,7 +3,7 @@
 Gloo's own abort does not unblock waiting threads. Collectives and connection attempts of torchft's
 ``ProcessGroupGloo`` therefore become tasks of a ``TorchQuorum``, like those of ProcGuard's own groups: an
 abort fails them immediately, and the caller's tensors are written only on success. ``send`` and ``recv`` have
-no future and end by timeout.
+no future, so they cannot be aborted and block until their timeout.
 
 Other groups unblock when they are aborted (NCCL) or their subprocess is killed ("Baby" groups).
 """
@@ -43,7 +43,7 @@ INTO_OUTPUTS = (
     "reduce_scatter",
     "reduce_scatter_tensor_coalesced",
 )
-"""In both kinds of collective, the first argument holds the output tensors."""
+"""In the ``IN_PLACE`` and ``INTO_OUTPUTS`` collectives, the first argument holds the output tensors."""
 WITHOUT_TENSORS = ("barrier",)
 WRAPPERS_MAX = 10
 
@@ -71,7 +71,7 @@ class AbortableGroup:
         self._lock = threading.RLock()
         self._quorum = TorchQuorum(Place(-1, 0, ()), 0.0)
         self._ended = -1
-        """The last quorum that was aborted. Quorum IDs only grow."""
+        """The ID of the last quorum that was aborted. Quorum IDs only increase."""
         self._running: set[Task] = set()
         """The collectives that the current backend has not finished."""
         self.begun = 0
@@ -117,7 +117,8 @@ class AbortableGroup:
             work = original(opts)
         finally:
             _configuring.aborting = None
-        self._raise_if_aborted(opts.uuid)  # an abort in the meantime may have found no backend yet
+        # Check again, because an abort during reconfiguration may have run before the new backend existed.
+        self._raise_if_aborted(opts.uuid)
         return work
 
     def _raise_if_aborted(self, quorum_id: int) -> None:
@@ -127,14 +128,15 @@ class AbortableGroup:
             raise without_traceback(self._quorum.error)
 
     def _allreduce(self, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
-        """Count and start an all-reduce, the collective that torchft's Manager trains with."""
+        """Count and start an all-reduce, the collective that torchft's Manager uses for gradients."""
         self.begun += 1
         return original(*arguments, **kwargs)
 
     def _errored(self, original: Callable[[], Any]) -> Any:
-        """Return the group's error or the abort's. torchft's Manager checks this before it commits.
+        """Return the group's own error, or else the abort error.
 
-        An aborted collective may leave garbage in its tensors, and not every group reports that.
+        torchft's Manager calls this before it commits. An aborted collective may leave garbage in its
+        tensors, and not every group reports that.
         """
         return original() or self._quorum.error
 
@@ -269,8 +271,8 @@ def _abort(group: Any, error: Exception) -> None:
 def _kill_subprocess(group: Any, error: Exception) -> None:
     """Kill a group's subprocess, since the group's ``abort`` does nothing. The next quorum starts another.
 
-    The pipes are shut down too. While the subprocess starts, this process also holds their other ends, and
-    any child forked at that time keeps them open.
+    The pipes to the subprocess are shut down too, because the kill may not close them. While the subprocess
+    starts, this process also holds their other ends, and any child forked at that time keeps those open.
     """
     with suppress(AttributeError):  # no subprocess yet
         group._p.kill()

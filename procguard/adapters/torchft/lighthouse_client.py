@@ -2,8 +2,8 @@
 
 A ProcGuard member is normally one process with a unique token, and a second process with the same name is
 rejected. In torchft, any client in any process may act for a name. The token is therefore derived from the
-name, so the lighthouse sees all such clients as one member. That member has no listener. It stays alive as
-long as a client sends heartbeats or waits in ``quorum``.
+name, so the lighthouse sees all such clients as one member. That member has no monitor process. It stays
+alive as long as a client sends heartbeats or waits in ``quorum``.
 """
 
 from __future__ import annotations

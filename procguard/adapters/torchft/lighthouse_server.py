@@ -1,8 +1,8 @@
 """``LighthouseServer``: runs a lighthouse on a thread of the current process.
 
 As in torchft, it is meant for tests and small jobs. Use ``procguard-lighthouse`` if the job must outlive the
-process. It keeps no state on disk, so its epoch comes from the clock. It has no dashboard, but ``procguard
-status`` can query its port.
+process. It keeps no state on disk, so its epoch (the number that distinguishes lighthouse restarts) is
+derived from the clock. It has no dashboard, but ``procguard status`` can query its port.
 
 It accepts any ``bind`` address without authentication, and logs a warning if that is not loopback.
 """
@@ -32,9 +32,9 @@ _log = logging.getLogger(__name__)
 JOIN_TIMEOUT_MS = 100
 HEARTBEAT_INTERVAL_MS = 100
 HEARTBEAT_TIMEOUT_MS = 1_000
-"""For trainers whose listener process sends the heartbeats."""
+"""The default heartbeat timeout for trainers whose monitor process sends the heartbeats."""
 CLIENT_TIMEOUT_MS = 5_000
-"""For callers of ``LighthouseClient.heartbeat``. This is torchft's default for all members."""
+"""The default timeout for callers of ``LighthouseClient.heartbeat``. torchft uses it for all members."""
 DISCONNECT_GRACE_MS = 300
 STANDING_LEASE_S = 0.0
 """Quorums are not reused, so a new replica joins in the next step, as in torchft."""
@@ -47,7 +47,7 @@ class LighthouseServer:
 
     Args:
         bind (str): Address to listen on, such as ``[::]:29510``. Port 0 selects a free port. Failure
-            notifications use a second port, which is the next one if the port is nonzero.
+            notifications use a second port, which is ``port + 1`` unless the port is 0.
         min_replicas (int): Minimum number of replica groups in a quorum.
         join_timeout_ms (int): Time that a quorum waits for live replicas to request it. Default: 100.
         quorum_tick_ms (int): Ignored, because the lighthouse is event-driven.
@@ -97,7 +97,10 @@ class LighthouseServer:
 
 
 class _ServerThread:
-    """Runs the lighthouse loop. It is separate so that the server object can be garbage collected."""
+    """Runs the lighthouse loop.
+
+    It holds no reference to the ``LighthouseServer``, so that the server object can be garbage collected.
+    """
 
     def __init__(self, transport: ZmqLighthouseTransport, options: LighthouseOptions) -> None:
         self._transport = transport

@@ -1,10 +1,11 @@
 """``ManagerClient``: a rank's connection to its own manager, or to that of the group it heals from.
 
-As in torchft, it is created with only an address, and each call names its rank. The first such call makes
-that rank a member. ``take_seat`` joins earlier, from the main thread, so that a crash is detected sooner.
+As in torchft, it is created with only an address, and the caller passes its rank in each call. The first call
+for a rank registers that rank with the lighthouse. ``take_seat`` registers it earlier, from the main thread,
+so that a crash is detected sooner.
 
 For a manager that was in a recent quorum, the checkpoint address comes from that quorum. This saves a
-connection when healing, and works even if keys prevent connecting to another group's server.
+connection when healing, and works even if authentication prevents connecting to another group's server.
 """
 
 from __future__ import annotations
@@ -96,12 +97,12 @@ class ManagerClient:
         Args:
             group_rank (int): The requesting rank.
             step (int): The step this rank is at.
-            checkpoint_metadata (str): Where its state can be fetched.
+            checkpoint_metadata (str): The address from which peers can fetch this rank's state.
             shrink_only (bool): If True, do not admit new replicas.
-            init_sync (bool): Before the first commit, all replicas load one replica's state.
+            init_sync (bool): If True, then before the first commit all replicas load one replica's state.
             commit_failures (int): Consecutive failed commits. A positive value requests a new quorum ID.
             timeout (timedelta): How long to wait.
-            reconfigure_handle (str): Where its process group can be reached.
+            reconfigure_handle (str): The handle with which peers connect to this rank's process group.
 
         Raises:
             TimeoutError: no quorum formed in time.
@@ -123,7 +124,7 @@ class ManagerClient:
         """Return the checkpoint address that a rank reported in its last quorum.
 
         Args:
-            rank (int): Which rank of this manager's group.
+            rank (int): A rank of this manager's group.
             timeout (timedelta): How long the manager may take to answer.
 
         Raises:
@@ -199,7 +200,7 @@ class ManagerClient:
             return self._group
 
     def _request(self, message: FromClient, kind: type[A], timeout_s: float) -> A:
-        """Send a request on a temporary connection, since a client makes only one or two."""
+        """Send a request on a temporary connection, since a client sends only one or two requests."""
         address, _, name = (self._addr.partition("://")[2] or self._addr).partition("/")
         transport = _connected(endpoint_of(address, name))
         try:

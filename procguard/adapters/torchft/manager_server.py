@@ -98,7 +98,7 @@ class ManagerServer:
                 raise
         running = _ServerThread(server, group)
         self._end = weakref.finalize(self, running.end)
-        self._end.atexit = False  # the listener reports an exit without shutdown()
+        self._end.atexit = False  # if the process exits without shutdown(), its monitor process reports that
 
     def address(self) -> str:
         """Return the address to pass to ``ManagerClient``.
@@ -114,7 +114,10 @@ class ManagerServer:
 
 
 class _ServerThread:
-    """Serves the socket. It is separate so that the server object can be garbage collected."""
+    """Serves the socket.
+
+    It holds no reference to the ``ManagerServer``, so that the server object can be garbage collected.
+    """
 
     def __init__(self, server: ZmqRankServer, group: GroupDescription) -> None:
         self._server = server

@@ -1,7 +1,7 @@
 """Messages between a ``ManagerClient`` and a ``ManagerServer``, in the codec of ``procguard.wire``.
 
-Ranks join quorums and vote directly, as in any ProcGuard replica group, so only two queries remain. Each
-query uses its own connection, so responses need no request ID.
+Ranks join quorums and vote without the ``ManagerServer``, as in any ProcGuard replica group, so the server
+handles only two queries. Each query uses its own connection, so responses need no request ID.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Computes one rank's role in a quorum by torchft's rules, without I/O.
 
 The rules differ from ``client.step.heal_plan``. Before the first commit, torchft counts every replica as up
-to date even though all but one load state from a peer, and training scripts tune their learning rate to that.
-In both modules, up to date means the greatest ``(step, committed_in)``, because two replicas at the same step
-may have different weights.
+to date even though all but one load state from a peer, and training scripts tune their learning rate to that
+replica count. In both modules, up to date means the greatest ``(step, committed_in)``, because two replicas
+at the same step may have different weights.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool)
     """Return the quorum as seen by this rank of ``replica_id``.
 
     Args:
-        init_sync: before the first commit, all replicas load one replica's state.
+        init_sync: if True, then before the first commit all replicas load one replica's state.
 
     Raises:
         ProtocolError: a member has no such rank, so no collective could be formed with it.

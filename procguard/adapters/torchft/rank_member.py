@@ -1,8 +1,8 @@
 """One rank's lighthouse membership, which implements the calls of torchft's ``ManagerClient``.
 
-Each rank is a full member with its own token, listener and watcher, so any rank's crash is detected
-immediately and a notification unblocks each rank directly. As in every ProcGuard group, the ranks share one
-quorum request and one commit decision (see ``client.group``).
+Each rank is a full lighthouse member with its own process token, monitor process and watcher, so any rank's
+crash is detected immediately and a notification unblocks each rank directly. As in every ProcGuard group, the
+ranks share one quorum request and one commit decision (see ``client.group``).
 
 torchft's callers do not track rounds or the quorum in which a step was committed, so both are derived from
 the calls. A process has one ``RankMember`` per rank, shared by all clients.
@@ -33,10 +33,10 @@ from procguard.wire.messages import Participant, Phase, Quorum, Rank, StopScope
 Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
 STANDING_STEP_MAX_S = 5.0
-"""The longest interval between quorums for which a quorum may be reused.
+"""The longest interval between a rank's ``quorum`` calls for which the previous quorum may be reused.
 
-Slower replicas, as with LocalSGD, may arrive minutes apart. They must wait for each other in a quorum
-request, which has a suitable timeout, and not in a collective.
+With longer intervals, as in LocalSGD, replicas may reach the call minutes apart. They must wait for each
+other in a quorum request, which has a suitable timeout, and not in a collective.
 """
 
 
@@ -68,7 +68,7 @@ class _EnteredQuorum(NamedTuple):
     quorum: Quorum
     result: QuorumResult
     begun: int
-    """The number of collectives started before it."""
+    """The number of collectives that had been started when the rank entered this quorum."""
     at: float
 
 
@@ -118,7 +118,7 @@ class RankMember:
         return self._entered.quorum if self._entered is not None else None
 
     def quorum(self, request: QuorumRequest, timeout_s: float) -> QuorumResult:
-        """Join the next quorum with all ranks of the group, or reuse the standing quorum.
+        """Join the next quorum with all ranks of the group, or reuse the cached quorum.
 
         Raises:
             QuorumTimeout, LighthouseRejected: no quorum formed.
@@ -150,7 +150,7 @@ class RankMember:
             return result
 
     def _form(self, current_round: Round, request: QuorumRequest) -> Quorum:
-        """Request a quorum. If a member fails before it is used, the state machine may request another."""
+        """Request a quorum. If a member fails before the quorum is used, another one may be requested."""
         deadline = self._clock() + current_round.timeout.total_seconds()
         self._abort.begin_round()
         self._member().update_status(step=request.step, phase=Phase.QUORUM)
@@ -264,8 +264,9 @@ class RoundCounter:
 class StateOrigin:
     """Tracks the quorum that committed this rank's state, which torchft's callers do not report.
 
-    A local step counts once it is committed. Fetched state takes its source's quorum once the rank votes to
-    commit or calls from that step. State from elsewhere, such as a checkpoint on disk, has no quorum.
+    When a step commits, the current quorum is recorded. For state fetched from a peer, the peer's quorum is
+    recorded as soon as this rank votes to commit, or requests a quorum at the fetched step. State from
+    elsewhere, such as a checkpoint on disk, has no quorum.
     """
 
     def __init__(self) -> None:
@@ -283,7 +284,7 @@ class StateOrigin:
         return self._committed_in
 
     def enter(self, quorum: Quorum, step: int, result: QuorumResult) -> None:
-        """Record a new quorum, and the source's state if this rank will heal."""
+        """Record a new quorum. If this rank will heal, also record the source replica's step and quorum."""
         self._quorum_id = quorum.quorum_id.packed
         source = result.recover_src_replica_rank
         self._fetched = None if source is None else state_of(quorum.participants[source])

@@ -17,9 +17,10 @@ _log = logging.getLogger(__name__)
 
 
 class CallbackState:
-    """The callback state of one ``train`` call. ``ExportableState`` is saved with ``TrainerState``.
+    """The state of the callbacks that have ``state_dict`` methods, during one ``train`` call.
 
-    Create it before ``on_train_begin``.
+    ``ExportableState`` callbacks are saved with the ``TrainerState`` instead. Create this object before
+    ``on_train_begin``.
     """
 
     def __init__(self, trainer: Any) -> None:

@@ -42,7 +42,7 @@ class Epochs(TrainerCallback):
         return {"has_ended": self._has_ended}
 
     def healed(self, peer: dict[str, Any], step_before: int) -> bool:
-        """After a heal, call ``on_epoch_begin`` if the peer is in a new epoch. Returns True if called."""
+        """After a heal, call ``on_epoch_begin`` if the peer is in a new epoch. Return True if it ran."""
         self.needs_step_hooks = True
         if not self.has_begun:  # Trainer is about to begin the epoch
             return False
@@ -80,5 +80,6 @@ class Epochs(TrainerCallback):
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
         is_interrupted = is_interrupted and state.global_step % self._steps != 0
-        if self._has_ended or (is_interrupted and manager.has_checkpoints):  # the resumed run ends the epoch
+        # If training stops within an epoch, the run that resumes from the checkpoint ends that epoch.
+        if self._has_ended or (is_interrupted and manager.has_checkpoints):
             raise SkipEpochEnd

@@ -23,13 +23,13 @@ from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
 
 COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
-"""The Trainer attributes that hold the steps from which it averages its losses."""
+"""The Trainer attributes that hold the first step of each interval over which Trainer averages the loss."""
 LOCAL_FIELDS = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
 """``TrainerState`` fields that are local to each replica or are rebuilt for each checkpoint."""
 
 
 class Stopped(Exception):
-    """Training stops after a step that did not commit."""
+    """Raised to leave Trainer's loop when a step did not commit and a stop was requested."""
 
 
 class BaseTrainer(Trainer):
@@ -56,7 +56,7 @@ class BaseTrainer(Trainer):
         return int(tokens)
 
     def count_work(self, inputs: Any) -> None:
-        """Add the operations and tokens of an extra batch to this replica's totals."""
+        """Add the floating-point operations and tokens of an extra batch to this replica's totals."""
         self.state.num_input_tokens_seen += self.count_tokens(inputs)
         operations = float(self.floating_point_ops(inputs))
         if self._manager is None:
@@ -98,7 +98,7 @@ class BaseTrainer(Trainer):
             pass
         except Stopped:
             self.control.should_training_stop = True
-            if not self._writer.requested:  # otherwise, it is already saved or being saved
+            if not self._writer.requested:  # otherwise, this step's checkpoint is written or in progress
                 self._save_checkpoint(kwargs["model"], kwargs["trial"])
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
@@ -143,15 +143,17 @@ class BaseTrainer(Trainer):
     def _finalize_training(self, *args: Any) -> Any:
         """Finish training, and keep the last checkpoint in addition to the best one.
 
-        Its presence shows the other replicas that it was written, and a stopped run resumes from it.
+        The other replicas check for the last checkpoint to confirm that it was written, and a stopped run
+        resumes from it.
         """
         if self._manager is not None:
             self._manager.verify_final_weights()
         self._writer.finish(self._replica.arguments.get("timeout", DEFAULT_TIMEOUT))
         if self._manager is not None:
-            self._manager.finish_checkpoints()  # before the best model replaces the last one
+            self._manager.finish_checkpoints()  # must run before Trainer loads the best model's weights
         loss, steps = self.own_losses()
-        self._total_loss_scalar += self._totals.mean_loss() * steps - loss  # Trainer divides by its own steps
+        # Trainer divides this sum by the steps that this process ran, so scale the job's mean loss to match.
+        self._total_loss_scalar += self._totals.mean_loss() * steps - loss
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:
             return super()._finalize_training(*args)

@@ -11,7 +11,8 @@ class JobTotals:
     """Adds each step's work to the ``TrainerState`` when the step commits.
 
     Attributes:
-        operations: the operations of this rank, summed over the replicas. Trainer sums them over the ranks.
+        operations: the floating-point operations of this rank and the same rank in all other replicas.
+            Trainer sums this value over the ranks.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -19,7 +20,7 @@ class JobTotals:
         self._step: torch.Tensor | None = None
         self.operations = 0.0
         self._missed = 0.0, 0
-        """The sum of the losses and the number of the steps that this process did not take."""
+        """For the steps that the job ran without this process: the sum of their losses, and their number."""
 
     def state_dict(self) -> dict[str, Any]:
         (loss, steps), (missed_loss, missed_steps) = self._trainer.own_losses(), self._missed
@@ -31,12 +32,12 @@ class JobTotals:
         self.operations, self._missed = state["operations"], (state["loss"] - loss, state["steps"] - steps)
 
     def mean_loss(self) -> float:
-        """Return the mean training loss, continuing the sum that this replica last loaded."""
+        """Return the mean training loss, including losses that were loaded from a peer or a checkpoint."""
         state = self.state_dict()
         return float(state["loss"] / max(1, state["steps"]))
 
     def begin_step(self, batches: list[Any], *, contributes: bool) -> None:
-        """Start to sum the work of a step. ``should_commit`` waits for the result."""
+        """Start the all-reduce of a step's token and operation counts. ``should_commit`` waits for it."""
         trainer = self._trainer
         tokens = sum(map(trainer.count_tokens, batches))
         operations = sum(float(trainer.floating_point_ops(each)) for each in batches)

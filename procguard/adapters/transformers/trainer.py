@@ -1,8 +1,8 @@
 """``ProcGuardTrainer``: makes each step of Transformers' ``Trainer`` one committed step.
 
 On the last batch of a step, ``training_step`` returns only after the step has committed. Until then it
-retries the step, in a new quorum and on the batches that this replica is assigned there. Everything that
-follows (clipping, the optimizer, the schedule, callbacks, ``global_step``) needs no change.
+retries the step. Each retry uses a new quorum, and the batches that this replica is assigned in that quorum.
+Everything that follows (clipping, the optimizer, the schedule, callbacks, ``global_step``) needs no change.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class ProcGuardTrainer(BaseTrainer):
             you pass ``global_batch_size``.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
         manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
-        global_batch_size: Samples per step over all replicas, however many are alive. It replaces
+        global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
             on which rank computes it.
@@ -142,11 +142,12 @@ class ProcGuardTrainer(BaseTrainer):
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._take_rank, all_ranks=replica.ranks > 1
         )
-        # ElasticLoader divides the training data, which is the first that Trainer prepares.
+        # Keep Accelerate from dividing the training data, because ElasticLoader does that. The training
+        # loader is the first one that Trainer prepares, and the override is removed afterward.
         self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
         persistent = self.args.dataloader_persistent_workers
-        # Persistent evaluation workers keep their random state between evaluations, and a replica that healed
-        # has run fewer evaluations than its peers.
+        # Persistent evaluation workers would make the replicas' results differ. They keep their random state
+        # between evaluations, and a replica that healed has run fewer evaluations than its peers.
         self.args.dataloader_persistent_workers = False
         try:
             return super().train(*args, **kwargs)
@@ -198,7 +199,7 @@ class ProcGuardTrainer(BaseTrainer):
         return 1, max_steps, size, max_steps * counted, counted, max_steps * order.batches_per_step, max_steps
 
     def on_prepared(self, resume_from_checkpoint: Any) -> None:
-        """Average the gradients of the model that Trainer has wrapped, and restore the data position."""
+        """Set up gradient averaging for the model that Trainer has wrapped, and restore the data position."""
         replica, data_ranks = self._replica, self._replica.parallelism.data_ranks
         model = self.model_wrapped  # under a launcher, even one rank is wrapped in DDP
         replica.synchronize(model)
@@ -229,7 +230,7 @@ class ProcGuardTrainer(BaseTrainer):
             self._replica.undo_epoch_hooks(self.manager, rest)
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
-        """Start a step and load its batches. With a fixed global batch, Trainer receives only the first."""
+        """Start a step and load its batches. With a fixed global batch, return only the first batch."""
         if self._upcoming:
             raise UsageError(BAD_OVERRIDE_ERROR)
         self._writer.flush()
@@ -242,8 +243,10 @@ class ProcGuardTrainer(BaseTrainer):
         if self.args.average_tokens_across_devices and count is not None:
             count = count.float()
             if self._replica.global_batch_size is None:
-                self.manager.allreduce(count).wait()  # with the mean, all tokens have the same weight
-            else:  # Trainer sums the count over the ranks, and multiplies the loss by their number
+                # Dividing by the replicas' mean token count gives all tokens the same weight.
+                self.manager.allreduce(count).wait()
+            else:
+                # Trainer has summed the count over the ranks, and multiplies the loss by the number of ranks.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
         return self._upcoming[: self.args.gradient_accumulation_steps], count
@@ -260,7 +263,7 @@ class ProcGuardTrainer(BaseTrainer):
                 raise Stopped
             model.zero_grad()
             _, count = self.get_batch_samples(None, 0, self.args.device)
-            if self._epochs.needs_step_hooks:  # the hooks ran for the step before the heal
+            if self._epochs.needs_step_hooks:  # on_step_begin ran before the heal, so call it again
                 self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             loss = self._finish_batches(model, count, [])
         self._reducer.step_counted()
@@ -274,7 +277,7 @@ class ProcGuardTrainer(BaseTrainer):
         self._is_nested = True
         try:
             while left := len(self._upcoming):
-                # May be a subclass's override.
+                # Call self.training_step, so that a subclass's override also runs for these batches.
                 losses.append(self.training_step(model, self._upcoming[0], count))
                 if len(self._upcoming) != left - 1:
                     raise UsageError(BAD_OVERRIDE_ERROR)

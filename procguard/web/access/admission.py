@@ -1,14 +1,14 @@
 """Decides whether a request is authorized, given its relevant fields and the time. Performs no I/O.
 
 - A bearer token in a header is accepted from any address.
-- Browsers send the token in a cookie, and local processes need none. Another site's page could abuse either,
-  so both require a same-origin or non-browser request: ``Origin`` must match ``Host``. A local request with
+- Browsers send the token in a cookie, and local processes need no token. A page from another site could abuse
+  either, so in these two cases the ``Origin`` header, if present, must match ``Host``. A local request with
   an unrecognized ``Host`` needs the token, which prevents DNS rebinding.
 - A request forwarded by a local proxy counts as remote.
 
-Wrong tokens are rate limited, and repeating one counts as a single guess. The correct token is always
-accepted, because a launcher may share an address with an attacker. The real protection against guessing is
-the token's length.
+Wrong tokens are rate limited, and repeating the same wrong token counts as a single guess. The correct token
+is accepted even from a rate-limited address, because a launcher may share an address with an attacker. The
+real protection against guessing is the token's length.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Admission:
         self._guesses: OrderedDict[str, _Guesses] = OrderedDict()
 
     def check(self, request: RequestInfo, now: float) -> bool:
-        """Authorize a request, and return whether its URL has the token, which then moves to a cookie.
+        """Authorize a request. Return True if the token is in its URL and must be moved to a cookie.
 
         Raises:
             ApiError: The request is not allowed.

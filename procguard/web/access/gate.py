@@ -22,10 +22,10 @@ App = Callable[[MutableMapping[str, Any], Receive, Send], Awaitable[None]]
 
 BODY_BYTES_MAX = 1 << 18
 REPORT_BODY_BYTES_MAX = 1 << 23
-"""The limit for a heartbeat, which may carry several failure reports."""
+"""The body size limit for a launcher's heartbeat, which may carry several failure reports."""
 COOKIE_AGE_S = 30 * 24 * 3600
 READY_PATH = "/readyz"
-"""Schedulers probe this without a token, and then get only the status code."""
+"""Schedulers may probe this path without a token, in which case the response has only a status code."""
 _LOG_UPLOAD = re.compile(r"/api/workers/[^/]+/logs/[^/]+")
 
 
@@ -54,7 +54,7 @@ class Gate:
             if "\0" in scope["path"]:
                 raise ApiError(404, "path not found", "the path contains a NUL character", "see /docs")
             if scope["method"] == "HEAD":
-                scope = {**scope, "method": "GET"}  # uvicorn omits the body
+                scope = {**scope, "method": "GET"}  # uvicorn still omits the body of a response to HEAD
             elif scope["method"] != "GET":
                 receive = await _body(scope, headers, receive)
         except ApiError as error:
@@ -98,7 +98,11 @@ def _query(scope: MutableMapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _cookie_in(header: str, name: str) -> str:
-    """Return a cookie's value. ``SimpleCookie`` would lose it after another program's malformed cookie."""
+    """Return a cookie's value.
+
+    ``SimpleCookie`` is not used, because it drops valid cookies if the header also contains a malformed one
+    from another program.
+    """
     for part in header.split(";"):
         key, _, value = part.partition("=")
         if key.strip() == name:

@@ -27,7 +27,7 @@ FILE_BYTES_MAX = 1 << 12
 
 
 class Token(NamedTuple):
-    """The API token, and whether the user chose it. A chosen token is never printed."""
+    """The API token, and whether the user set it. A token that the user set is never printed."""
 
     text: str
     is_chosen: bool

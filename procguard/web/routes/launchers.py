@@ -1,6 +1,6 @@
 """Routes for remote launchers, and for listing and removing their workers.
 
-A heartbeat that waits for a command uses a future, not a thread.
+A heartbeat request is a long poll that waits for a command. It waits on a future and occupies no thread.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lighthouse routes. All clients share one cached query, the same one that ``procguard status`` makes."""
+"""Lighthouse routes. All clients share one cached result of the query that ``procguard status`` uses."""
 
 from __future__ import annotations
 
