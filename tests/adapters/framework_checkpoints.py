@@ -1,4 +1,4 @@
-"""The training of ``checkpointing.trainer`` in each framework, with ``checkpoint_dir``.
+"""The training task of ``checkpointing.trainer``, implemented in each framework with ``checkpoint_dir``.
 
 Each function calls ``after_step(manager)`` in every step, and returns the steps that it trained.
 """
@@ -126,7 +126,7 @@ def with_accelerate(directory, steps, after_step, fsdp=False, **options):
     model, optimizer, loader = accelerator.prepare(
         model, optimizer, DataLoader(data, GLOBAL_BATCH // ranks())
     )
-    scheduler = accelerator.prepare(scheduler)  # after the resume
+    scheduler = accelerator.prepare(scheduler)  # prepared after the checkpoint was loaded
     batches = (batch for _ in range(sys.maxsize) for batch in loader)
     try:
         while accelerator.manager.current_step() < steps:

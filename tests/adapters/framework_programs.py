@@ -24,7 +24,9 @@ from tests.adapters.torch.programs import await_file, replica, weights, whole
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
 from tests.forkserver import serve
 
-BATCH, GLOBAL_BATCH = 2, 12  # three shares of two ranks, so two replicas have unequal parts
+# A global batch is three times what a replica's two ranks load at a time, so two replicas get unequal parts
+# of it.
+BATCH, GLOBAL_BATCH = 2, 12
 MANAGER = {"check_state_every": 2}
 
 
@@ -58,7 +60,8 @@ class Scenario:
         self.options = {"global_batch_size": GLOBAL_BATCH} if "fixed" in data else {}
         if role == "restarted":
             await_file("trained alone")
-            Path("restarted joined").touch()  # it catches up only while the survivor trains
+            # The restarted replica can catch up only while the survivor trains.
+            Path("restarted joined").touch()
         os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE=os.environ["WORLD_SIZE"])
 
     def joined(self, manager):
@@ -245,7 +248,7 @@ def with_accelerate(role, mode, data):
             if scenario.is_done:
                 break
     result = scenario.result(model)
-    accelerator.state.destroy_process_group = lambda: None  # the caller still needs it
+    accelerator.state.destroy_process_group = lambda: None  # the caller still needs the process group
     accelerator.end_training()
     return result
 

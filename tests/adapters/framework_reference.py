@@ -15,7 +15,7 @@ def language_model(seed=0):
 
 
 def sentences(indices):
-    """Return a batch of sequences that start with their index and have one to five tokens in the loss."""
+    """Return one sequence per index. Each starts with its index and has one to five labeled tokens."""
     first, position = torch.as_tensor(indices)[:, None], torch.arange(6)
     tokens = (first + position * position) % SAMPLES
     ignored = (position > 1 + first % 5) | (position == 0)  # Transformers 5.3 would count the first label

@@ -1,4 +1,7 @@
-"""Common recipes for each framework. Without ``ported``, they run as one process without ProcGuard."""
+"""Common training scripts (recipes) for each framework.
+
+Each recipe uses ProcGuard if its ``ported`` argument is set, and otherwise runs as one plain process.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,11 @@ from tests.adapters.torch.programs import await_file
 
 EPOCHS, SAMPLES, STEP_SIZE = 4, 32, 8
 KILL_AT = 9
-"""The second step of the third epoch."""
+"""The step in which a replica is killed: the second step of the third epoch."""
 
 
 def batch_size(ported):
-    """Two replicas divide the step's samples among their ranks."""
+    """Return the batch size per rank. When ported, the ranks of two replicas divide each step's samples."""
     if not ported:
         return STEP_SIZE
     os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE=os.environ["WORLD_SIZE"])
@@ -58,7 +61,11 @@ def pace(owner):
 
 
 def options_of(ported):
-    """With "fixed", the survivor trains alone, so the restarted replica first rehearses a step."""
+    """Return the ProcGuard options for a recipe.
+
+    With ``ported="fixed"``, the survivor trains alone after the kill, so the restarted replica rehearses a
+    step before it joins the quorum.
+    """
     if ported and os.environ["REPLICA_GROUP_ID"] == "0":
         Path("started again" if Path("killed").exists() else "started").touch()
     return {"global_batch_size": STEP_SIZE} if ported == "fixed" else {"min_replica_size": 2, "replicas": 2}
@@ -210,6 +217,6 @@ def accelerate_recipe(ported):
             break
     result = {"weights": flat(model), "stopped_at": stopped_at, "rate": scheduler.get_last_lr()[0]}
     if ported:
-        accelerator.state.destroy_process_group = lambda: None  # the caller still needs it
+        accelerator.state.destroy_process_group = lambda: None  # the caller still needs the process group
     accelerator.end_training()
     return result

@@ -1,4 +1,4 @@
-"""With ``checkpoint_dir``, each framework continues its job and ends like one plain PyTorch process."""
+"""With ``checkpoint_dir``, each framework resumes its job and matches one plain PyTorch process."""
 
 from __future__ import annotations
 

@@ -81,7 +81,8 @@ def test_overridden_methods_exist_upstream(framework, modules):
                 overrides += [(base, name) for owner, name in used if owner == "super()"]
     assert overrides
     missing = {name for base, name in overrides if not hasattr(base, name)}
-    # Optional public hooks: Lightning looks two up with hasattr(), and older Transformers lacks the third.
+    # These methods may be missing upstream. Lightning looks up parallel_devices and is_distributed with
+    # hasattr(), older Transformers lacks get_resumed_dataloader, and count_work is the adapter's own.
     assert missing <= {"parallel_devices", "get_resumed_dataloader", "is_distributed", "count_work"}
 
 

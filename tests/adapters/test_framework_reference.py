@@ -1,4 +1,4 @@
-"""With each framework, two replicas of two ranks take the steps of one plain PyTorch process.
+"""With each framework, two replicas of two ranks reach the same weights as one plain PyTorch process.
 
 One replica is killed and restarts. Afterward, a new job resumes from the last checkpoint.
 """

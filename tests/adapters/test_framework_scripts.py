@@ -1,4 +1,7 @@
-"""Common recipes, with two replicas whose writer is killed, equal the same recipe in one plain process."""
+"""Common training scripts give the same result with two replicas as in one process without ProcGuard.
+
+The replica that writes checkpoints is killed and restarted during training.
+"""
 
 from __future__ import annotations
 

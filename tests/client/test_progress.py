@@ -79,7 +79,7 @@ def guard(monkeypatch):
 
 @pytest.fixture
 def beats(guard, monkeypatch):
-    """The heartbeats that the process tries to send, before rate limiting."""
+    """Return a list that records each heartbeat that the process tries to send, before rate limiting."""
     sent, send = [], Heart._beat
     monkeypatch.setattr(Heart, "_beat", lambda self, **how: sent.append(1) or send(self, **how))
     return sent
@@ -96,7 +96,7 @@ def test_a_report_reaches_the_lighthouse_and_the_agent(agent, report):
 
 
 @pytest.mark.parametrize("name", REPORTS)
-def test_every_report_resets_the_agents_timer_and_only_some_start_it(agent, name):
+def test_all_progress_calls_reset_the_agents_timer_but_only_beat_and_the_manager_start_it(agent, name):
     now = [0.0]
     watch = StepWatch(60.0, 0, lambda: now[0])
 
@@ -116,7 +116,9 @@ def test_every_report_resets_the_agents_timer_and_only_some_start_it(agent, name
 
 
 @pytest.mark.parametrize("name", REPORTS)
-def test_every_report_resets_the_guards_timer_and_only_some_start_it(guard, beats, name):
+def test_all_progress_calls_reset_the_guards_timer_but_only_beat_and_report_progress_start_it(
+    guard, beats, name
+):
     manager = Harness().replica
     REPORTS[name](manager)
     assert bool(beats) is (name in ("report_progress", "beat"))
@@ -186,7 +188,7 @@ def test_a_real_process_sends_heartbeats_during_a_pause(guard):
             process.kill()
 
 
-def test_under_procguard_run_only_beat_starts_the_guards_timer(agent, beats):
+def test_under_procguard_run_the_guards_timer_is_started_by_beat_but_not_by_report_progress(agent, beats):
     report_progress(1)
     assert beats == []
     assert beat() is True

@@ -61,7 +61,7 @@ def with_accelerate(role):
         if manager.current_step() == STEPS:
             break
     result = result_of(model)
-    accelerator.state.destroy_process_group = lambda: None  # the caller still needs it
+    accelerator.state.destroy_process_group = lambda: None  # the caller still needs the process group
     accelerator.end_training()
     return result
 

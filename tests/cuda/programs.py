@@ -44,7 +44,7 @@ def distribute(model, mode):
 
 
 def loss_of(model, indices):
-    """The reference's loss, on a device that lags behind the host."""
+    """Return the reference model's loss, computed on a device that lags behind the host."""
     inputs = INPUTS[indices.cpu()].pin_memory().cuda(non_blocking=True)
     kernels.occupy(0.03)
     return (model(inputs).float() - inputs[:, :1].sin()).square().mean()
@@ -64,7 +64,8 @@ def clip(model):
     if next(model.parameters()).is_cuda:
         model.clip_grad_norm_(MAX_NORM)
         return
-    shards = [each.grad.to_local() for each in model.parameters()]  # offloaded, and NCCL needs CUDA tensors
+    # The gradient shards are offloaded to the CPU, but NCCL needs CUDA tensors.
+    shards = [each.grad.to_local() for each in model.parameters()]
     dist.all_reduce(squares := sum(each.square().sum() for each in shards).cuda())
     torch._foreach_mul_(shards, min(1, MAX_NORM / (squares.sqrt().item() + 1e-6)))
 
@@ -154,7 +155,9 @@ def with_checkpoints(mode, steps, dies_at=None):
         train_step(model, optimizer, loader)
         saved = manager.checkpoint_status().checkpoint_step or 0
         if dies_at is not None and saved >= dies_at and dist.get_rank() == 0:
-            die()  # only the rank that the test waits for: ranks learn of a checkpoint at different times
+            # Only rank 0 exits. The test waits for that rank, and ranks learn of a checkpoint at different
+            # times.
+            die()
     result = {"weights": weights(model), "first": first}
     manager.shutdown()
     return result
@@ -262,7 +265,9 @@ def peak_memory(mode, is_native=False):
         manager, net, optimizer, _ = prepare(net, adamw, None, min_replica_size=2)
         kinds += ["failed", "retried", "healing", "steady again", "healing after a restart"]
     peaks = {}
-    gc.disable()  # it counts objects, so it may not run for many steps
+    # The garbage collector is triggered by object counts, so a real job may take many steps without a
+    # collection.
+    gc.disable()
     for kind in kinds:
         if kind.startswith("healing") and replica():
             manager.load_state_dict({"step": 0, "batches_committed": 0})

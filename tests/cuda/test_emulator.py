@@ -1,4 +1,4 @@
-"""The emulator exposes the bugs that a GPU would. Otherwise the other tests would prove nothing."""
+"""The CUDA emulator exposes the bugs that a GPU would. The other CUDA tests rely on this."""
 
 from __future__ import annotations
 

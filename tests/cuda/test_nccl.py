@@ -150,7 +150,8 @@ def test_a_timeout_ends_the_quorum(ranks, is_first):
         group, _ = ranks.connected(2, timeout=timedelta(seconds=1))
     else:
         group, _ = ranks.warm()
-        group._quorum._backend._timeout_s = 1.0  # only now, so that the warm-up cannot time out
+        # Shorten the timeout only after the warm-up, which must not time out.
+        group._quorum._backend._timeout_s = 1.0
     values = full(0, 1)
     assert isinstance(group.allreduce([values]).get_future().exception(DEADLINE_S), CollectiveTimeout)
     assert values.tolist() == [1, 1]
@@ -214,7 +215,8 @@ def test_abort_unblocks_configure_while_a_peer_has_no_communicator(ranks, monkey
 
     def connect_late(backend):
         if backend._place.rank:
-            until(stores[1].num_keys)  # the unique ID, after which rank 0 waits in NCCL
+            # Wait until rank 0 has published NCCL's unique ID. Rank 0 then blocks in NCCL.
+            until(stores[1].num_keys)
             created.set()
             release.wait(DEADLINE_S)
         connect(backend)
@@ -245,7 +247,8 @@ def test_graph_capture_can_begin_after_a_collective(ranks):
         with torch.cuda.stream(torch.cuda.Stream()):
             torch.cuda.CUDAGraph().capture_begin()
 
-    # The emulator cannot capture, so its error shows that PyTorch has stopped waiting.
+    # The emulator does not support graph capture. Reaching that error shows that PyTorch no longer waits for
+    # the collective before it begins a capture.
     assert "not supported" in str(ranks.start(capture).exception(DEADLINE_S))
 
 
@@ -258,11 +261,12 @@ def test_an_average_is_delivered_while_the_training_stream_waits_for_a_later_col
         assert average.tolist() == [1.5, 1.5]
 
 
-def test_a_finished_kernel_does_not_commit_if_a_peer_aborted(cuda, world):
+def test_a_step_does_not_commit_if_a_peer_aborted_even_though_the_local_kernel_finished(cuda, world):
     release = blocked(cuda, 1)
     works = [replica.allreduce(full(rank, 1), "sum") for rank, replica in enumerate(world.replicas)]
     backend = world.groups[1]._quorum._backend
-    aborting = threading.Thread(target=backend._abort)  # before the peer is notified
+    # Abort replica 1's communicator without notifying replica 0.
+    aborting = threading.Thread(target=backend._abort)
     with backend._communicator:
         aborting.start()
         until(lambda: variable("aborts_in_progress").value)

@@ -1,4 +1,4 @@
-"""Two replicas of two emulated GPUs take the steps of one plain PyTorch process on a CPU."""
+"""Two replicas, each with two emulated GPUs, reach the same weights as a plain PyTorch process on a CPU."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def kill_and_rejoin(job, program, ranks=2, **options):
 
 
 ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
-"""The emulator then deadlocks unless all ranks launch on both communicators in the same order."""
+"""With this setting, the emulator deadlocks unless all ranks use both communicators in the same order."""
 
 
 @pytest.mark.parametrize(

@@ -133,7 +133,7 @@ def test_same_compares_types_as_well_as_values() -> None:
 # --- Frames ---
 
 
-def test_frame_places_delimit_each_encoded_value() -> None:
+def test_frame_of_finds_the_byte_range_of_each_encoded_value() -> None:
     payload = msgpack.packb([1, ["a", [b"bc", None]], 300])
     values = [msgpack.unpackb(payload[start:end]) for start, end in frame_of(payload).places]
     assert values == [
@@ -157,7 +157,7 @@ def test_mutations_produce_varied_frames_with_every_special_value() -> None:
     assert all(any(odd in frame for frame in made) for odd in EDGE_VALUES)
 
 
-def test_growth_is_counted_from_the_end_of_each_workers_first_chunk() -> None:
+def test_memory_growth_is_measured_from_the_end_of_each_workers_first_chunk() -> None:
     total = Total()
     chunk = run_chunk(SEED, 0, 10)
     for pid, rss_mib in ((1, 50.0), (2, 60.0), (1, 53.0), (2, 61.0)):

@@ -18,7 +18,7 @@ DEADLINE_S = 120
 SMALL = ("--frames=6000", "--strangers=100", "--storm=200", "--subscribers=50")
 
 
-def test_a_small_attack_does_no_harm() -> None:
+def test_a_short_fuzzing_run_does_not_harm_the_lighthouse() -> None:
     command = [sys.executable, "-m", "fuzz.live", *SMALL, "--kills=1", "--members=2", "--rate=2000", "--json"]
     ran = subprocess.run(
         command, cwd=REPOSITORY, capture_output=True, text=True, timeout=DEADLINE_S, check=False

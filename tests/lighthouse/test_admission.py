@@ -1,4 +1,8 @@
-"""The admission decision for a Hello: every row of the decision table, and the rejections."""
+"""How the lighthouse decides whether to admit a process that sends a Hello (a join request).
+
+The tests cover every row of the decision table, and the rejections. A claim is the incarnation that a process
+reports as already its own, for example after a lighthouse restart.
+"""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ class TestHello:
         assert scenario.state("a") is ALIVE
         assert second.incarnation > first.incarnation
 
-    def test_a_process_that_was_failed_but_runs_may_join_again(self) -> None:
+    def test_a_running_process_that_was_marked_as_failed_may_rejoin(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         incarnation = a.incarnation
@@ -181,7 +181,7 @@ class TestListener:
         scenario.step(TopicSubscribed(topic))
         scenario.expect_nothing(a, Welcome)
 
-    def test_a_lost_connection_makes_suspect_and_fails_after_the_grace_period(self) -> None:
+    def test_a_disconnected_member_becomes_suspect_and_fails_after_the_grace_period(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.advance(1.0)
@@ -215,7 +215,7 @@ class TestListener:
         scenario.advance(2.0)
         assert scenario.state("a") is ALIVE
 
-    def test_a_second_loss_does_not_prolong_the_grace_period(self) -> None:
+    def test_a_second_disconnect_does_not_extend_the_grace_period(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")

@@ -1,4 +1,4 @@
-"""The end of a membership is reported once, has a single cause, and is permanent."""
+"""A member's failure or departure is reported once, has a single cause, and is permanent."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ class TestFailuresAndDepartures:
         assert scenario.expect_notice("a", CauseKind.LEFT).left
         assert scenario.state("a") is LEFT
 
-    def test_a_process_ended_by_sigterm_has_left(self) -> None:
+    def test_an_exit_by_sigterm_counts_as_a_leave(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         scenario.kill("a", cause=Cause(CauseKind.LEFT, signal=15))
@@ -224,7 +224,7 @@ class TestStopped:
         scenario.expect_notice("a", CauseKind.STOPPED)
         assert scenario.expect(a, Rejoin).cause.kind is CauseKind.STOPPED
 
-    def test_a_shorter_stop_is_not_a_failure(self) -> None:
+    def test_a_suspension_shorter_than_the_heartbeat_timeout_is_not_a_failure(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         for _ in range(5):
@@ -235,7 +235,7 @@ class TestStopped:
         scenario.advance(5.0)
         scenario.expect_no_notice()
 
-    def test_a_process_that_continues_may_join_again(self) -> None:
+    def test_a_suspended_process_may_rejoin_after_it_resumes(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         a.stopped = True
@@ -396,7 +396,7 @@ class TestEarlierIncarnations:
         assert scenario.expect(a, Rejoin).cause.kind is CauseKind.HEARTBEAT_TIMEOUT
         assert [m.replica_id for m in scenario.job().members] == ["b"]
 
-    def test_a_claim_of_an_incarnation_never_given_gets_a_rejoin(self) -> None:
+    def test_a_claim_of_an_incarnation_that_was_never_assigned_gets_a_rejoin(self) -> None:
         scenario = Scenario()
         liar = scenario.new_trainer("a", incarnation=Incarnation(EPOCH, 999))
         scenario.send(liar.trainer_peer, liar.hello(claim=True))
@@ -414,7 +414,7 @@ class TestEarlierIncarnations:
         scenario.expect(a, Rejoin)
         scenario.expect_no_quorum()
 
-    def test_a_copied_replica_id_does_not_renew_the_lease(self) -> None:
+    def test_a_heartbeat_with_another_process_token_does_not_renew_the_lease(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.silence("a")

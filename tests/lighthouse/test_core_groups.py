@@ -190,7 +190,7 @@ class TestQuorum:
         scenario.request_quorum("b")
         scenario.expect_waiting("b", Reason.MEMBERS_MISSING, 1, 2)
 
-    def test_a_new_group_server_may_ask_for_the_last_answer(self) -> None:
+    def test_a_new_group_server_can_request_the_groups_last_quorum_again(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         a = scenario.trainer("a")
@@ -275,7 +275,7 @@ class TestLookup:
         scenario.end_turn()
         assert scenario.state("a") is MemberState.SUSPECT
 
-    def test_the_listener_that_is_subscribed_first_serves_if_the_other_never_is(self) -> None:
+    def test_a_lookup_returns_the_subscribed_listener_if_a_later_one_never_subscribes(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         rank, server = scenario.trainer("a/1"), scenario.trainer("a")

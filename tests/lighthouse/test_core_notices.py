@@ -1,4 +1,8 @@
-"""Notices, beacons, resync and snapshots."""
+"""What the lighthouse reports: failure notifications (notices), beacons and status snapshots.
+
+A beacon periodically announces the last sequence number of a job's notices. A listener that has missed
+notices requests them again with a resync.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A starting replica fetches the job's state without a quorum waiting for it."""
+"""A starting replica (an observer) fetches the job's state from a peer without delaying any quorum."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Quorums: when they form, which members they contain, and which round a response belongs to."""
+"""Quorums: when they form, which members they contain, and which request a response answers."""
 
 from __future__ import annotations
 
@@ -95,11 +95,11 @@ class TestForming:
         monkeypatch.setattr(requests, "decide", counting)
         for name in names:
             scenario.request_quorum(name)
-        # At the first request and at a majority.
+        # The quorum rules run only at the first request and when a majority has sent requests.
         assert [type(outcome) for outcome in decisions] == [Waiting, Waiting]
         scenario.expect_quorum(*names)
 
-        # This can change the expected membership, so it triggers a decision.
+        # A shrink_only request can change the expected membership, so the quorum rules run again.
         scenario.request_quorum("r000", shrink_only=True)
         scenario.request_quorum("r001", shrink_only=True)
         assert len(decisions) == 4
@@ -180,7 +180,7 @@ class TestForming:
         ]
         assert kinds.index(NoticeBatch) < kinds.index(QuorumFormed)
 
-    def test_a_member_that_failed_after_asking_is_not_in_the_quorum(self) -> None:
+    def test_a_member_that_failed_after_its_request_is_not_in_the_quorum(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("b", "c")
         scenario.kill("b")
@@ -263,7 +263,7 @@ class TestRounds:
             (b"new connection",)
         ]
 
-    def test_a_repeated_round_gets_the_old_answer_though_others_have_a_new_one(self) -> None:
+    def test_a_repeated_request_gets_its_original_quorum_even_if_a_newer_one_has_formed(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.kill("c")
         scenario.request_quorum("a", "b")
@@ -377,7 +377,7 @@ class TestMinReplicas:
         scenario.request_quorum("a")
         scenario.expect_waiting("a", Reason.TOO_FEW_REPLICAS, have=1, need=2)
 
-    def test_a_conflict_within_a_job_is_rejected(self) -> None:
+    def test_a_min_replicas_value_that_conflicts_with_the_jobs_is_rejected(self) -> None:
         scenario = Scenario()
         scenario.join("a", min_replicas=2)
         other = scenario.join("b", min_replicas=3)

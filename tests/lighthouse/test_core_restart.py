@@ -1,4 +1,8 @@
-"""After a lighthouse restart, live members keep their incarnation, absent ones fail, and no job splits."""
+"""After a lighthouse restart, live members keep their incarnation, absent ones fail, and no job splits.
+
+A reconnecting member claims its incarnation and its last quorum. The other members of that quorum are the
+claimed members, which the new lighthouse waits for.
+"""
 
 from __future__ import annotations
 
@@ -288,7 +292,7 @@ class TestFirstQuorumAfterRestart:
         scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
-    def test_one_claimed_member_waits_for_a_majority_that_may_return(self) -> None:
+    def test_the_first_member_to_reconnect_waits_for_a_majority_of_its_last_quorum(self) -> None:
         scenario = trained("a", "b", "c")
         scenario.silence("b", "c")
         scenario.restart()
@@ -446,7 +450,7 @@ class TestEpochs:
         assert scenario.core.epoch == EPOCH
         assert PersistEpoch not in {type(effect) for effect in scenario.effects}
 
-    def test_a_claim_cannot_use_up_the_epochs(self) -> None:
+    def test_an_implausibly_high_epoch_in_a_hello_is_ignored(self) -> None:
         scenario = Scenario()
         scenario.join("a", epoch=EPOCH_MAX)
         scenario.join("b", epoch=(1 << 63) - 1)
@@ -473,7 +477,9 @@ class TestEpochs:
         scenario.request_quorum("n")
         scenario.expect_quorum("n")
 
-    def test_a_used_up_sequence_raises_the_epoch(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_epoch_is_raised_when_its_id_numbers_are_exhausted(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(ids, "NUMBER_MAX", 5)
         scenario = Scenario()
         scenario.join("a")

@@ -1,4 +1,8 @@
-"""Standing quorums: when they form, how they are invalidated, and how they block other quorums."""
+"""Standing quorums: when they form, how they are invalidated, and how they block other quorums.
+
+A standing quorum is one that its members reuse across steps without a new request to the lighthouse. A
+regroup is the lighthouse's instruction to request a new quorum at a given step.
+"""
 
 from __future__ import annotations
 
@@ -313,7 +317,8 @@ class TestUnreachableMembers:
         scenario.silence("a")
         scenario.join("b")
         request_quorum(scenario, "b", step=0)
-        for _ in range(7 + 8):  # the lease, and the wait for the newer state
+        # Wait for a's lease to expire, and then for the period in which a may return with newer state.
+        for _ in range(7 + 8):
             scenario.advance(LEASE_S / 6)
             renew_lease(scenario, "b")
         scenario.expect_quorum("b")

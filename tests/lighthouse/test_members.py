@@ -96,7 +96,7 @@ def test_failed_and_left_are_final() -> None:
 
 
 @pytest.mark.parametrize(("state", "live"), [(ALIVE, True), (SUSPECT, True), (FAILED, False), (LEFT, False)])
-def test_alive_and_suspect_members_live(state: MemberState, live: bool) -> None:
+def test_alive_and_suspect_members_count_as_live(state: MemberState, live: bool) -> None:
     assert member(state).live is live
 
 

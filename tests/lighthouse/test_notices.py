@@ -64,7 +64,7 @@ def test_a_reader_ahead_of_the_log_gets_the_last_notice_of_each_replica() -> Non
     assert log.since(99, EPOCH, same_epoch=True)[:3] == (EPOCH, 1, (notice("a"),))
 
 
-def test_unpublished_notices_come_with_their_batch_only() -> None:
+def test_unpublished_notices_are_not_replayed_before_their_batch_is_published() -> None:
     log = log_of((notice("a"),))
     log.add(notice("b"))
     assert log.since(0, EPOCH, same_epoch=True)[:3] == (EPOCH, 1, (notice("a"),))

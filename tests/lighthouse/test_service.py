@@ -310,7 +310,7 @@ def test_during_a_flood_a_leave_is_published_after_its_batch(
     assert lighthouse.clock() > started_at + DRAIN_COST_S, "the loop kept reading the flood"
 
 
-def test_invalid_frames_shorten_batches_until_they_stop(
+def test_frames_are_read_in_smaller_batches_while_invalid_frames_arrive(
     lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     inbox, unread = lighthouse.wire.inbox, []

@@ -1,4 +1,7 @@
-"""Large simulated memberships: healthy members survive, failures are reported, and defaults match."""
+"""Simulations with many members: healthy members stay alive, and each failure is reported.
+
+The simulated settings must equal the lighthouse's defaults.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ def test_the_settings_are_the_defaults_of_the_lighthouse() -> None:
         config.disconnect_grace_ms,
         config.join_timeout_ms,
         config.standing_lease_ms,
-        0,  # the crowd has no observers
+        0,  # no simulated member joins as an observer
     ]
 
 

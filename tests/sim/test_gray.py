@@ -1,4 +1,7 @@
-"""Only the faulty replica of a gray failure is quarantined, and the invariants catch broken code."""
+"""A gray failure quarantines only the faulty replica, and the simulator's invariants catch injected bugs.
+
+In a gray failure, a replica disrupts steps although its process keeps running.
+"""
 
 from __future__ import annotations
 

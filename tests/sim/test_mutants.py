@@ -1,4 +1,4 @@
-"""Every mutant still applies to the source, and the simulator catches a sample of them."""
+"""Every mutant (a deliberately injected bug) still applies to the source. The simulator catches a sample."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generated schedules are long enough, have enough faults, and are deterministic."""
+"""Generated fault schedules are long enough, have enough faults, and are deterministic."""
 
 from __future__ import annotations
 

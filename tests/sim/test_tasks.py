@@ -100,7 +100,7 @@ def test_an_exception_in_a_task_is_reported(process: RecordingProcess) -> None:
     assert [str(error) for error in process.failed] == ["so it goes"]
 
 
-def test_a_worker_does_jobs_in_order_and_its_futures_are_waited_for(process: RecordingProcess) -> None:
+def test_a_worker_runs_jobs_in_order_and_a_task_can_wait_for_their_futures(process: RecordingProcess) -> None:
     worker = TaskWorker(process.os_process)
 
     def job(name: str, fails: bool) -> None:

@@ -215,7 +215,7 @@ def test_each_member_is_a_peer_of_its_own_and_gets_its_own_answers(wire, lightho
     assert [received(member, 2) for member in members] == [[b"for %d" % n, b"end"] for n in range(5)]
 
 
-def test_a_member_stays_the_same_peer(wire, lighthouse):
+def test_a_member_keeps_its_peer_id_across_frames(wire, lighthouse):
     member = wire.member()
     assert {introduce(lighthouse, member) for _ in range(3)} == {introduce(lighthouse, member)}
 
@@ -339,7 +339,7 @@ def test_a_subscriber_receives_the_frames_that_start_with_its_topic(wire, lighth
     assert noticed(train2, 2) == [b"train2\0x", b"train2\0end"]
 
 
-def test_what_is_published_after_a_subscription_was_seen_reaches_it(wire, lighthouse):
+def test_a_frame_published_after_the_subscription_event_reaches_the_subscriber(wire, lighthouse):
     for n in range(20):
         topic = b"job%d\0" % n
         member = listening(wire, lighthouse, topic)
@@ -390,7 +390,7 @@ def test_only_the_first_subscribe_and_last_unsubscribe_of_a_topic_are_reported(w
     assert sorted(arrived(lighthouse, 2)) == [Unsubscribed(b"second"), Unsubscribed(b"shared\0")]
 
 
-def test_listen_again_changes_to_exactly_the_new_topics(wire, lighthouse):
+def test_a_second_listen_call_replaces_the_subscribed_topics(wire, lighthouse):
     member = listening(wire, lighthouse, b"old", b"kept")
     member.listen(lighthouse.notice_port, [b"kept", b"new"])
     assert sorted(arrived(lighthouse, 2)) == [Subscribed(b"new"), Unsubscribed(b"old")]

@@ -1,4 +1,4 @@
-"""Every enum value on the wire is known to release 25e89d7 or has a fallback that is."""
+"""Release 25e89d7 can decode every enum value that is sent to it: it knows the value or a fallback."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_peer_of_the_announced_level_receives_every_enum_value_unchanged():
     assert downgrade(values, CAPABILITY_LEVEL) == values
 
 
-def test_fallbacks_chain_and_leave_equal_integers_unchanged(monkeypatch):
+def test_enum_fallbacks_apply_transitively_and_do_not_change_plain_integers(monkeypatch):
     kinds = CauseKind.PROCESS_EXIT, CauseKind.STALLED, CauseKind.OPERATOR
     added = [AddedValue(kinds[level], level, kinds[level - 1]) for level in (1, 2)]
     monkeypatch.setattr(capabilities, "ADDED_VALUES", added)

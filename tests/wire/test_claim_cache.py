@@ -1,4 +1,4 @@
-"""A quorum that thousands of members claim is decoded only once."""
+"""A quorum that thousands of members include in their Hello messages is decoded only once."""
 
 from __future__ import annotations
 

@@ -215,7 +215,7 @@ def test_a_finished_rank_may_exit_before_its_predecessor_finishes() -> None:
         sock.setblocking(False)
     rings = [Ring(replace(place, rank=rank), links[rank], wakeup, lambda: None) for rank in range(3)]
     payloads = [Payload([np.ones(3)], "sum", new_pool()) for _ in rings]
-    message_bytes = 32 + 8  # a frame and one float64, four times
+    message_bytes = 32 + 8  # rank 0 sends four messages, each with a 32-byte header and one float64
     with ThreadPoolExecutor() as threads, held, relay, closing(wakeup):
         running = [threads.submit(rings[rank].allreduce, payloads[rank], 1, DEADLINE_S) for rank in range(3)]
         for _ in range(3):

@@ -248,7 +248,9 @@ def test_a_checkpoint_file_is_replaced_atomically(
     assert [*tmp_path.iterdir()] == [saved]
 
 
-def test_healing_loads_the_peers_counters_and_keeps_progress_in_the_step(tmp_path: Path) -> None:
+def test_healing_loads_the_peers_counters_and_still_counts_the_current_batch_as_started(
+    tmp_path: Path,
+) -> None:
     ahead, behind = (trainer(tmp_path, max_steps=1) for _ in range(2))
     loops = [TrainingLoops(each) for each in (ahead, behind)]
     ahead.fit_loop.epoch_progress.current.processed = 4
@@ -300,7 +302,10 @@ def test_a_healed_replica_trains_layers_that_were_unfrozen(tmp_path: Path) -> No
 
 
 class Healing(LinearModel):
-    """A module that heals in its first step or, without a state, captures its own after two steps."""
+    """A module that loads ``state`` in its first step, as a healing replica does.
+
+    If ``state`` is None, the module captures its own state after two steps instead.
+    """
 
     def __init__(self, state: Any = None) -> None:
         super().__init__()
@@ -316,7 +321,7 @@ class Healing(LinearModel):
 
 
 def test_a_healing_replica_does_not_write_the_previous_checkpoint(tmp_path: Path) -> None:
-    """That checkpoint would contain state from the middle of the next step."""
+    """The previous step's checkpoint would otherwise contain state from the middle of the next step."""
     options = {"max_steps": 3, "accumulate_grad_batches": 2}
     ahead = Healing()
     trainer(tmp_path, enable_checkpointing=False, callbacks=[], **options).fit(ahead, batches())

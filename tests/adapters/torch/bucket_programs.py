@@ -55,7 +55,10 @@ def interrupted(steps):
 
 
 def kept_gradients():
-    """The parameters are used always, in the first step, in a failed attempt, and never."""
+    """Train without setting gradients to None, and return the weights.
+
+    Parameter 0 is used in every step, 1 only in the first step, 2 only in a failed step, and 3 never.
+    """
     model = nn.ParameterList([torch.ones(1) for _ in range(4)])
     sgd = torch.optim.SGD(model.parameters(), lr=1.0, weight_decay=0.5)
     manager, _, optimizer, _ = prepare(model, sgd, None)
@@ -70,7 +73,7 @@ def kept_gradients():
 
 
 class Shuffled(nn.Module):
-    """Its blocks run in the given order. The root owns the first and the last layer."""
+    """A model whose blocks run in the given order, between two layers that belong to the root module."""
 
     def __init__(self, order):
         super().__init__()

@@ -96,7 +96,7 @@ class Lockstep:
             self._turn.acquire()
 
     def step(self, contributors, unhealed=(), committers=None, failing_collective=0):
-        """Return the samples of the step if any replica commits it."""
+        """Run one step. Return its samples if any replica commits it, and None otherwise."""
         members = [self.replica(number) for number in (*contributors, *unhealed)]
         for rank, replica in enumerate(members):
             replica.rank = rank if rank < len(contributors) else None

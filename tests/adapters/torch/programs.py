@@ -96,7 +96,10 @@ def die(*_):
 
 
 def is_alone_after_kill(manager):
-    """The step count cannot show this: the kill may also abort the survivor's previous step."""
+    """Return whether this replica trains alone because its peer was killed.
+
+    The step count is not a reliable sign, because the kill may also abort the survivor's previous step.
+    """
     return manager.num_participants() == 1 and Path("killed").exists()
 
 
@@ -212,14 +215,14 @@ def fixed_batch(mode, shares, tokens, asynchronous, dies=False):
                 Path("trained alone").touch()
                 await_file("victim rejoined")
         if manager.num_participants() == 1:
-            time.sleep(0.1)  # as in kill_and_rejoin
+            time.sleep(0.1)  # paces the job, which bounds the rounding error that accumulates
     result = {"weights": weights(model), "losses": losses}
     manager.shutdown()
     return result
 
 
 def nonfinite(mode, poisoned, steps=4, scaled=False, **options):
-    """Two replicas. In the listed steps, one gradient on the last rank of replica 1 is NaN."""
+    """Train two replicas. In the listed steps, one gradient on the last rank of replica 1 is NaN."""
     net = Net()
     model = distribute(net, mode)
     sgd, scheduler = optimizer_of(model)
@@ -252,7 +255,7 @@ def nonfinite(mode, poisoned, steps=4, scaled=False, **options):
 
 
 def nonfinite_batch_norm():
-    """One replica, whose second attempt has NaN inputs."""
+    """Train one replica, with NaN inputs in its second attempt at a step."""
     model = torch.nn.BatchNorm1d(1, momentum=0.5)
     manager, _, optimizer, _ = prepare(model, torch.optim.SGD(model.parameters(), 0.1), None)
     commits = []
@@ -305,7 +308,7 @@ def parquet_stream(mode, dies=False):
                 Path("trained alone").touch()
                 await_file("victim rejoined")
         if manager.num_participants() == 1:
-            time.sleep(0.1)  # as in kill_and_rejoin
+            time.sleep(0.1)  # paces the job, which bounds the rounding error that accumulates
     result = {"weights": weights(model), "steps": manager.current_step()}
     manager.shutdown()
     return result
@@ -335,7 +338,7 @@ def short_run(waits_for=0, dies=False):
 
 
 def bad_sample(skips):
-    """Train one epoch, in which sample 9 always fails. Return the samples that counted."""
+    """Train one epoch, in which sample 9 always fails. Return the samples of the committed steps."""
     model = Net()
     loader = DataLoader(range(24), 4)
     manager, model, optimizer, loader = prepare(model, optimizer_of(model)[0], loader, skip_bad_batches=skips)
@@ -439,7 +442,7 @@ def uninitialized(port, attempt):
 
 
 def extra_backward():
-    """A compiled model, of which one replica runs backward twice in the second step."""
+    """Train a compiled model. In the second step, one replica runs backward twice."""
     net = Net()
     sgd, scheduler = optimizer_of(net)
     loader = DataLoader(range(SAMPLES), 3)
@@ -492,7 +495,7 @@ def misprepared(error_case):
 
 
 def rank_by_rank(variant):
-    """Two steps with the ``DistributedDataParallel`` wrapper, in combination with others."""
+    """Train two steps with the ``DistributedDataParallel`` wrapper, combined with other model wrappers."""
     net = Net()
     manager = Manager(ProcessGroupGloo(), None, None, 1)
     model = DistributedDataParallel(manager, distribute(net, variant) if variant in ("ddp", "fsdp") else net)
@@ -515,7 +518,7 @@ def rank_by_rank(variant):
 
 
 def killed_peer(backend, moment):
-    """Of three replicas the last is killed. Return the averages of the committed steps."""
+    """Run three replicas and kill the last one. Return the averages of the committed steps."""
     device = torch.device("cpu" if backend == "gloo" else f"cuda:{replica() if backend == 'nccl' else 0}")
     if device.type == "cuda":
         torch.cuda.set_device(device)
@@ -532,7 +535,7 @@ def killed_peer(backend, moment):
         manager.start_quorum()
         loss, bucket = (torch.full((size,), float(replica()), device=device) for size in (1, 1 << 20))
         if replica() == 2 and moment == "first collective":
-            time.sleep(0.2)  # lets the others enter it
+            time.sleep(0.2)  # lets the other replicas enter the collective
             die()
         manager.allreduce(loss)
         if replica() == 2 and manager.current_step() == 2:

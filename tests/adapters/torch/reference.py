@@ -46,7 +46,7 @@ def loss_of(model, indices):
 
 
 def optimizer_of(model):
-    """SGD, because Adam would hide a wrongly scaled gradient."""
+    """Return an SGD optimizer, because Adam would hide a wrongly scaled gradient."""
     sgd = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.8, weight_decay=0.01)
     return sgd, torch.optim.lr_scheduler.ExponentialLR(sgd, 0.97)
 
@@ -82,7 +82,7 @@ def token_losses(model, indices):
 
 
 def train_on_tokens(steps, batch_size):
-    """Like ``train``, with micro-batch n seeded with n. Return the weights and the losses."""
+    """Like ``train``, but seed each micro-batch with its index. Return the weights and the losses."""
     model, losses, number = Net(), [], 0
     optimizer, scheduler = optimizer_of(model)
     for indices in steps:

@@ -45,7 +45,7 @@ def data(ported, **options):
 
 
 def classifier(ported=True, mode="plain", loop="epochs", dies_at=9, **options):
-    """A per-epoch scheduler, a loss weight set per epoch, a GradScaler, and an average of the weights."""
+    """Train with a per-epoch scheduler and loss weight, a GradScaler, and an average of the weights."""
     model = distribute(Net(), mode) if ported else Net()
     optimizer, loader = torch.optim.SGD(model.parameters(), 0.05, momentum=0.5), data(ported)
     scheduler = lr_scheduler.StepLR(optimizer, 2, 0.5)
@@ -76,7 +76,10 @@ def classifier(ported=True, mode="plain", loop="epochs", dies_at=9, **options):
 
 
 def language_model(ported=True):
-    """No loader, a scheduler that is created last and stepped in each iteration, and a group added later."""
+    """Train without a loader, and add a parameter group after ``prepare``.
+
+    The scheduler is created last and is stepped in each iteration.
+    """
     model = Net()
     optimizer = torch.optim.AdamW(model.blocks.parameters(), 0.01)
     if ported:
@@ -96,7 +99,10 @@ def language_model(ported=True):
 
 
 def gan(ported=True, mode="plain", index="job", **options):
-    """The generator uses the updated critic, and trains on two batches of three. The kill is between them."""
+    """Train a GAN whose generator uses the updated critic and skips every third batch.
+
+    A replica is killed between the critic's update and the generator's update.
+    """
     generator, critic = nn.Sequential(Net(1), nn.Linear(1, WIDTH)), Net(2)
     if mode == "fsdp" and ported:
         generator.blocks = []
@@ -128,7 +134,7 @@ def gan(ported=True, mode="plain", index="job", **options):
 
 
 def faulty(fault):
-    """Replicas whose states differ in some way. Returns the error, if any."""
+    """Train replicas whose states differ as ``fault`` specifies. Return the error, if any."""
     model, own = Net(), {"seen": 0}
     sgd = torch.optim.SGD(model.parameters(), 0.05)
     plateau = lr_scheduler.ReduceLROnPlateau(sgd, patience=0, factor=0.5)
@@ -195,7 +201,10 @@ def slow_joiner(mode):
 
 
 def surplus_passes():
-    """A loop over ``range`` that has also read the job's step, so its first passes are not skipped."""
+    """Loop over epochs with ``range`` after reading the job's step.
+
+    Because the script has read the step, a restarted replica does not skip the loop's first iterations.
+    """
     model = Net()
     sgd = torch.optim.SGD(model.parameters(), 0.01)
     manager, model, optimizer, loader = prepare(model, sgd, data(True), min_replica_size=2)

@@ -121,7 +121,7 @@ def test_shuffled_epochs_differ_and_follow_from_the_seed() -> None:
     assert order._replace(seed=8).samples(Place(0)) != first
 
 
-def test_reading_ahead_follows_a_change_and_reads_nothing_twice() -> None:
+def test_prefetching_adapts_to_a_membership_change_and_reads_no_sample_twice() -> None:
     order = BatchOrder(dataset_size=100, batch_size=1, shuffle=False)
     ahead = ReadAhead(order.samples, order.after)
     reads = iter(ahead)

@@ -1,4 +1,4 @@
-"""Gradients cross the network once, while the backward pass is still running."""
+"""Each gradient is sent to other replicas only once, and sending overlaps the backward pass."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ def test_each_gradient_is_sent_once_and_as_soon_as_it_is_ready(job, mode, order)
     results = job.run("traffic", 2, 2, mode=mode, order=order)
     model = Shuffled(order)
     size = sum(each.numel() for each in model.parameters())
-    for step in range(0 if order == sorted(order) else 1, 3):  # the first step measures the order
+    # If the blocks run out of order, skip the first step, which only measures their order.
+    for step in range(0 if order == sorted(order) else 1, 3):
         early, total = (sum(rank["sent"][step][column] for rank in results[:2]) for column in range(2))
         assert size <= total <= 1.05 * size and early >= 0.45 * size
     sgd = torch.optim.SGD(model.parameters(), 0.1)
@@ -57,11 +58,11 @@ def test_each_gradient_is_sent_once_and_as_soon_as_it_is_ready(job, mode, order)
         torch.testing.assert_close(torch.tensor(result["weights"]), expected, rtol=0, atol=1e-5)
 
 
-def test_a_failed_step_leaves_no_gradient_that_weight_decay_would_follow(job):
+def test_a_parameter_used_only_in_a_failed_step_gets_no_weight_decay(job):
     assert job.run("kept_gradients", ranks=2) == [[0.125, 0.125, 1.0, 1.0]] * 2
 
 
-def test_a_launch_order_applies_only_in_the_quorum_that_committed_it():
+def test_a_bucket_launch_order_applies_only_in_the_quorum_that_committed_it():
     order = LaunchOrder()
     assert order.begin(5, 3) is None
     order.propose(5, [0.9, 0.1, 0.1])

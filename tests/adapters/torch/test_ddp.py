@@ -231,7 +231,7 @@ def test_a_replica_that_heals_later_trains_unfrozen_layers() -> None:
 
 
 def test_asynchronous_healing_leaves_frozen_layers_unchanged() -> None:
-    """The healing replica already has gradients for these layers, so weight decay would change them."""
+    """The healing replica already has gradients for the frozen layers, which weight decay would change."""
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))) as world:
         models, step = training_the_last_layers(world, frozen=False)
         models[0][0].requires_grad_(False)
@@ -246,7 +246,7 @@ def test_asynchronous_healing_leaves_frozen_layers_unchanged() -> None:
 
 
 def test_a_healing_replica_updates_layers_that_peers_have_unfrozen() -> None:
-    """The healing replica is still at step 0, so it has these layers frozen."""
+    """The healing replica is still at step 0, so its own copies of the layers are still frozen."""
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))) as world:
         models, step = training_the_last_layers(world, frozen=False)
         world.gather(0)
@@ -390,7 +390,7 @@ def test_gradients_of_compiled_modules_are_averaged(world: World, inside: bool) 
 
 
 def test_a_replica_with_a_different_model_fails_and_peers_lose_one_step(world: World) -> None:
-    """Without the check, Gloo would abort the process that receives the larger gradient."""
+    """If the models were not compared, Gloo would abort the process that receives the larger gradient."""
     models = [torch.nn.Linear(4, 4 + rank) for rank in (0, 1)]
     parallels = [DistributedDataParallel(*both) for both in zip(world.replicas, models, strict=True)]
 
@@ -685,7 +685,7 @@ def test_a_layer_used_inside_and_after_a_reentrant_checkpoint_gets_both_gradient
     torch.testing.assert_close(layer.weight.grad, wanted.weight.grad)
 
 
-def test_a_layer_shared_by_reentrant_segments_costs_one_step_and_blames_no_batch(world):
+def test_a_layer_shared_by_reentrant_checkpoints_discards_one_step_and_no_batch_counts_as_bad(world):
     layer, replica = torch.nn.Linear(2, 2), world.replicas[0]
     wrapper, outcomes = DistributedDataParallel(replica, layer), []
     for _ in range(2):

@@ -42,7 +42,7 @@ def indices(steps):
     return [index for step in steps for batch in step for index in batch[:-1]]
 
 
-def test_parts_cover_the_step_and_prefetching_predicts_them():
+def test_the_replicas_parts_cover_the_global_batch_and_prefetching_predicts_them():
     for shares in range(1, 12):
         for count in range(1, 14):
             batch = GlobalBatch(shares)
@@ -80,7 +80,7 @@ def test_samples_and_random_numbers_do_not_depend_on_membership_or_workers():
         ({"global_batch_size": 8, "batches_per_step": 2}, "batches_per_step"),
     ],
 )
-def test_a_size_that_does_not_fit_is_rejected(options, named):
+def test_an_incompatible_global_batch_size_is_rejected(options, named):
     with pytest.raises(UsageError, match=named):
         ElasticLoader(FakeManager(), DataLoader(range(40), 4), **options)
 

@@ -217,7 +217,8 @@ def test_shutdown_aborts_collectives_and_rejects_configure(ranks: Ranks) -> None
 def test_a_forked_child_cannot_use_the_group(ranks: Ranks) -> None:
     (group,) = ranks.connected(1)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads running
+        # Python warns about forking while threads are running.
+        warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if pid == 0:
         code = 1
@@ -273,7 +274,10 @@ print(statement)
 
 
 def test_a_process_exits_cleanly_with_an_operation_in_flight() -> None:
-    """The threads of torch could otherwise crash the interpreter or delay its exit for ten minutes."""
+    """If an operation is left in flight, torch's threads can crash the process or delay its exit.
+
+    The delay can reach ten minutes.
+    """
     final_statements = ["groups[0].abort(1)", "pass", "groups[1].shutdown()"]
     ended = subprocess.run(
         [sys.executable, "-c", EXIT_DURING_ALLREDUCE, *final_statements],

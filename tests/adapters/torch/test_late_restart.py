@@ -1,4 +1,4 @@
-"""A job that starts from step 0 although it has trained before."""
+"""Replicas that start from step 0 in a job that has already trained."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed")
 
 
-def test_a_lost_job_warns_and_a_finished_job_rejects_a_late_replica(job):
+def test_a_replica_warns_if_the_jobs_state_was_lost_and_is_rejected_if_the_job_has_finished(job):
     job.wait(job.start("short_run", 1, dies=True))
     assert job.results(job.start("short_run", 0)) == [3]
     assert "lost 2 steps" in job.logs()

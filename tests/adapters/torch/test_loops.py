@@ -86,7 +86,7 @@ def test_repeated_mismatches_raise(group, ones):
 
 
 @BACKENDS
-def test_a_peer_without_step_checks_can_join(group, ones):
+def test_a_step_commits_with_a_peer_whose_process_group_does_not_compare_step_numbers(group, ones):
     def step(rank, replica):
         replica.start_quorum()
         replica.allreduce(values := ones(1), "sum").wait()
@@ -115,7 +115,7 @@ def test_reentrant_checkpoints_reduce_once_per_step(layers):
     ((loss(expected, 0) + loss(expected, 1)) / 2).backward()
     with replicas() as world:
         wrapped = [*map(wrap, world.replicas, nets)]
-        for _ in range(2):  # a shared layer costs the first step
+        for _ in range(2):  # the first step is discarded because of a shared layer
             world.gather()
             outcome = world.run_on_all(step)
     assert outcome == [(1, True)] * 2
@@ -153,7 +153,7 @@ def test_a_learning_rate_computed_from_the_step_survives_healing(when):
         torch.testing.assert_close(net.state_dict(), alone(steps, rate))
 
 
-def test_state_is_read_before_the_step_and_may_differ_values_are_kept():
+def test_healing_reads_the_state_before_the_step_and_keeps_keys_listed_in_may_differ():
     computing = [threading.Event(), threading.Event()]
 
     def read(rank):

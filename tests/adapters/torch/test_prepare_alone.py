@@ -1,4 +1,7 @@
-"""``prepare`` keeps the meaning of what the script passed, also across a resume. One replica, in process."""
+"""``prepare`` preserves the behavior of a script's loader, optimizer and scheduler, also after a resume.
+
+These tests run one replica in the test process.
+"""
 
 from __future__ import annotations
 
@@ -290,7 +293,7 @@ def test_each_optimizer_can_loop_over_the_micro_batches():
     assert seen == [0, 1, 2, 3] * 2 + [4, 5, 6, 7] * 2
 
 
-def test_iterations_that_do_not_train_are_rejected(start):
+def test_loops_over_epochs_or_steps_that_never_train_are_rejected(start):
     run = start(DataLoader(range(4), 2))
     for iterations in (run.loader.epochs(2), run.manager.steps(2)):
         with pytest.raises(UsageError, match="indefinitely"):

@@ -29,7 +29,10 @@ FURTHER = [
 
 
 def rows():
-    """All combinations. A subset that covers every pair of values runs by default, the rest in chaos."""
+    """Return all combinations of the test parameters.
+
+    A subset that covers every pair of values runs by default. The rest have the ``chaos`` marker.
+    """
     pairs = {row: set(combinations(enumerate(row), 2)) for row in product(*TABLE.values())}
     uncovered, subset = set().union(*pairs.values()), list(FURTHER)
     while uncovered:
@@ -268,7 +271,7 @@ def test_prepare_rejects_another_layout_by_name(job):
         ("scheduler stepped twice", "scheduler.step()"),
     ],
 )
-def test_prepare_rejects_what_would_train_differently(job, error_case, named):
+def test_prepare_rejects_setups_that_would_change_the_training_result(job, error_case, named):
     if error_case == "scheduler stepped twice":
         require_fsdp2()
     for result in job.run("misprepared", ranks=2, error_case=error_case):
@@ -276,7 +279,7 @@ def test_prepare_rejects_what_would_train_differently(job, error_case, named):
 
 
 @pytest.mark.parametrize("variant", ["ddp", "fsdp", "by hand"])
-def test_wrapper_trains_correctly_if_the_ranks_average(job, variant):
+def test_the_ddp_wrapper_trains_correctly_if_a_replicas_ranks_average_their_gradients(job, variant):
     for weights in job.run("rank_by_rank", ranks=2, variant=variant):
         assert_weights(weights, in_order(2))
 
@@ -290,7 +293,7 @@ def test_wrapper_trains_correctly_if_the_ranks_average(job, variant):
         ("outer with views", "overwrote"),
     ],
 )
-def test_wrapper_points_to_prepare_where_it_would_be_wrong(job, variant, named):
+def test_the_ddp_wrapper_rejects_unsupported_multi_rank_setups_and_suggests_prepare(job, variant, named):
     if variant == "sharded later":
         require_fsdp2()
     for result in job.run("rank_by_rank", ranks=2, variant=variant):

@@ -1,4 +1,7 @@
-"""Ordinary scripts match their unported run through a kill, or fail with an error that names the cause."""
+"""Ordinary training scripts, run with ProcGuard while a replica is killed.
+
+Each script either gives the same result as without ProcGuard or raises an error that names the cause.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ def test_scheduler_scaler_average_and_epoch_survive_a_kill(job, mode, ranks, opt
     assert [each["is_main"] for each in results] == [True] + [False] * (2 * ranks - 1)
 
 
-def test_a_loop_over_steps_with_a_late_scheduler_and_group_survives_a_kill(job):
+def test_a_loop_that_adds_a_scheduler_and_parameter_group_after_prepare_survives_a_kill(job):
     assert_matches(job, "language_model")
 
 
@@ -65,7 +68,7 @@ def test_a_gan_survives_a_kill_between_its_two_updates(job, mode, ranks, options
 
 
 @pytest.mark.parametrize(("mode", "ranks"), [("plain", 1), ("fsdp", 2)])
-def test_peers_train_while_a_joiner_sets_up_and_warms_up(job, mode, ranks):
+def test_peers_keep_training_during_a_joining_replicas_setup_and_first_forward_pass(job, mode, ranks):
     results = job.run("scripts.slow_joiner", 2, ranks, mode=mode)
     peer, joiner = results[0], results[-1]
     assert joiner["first"] >= 3 and (peer["discarded"], joiner["discarded"]) == (0, 1), job.logs()

@@ -45,7 +45,7 @@ class OldStore:
 
 
 @pytest.mark.parametrize("kind", [HashStore, OldStore])
-def test_each_store_gets_what_the_others_set(rings: ring_ranks.Ranks, kind: Any) -> None:
+def test_each_store_receives_the_keys_that_other_ranks_set(rings: ring_ranks.Ranks, kind: Any) -> None:
     values = [b"", bytes(range(256)) * 5000, b"\xff"]
     stores = [kind() for _ in values]
     groups = rings.add(3)

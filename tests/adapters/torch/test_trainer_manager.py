@@ -116,7 +116,7 @@ def test_the_first_surviving_replica_is_the_writer() -> None:
 
 @pytest.mark.parametrize("is_written", [True, False])
 def test_a_writer_that_left_gracefully_may_not_have_written(is_written: bool) -> None:
-    """Its disk may have been full, or it was asked to stop while another replica was writing."""
+    """The writer may have had a full disk, or may have been stopped while another replica was writing."""
     member = FakeManager()
     election = WriterElection(member, lambda: is_written)  # type: ignore[arg-type]
     member.notifications += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
@@ -142,7 +142,9 @@ def test_a_restarted_replica_is_not_the_writer_of_earlier_checkpoints() -> None:
 
 
 @pytest.mark.parametrize("is_notified", [True, False])
-def test_a_writer_missing_from_the_quorum_is_replaced_only_without_notifications(is_notified: bool) -> None:
+def test_a_writer_missing_from_the_quorum_is_replaced_only_if_failure_notifications_are_off(
+    is_notified: bool,
+) -> None:
     member = FakeManager()
     election = WriterElection(member)  # type: ignore[arg-type]
     member.is_notified = is_notified
@@ -170,7 +172,7 @@ def test_a_replica_waits_until_the_writers_ahead_of_it_exit_or_time_out(
 
 
 @pytest.mark.parametrize(("why", "waits_s"), [("written", 0), ("not notified", 0), ("stops", 5)])
-def test_the_wait_for_the_writer_ends_early_when_it_cannot_help(
+def test_the_wait_for_the_writer_is_shortened_by_a_stop_a_written_checkpoint_or_disabled_notifications(
     why: str, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A stopping replica still waits briefly, because its peers may be stopping too."""

@@ -329,14 +329,14 @@ class Worker:
 
 
 def test_abort_kills_the_subprocess_of_a_baby_group_and_unblocks_waiters(pool: ThreadPoolExecutor) -> None:
-    """This must work while the pipe's other end is still open, as during startup or in a forked child."""
+    """The abort must work while the pipe's other end is open, as during startup or in a forked child."""
     group: Any = Group()
     (ours, theirs), (future_end, _) = Pipe(), Pipe()
     group._p, group._pipe, group._future_pipe = Worker(), None, None
     group._futures_lock, group._futures = threading.Lock(), {}
     aborting = AbortableGroup(group, int)
     group.reconfigure(opts(1))
-    aborting.abort(1)  # before it has a pipe
+    aborting.abort(1)  # the group has no pipe to its subprocess yet
     group.reconfigure(opts(2))
     group._pipe, group._future_pipe = SimpleNamespace(_pipe=ours), SimpleNamespace(_pipe=future_end)
     future: torch.futures.Future[Any] = torch.futures.Future()

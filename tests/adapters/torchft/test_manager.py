@@ -1,6 +1,7 @@
 """torchft's ``ManagerServer`` and ``ManagerClient`` as its Manager uses them, against a real lighthouse.
 
-Listener processes run only in tests that need them. ``tests/test_torchft.py`` runs with all of them.
+Listener processes, which send heartbeats and receive failure notifications, run only in tests that need them.
+``tests/test_torchft.py`` covers complete jobs with listener processes.
 """
 
 from __future__ import annotations
@@ -192,7 +193,7 @@ def test_ranks_share_a_quorum_and_each_gets_its_own_handles(groups: Groups) -> N
 @pytest.mark.parametrize("votes", [(True, True), (True, False), (False, True), (False, False)])
 def test_a_step_commits_only_if_all_ranks_vote_for_it(groups: Groups, votes: tuple[bool, bool]) -> None:
     groups.start("a", ranks=2)
-    for step in range(2):  # also without a quorum before it
+    for step in range(2):  # a vote does not require a preceding quorum request
         decisions = results(*[groups.vote("a", rank, step, commits) for rank, commits in enumerate(votes)])
         assert decisions == [all(votes)] * 2
 
@@ -387,7 +388,10 @@ def test_a_quorum_with_peers_is_reused_only_after_a_collective(standing: Groups)
 
 
 def test_a_quorum_with_a_slow_replica_is_not_reused(standing: Groups) -> None:
-    """This happens with LocalSGD. In a collective, peers would time out as if the replica had failed."""
+    """Replicas can be slow with LocalSGD.
+
+    If the quorum were reused, the peers would time out in a collective as if the slow replica had failed.
+    """
     for name in "ab":
         standing.start(name)
     later_s = 0.0

@@ -1,4 +1,4 @@
-"""torchft's rules for a rank's role in a quorum, and the state that is inferred from its calls."""
+"""torchft's rules for a rank's role in a quorum, and the state that ProcGuard infers from torchft's calls."""
 
 from __future__ import annotations
 

@@ -213,7 +213,7 @@ def test_a_non_writer_does_not_touch_the_writers_files(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """This covers the cleanup at the end of a two-step run."""
+    """A Trainer cleans up checkpoints when training ends, which must not affect the writer's files."""
     monkeypatch.setattr(trainer_manager, "time", FAST_TIME)
     for step in (1, 2):
         (tmp_path / f"checkpoint-{step}").mkdir()
@@ -284,7 +284,10 @@ def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
 
 
 def test_a_checkpoint_appears_only_when_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The previous checkpoint is kept until then, and partial files of an earlier attempt are excluded."""
+    """The previous checkpoint is kept until the new one is complete.
+
+    Partial files of an earlier attempt are not included in the new checkpoint.
+    """
     monkeypatch.setenv("REPLICA_GROUP_ID", "0")
     begun = tmp_path / ".procguard-0" / "checkpoint-1" / ".tmpNfIdUX"
     begun.parent.mkdir(parents=True)

@@ -59,7 +59,7 @@ def advertised(monkeypatch):
         ({"heal": "ib", "given": "node-3"}, "node-3"),
     ],
 )
-def test_the_advertised_address(advertised, settings, expected):
+def test_the_advertised_address_follows_the_selected_interface(advertised, settings, expected):
     assert advertised(**settings) == expected
 
 

@@ -112,7 +112,7 @@ def test_a_manifest_request_does_not_count_as_a_transfer(nodes):
     assert not has_ended and nodes[0][0]._source.await_ended(1, 30)
 
 
-def test_only_ranks_on_one_host_share_and_every_third_attempt_is_separate():
+def test_only_ranks_on_one_host_share_a_fetch_and_every_third_attempt_does_not_share():
     ranks = tuple(Rank("", f"http://{host}:1/checkpoint/x") for host in ["a"] * 18 + ["b", "a"])
     replica = participant("r", ranks=ranks)
     assert [sharing_ranks(replica, rank) for rank in (3, 17, 18)] == [list(range(16)), [16, 17, 19], [18]]

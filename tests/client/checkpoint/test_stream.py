@@ -599,7 +599,7 @@ def test_a_structure_nested_too_deeply_is_rejected() -> None:
         state_of(forged(structure))
 
 
-def test_declared_sizes_allocate_nothing() -> None:
+def test_huge_sizes_declared_in_a_truncated_stream_are_not_allocated() -> None:
     huge = 1 << 50
     declared_header = struct.pack(">8sQ", b"PGSTATE2", huge)
     declared_buffer = forged(["bytes"], [huge])

@@ -192,7 +192,7 @@ def test_an_early_request_waits_until_the_source_is_ready(
     assert_equal(early.result(DEADLINE_S), STATE)
 
 
-def test_a_request_that_raced_a_new_round_is_still_served(
+def test_the_url_of_the_previous_round_is_still_served_but_older_ones_are_rejected(
     source: HTTPTransport, healing: HTTPTransport
 ) -> None:
     urls = [source.metadata() for _ in range(3)]
@@ -449,7 +449,7 @@ def test_a_transfer_of_many_chunks_takes_the_memory_of_one_state(
     tracemalloc.start()
     try:
         received = healing.recv_checkpoint(0, url, 7, LONG)
-        _, peak_bytes = tracemalloc.get_traced_memory()  # of both sides together
+        _, peak_bytes = tracemalloc.get_traced_memory()  # includes the sender and the receiver
     finally:
         tracemalloc.stop()
     assert_equal(received, state)

@@ -331,7 +331,7 @@ class TestServerReplacement:
 
 @pytest.fixture
 def trained() -> Ranks:
-    """Two ranks that have committed a step."""
+    """Return two ranks that have committed a step."""
     ranks = Ranks()
     for rank in range(2):
         ranks.ask(rank)
@@ -388,7 +388,7 @@ def test_a_stop_request_of_one_rank_applies_to_the_group(trained: Ranks) -> None
 
 
 def waiting_to_stop(ranks, is_drained=False):
-    """Advance two waiting ranks to just before they withdraw their request."""
+    """Let two ranks request a quorum while stopping. Advance to just before their request is withdrawn."""
     ranks.ask(0, 2)
     ranks.ask(1, 2, **({} if is_drained else {"stops": StopScope.GROUP, "stop_reason": "new disk"}))
     if is_drained:

@@ -1,4 +1,7 @@
-"""``GroupService`` opens the group server when it is needed and routes its messages."""
+"""``GroupService`` opens the group server when it is needed and routes its messages.
+
+The group server combines the quorum requests and commit votes of a replica group's ranks.
+"""
 
 from __future__ import annotations
 

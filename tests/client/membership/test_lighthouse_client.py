@@ -190,7 +190,7 @@ def test_a_drain_request_ends_the_wait_for_a_quorum(harness: Harness) -> None:
 
 
 def test_a_stopping_replica_joins_a_quorum_that_formed_before_the_withdrawal(harness: Harness) -> None:
-    """Otherwise its peers would wait for it in a collective."""
+    """If the replica did not join that quorum, its peers would wait for it in a collective."""
     harness.joined()
     harness.replies[QuorumRequest] = lambda message: [] if message.ttl_s else [formed(message)]
     assert harness.ask(stops=lambda: StopScope.GROUP)
@@ -241,7 +241,7 @@ def test_an_evicted_replica_rejoins_while_requesting_a_quorum(harness: Harness) 
 def test_an_incarnation_known_to_be_evicted_is_not_claimed_after_a_lighthouse_restart(
     harness: Harness,
 ) -> None:
-    """The lighthouse would adopt it, although its listener no longer sends heartbeats."""
+    """The new lighthouse would adopt the incarnation, although its listener no longer sends heartbeats."""
     harness.joined()
     harness.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
     harness.replies[QuorumRequest] = lambda message: [

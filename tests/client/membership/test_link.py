@@ -1,4 +1,7 @@
-"""The trainer-listener link delivers complete messages or reports that it is closed."""
+"""The trainer-listener link delivers complete messages or reports that it is closed.
+
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+"""
 
 from __future__ import annotations
 

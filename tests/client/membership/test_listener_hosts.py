@@ -1,4 +1,7 @@
-"""Listener hosts: real processes that run a test program, and the real listener loop in a thread."""
+"""Running a trainer's listener (its heartbeat monitor) in a process or in a thread.
+
+The processes are real but run a test program. The thread runs the real listener loop.
+"""
 
 from __future__ import annotations
 

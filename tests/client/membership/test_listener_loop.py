@@ -1,4 +1,7 @@
-"""The order of inputs and the effects of the listener loop, in virtual time."""
+"""The listener loop in virtual time: the order in which it reads its inputs, and what it sends.
+
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The failure thread starts and replaces listeners, keeps them informed, and forwards their messages.
+"""``ListenerSupervisor`` starts and replaces listeners, updates them, and forwards their messages.
 
-The test holds the other end of each listener's link and controls the clock. Only two tests run the real
-thread.
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications. The
+supervisor runs in the trainer's failure thread. The test holds the other end of each listener's link and
+controls the clock. Only two tests run the real failure thread.
 """
 
 from __future__ import annotations
@@ -172,7 +173,7 @@ def harness() -> Iterator[Harness]:
 
 @pytest.fixture
 def threaded() -> Iterator[Harness]:
-    """Proactive recovery is off."""
+    """Yield a harness with proactive recovery off, so that only a listener thread runs."""
     harness = Harness(proactive=False)
     yield harness
     finish(harness)
@@ -207,7 +208,7 @@ def test_without_proactive_recovery_no_process_is_ever_started(threaded: Harness
     assert threaded.supervisor.listening_pids == []
 
 
-def test_a_thread_covers_for_an_exited_process_while_another_is_started(
+def test_a_listener_thread_runs_while_an_exited_listener_process_is_replaced(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness.ready()
@@ -269,7 +270,7 @@ def test_a_listener_thread_that_exits_is_replaced(harness: Harness) -> None:
     assert len(harness.processes) == 1
 
 
-def test_the_thread_may_send_and_exit_in_the_iteration_that_closes_it(harness: Harness) -> None:
+def test_the_listener_thread_may_exit_just_as_the_listener_process_replaces_it(harness: Harness) -> None:
     """Both links are readable at the same time, and the selector reports them in arbitrary order."""
     harness.begin()
     harness.threads[0].session.send(LogLine(20, "last"))

@@ -1,4 +1,7 @@
-"""``Membership`` with a fake lighthouse and a fake listener."""
+"""``Membership`` with a fake lighthouse and a fake listener.
+
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+"""
 
 from __future__ import annotations
 

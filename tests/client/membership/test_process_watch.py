@@ -396,7 +396,7 @@ def own_pidfd() -> Iterator[int]:
     ("entry", "state"),
     [
         (ScriptedEntry(ALIVE), ProcessState("S")),
-        # The signal arrived between the two reads, so only the second shows it.
+        # The signal arrived between two reads of the stat file, so only the second read shows it.
         (ScriptedEntry(ALIVE, DUMPING, dumping=True), ProcessState("S", True, Death(signal=11, core=True))),
         (ScriptedEntry(ALIVE, dumping=True), ProcessState("S", True, Death(core=True))),
         (ScriptedEntry(HIDDEN, dumping=True), ProcessState("S", True, Death(core=True))),
@@ -414,7 +414,10 @@ def test_a_core_dump_counts_as_an_exit_before_it_is_written(
 def test_an_exit_status_that_the_kernel_hides_is_unknown(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int
 ) -> None:
-    """An exiting process no longer shows that its status is hidden, so the watcher must remember that."""
+    """Once a process exits, /proc no longer shows that its exit status is hidden.
+
+    The watcher must remember this from an earlier read.
+    """
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: ScriptedEntry(HIDDEN, ENDED))
     watcher = ProcessWatcher(None, own_pidfd)
     assert watcher.look() == ProcessState("S")

@@ -1,4 +1,4 @@
-"""The trainer's requests, message by message, in virtual time."""
+"""The trainer's requests to the lighthouse, tested message by message in virtual time."""
 
 from __future__ import annotations
 
@@ -280,7 +280,10 @@ def test_an_eviction_reported_by_the_listener_causes_a_rejoin_without_a_claim() 
 
 
 def test_an_incarnation_adopted_by_a_later_lighthouse_stays_valid() -> None:
-    """The old lighthouse evicted it and exited, but a retried request had introduced it to the new one."""
+    """The old lighthouse evicted the incarnation and exited.
+
+    By then, a retried request had already registered the incarnation with the new lighthouse.
+    """
     driver = Driver().member(1)
     driver.ask()
     assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(incarnation_id(1), None)
@@ -292,7 +295,10 @@ def test_an_incarnation_adopted_by_a_later_lighthouse_stays_valid() -> None:
 
 
 def test_an_evicted_incarnation_that_the_next_lighthouse_knows_resumes_heartbeats() -> None:
-    """The listener claimed it before learning of the eviction, so the rejoin finds it alive."""
+    """The listener registered the incarnation with the new lighthouse before it learned of the eviction.
+
+    The trainer's rejoin therefore finds that incarnation alive.
+    """
     driver = Driver().member(1)
     driver.requests.incarnation_ended(incarnation_id(1), EPOCH)
     driver.ask()
@@ -359,7 +365,10 @@ def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_hello_raises_it() -> N
 
 
 def test_a_quorum_with_a_lower_epoch_triggers_a_hello() -> None:
-    """Only the trainer saw the later epoch. A lighthouse that knows the listener never requests a Hello."""
+    """The trainer must send a Hello unprompted, because only the trainer has seen the later epoch.
+
+    A lighthouse that already knows the replica through its listener never requests a Hello.
+    """
     driver = Driver().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
     driver.ask(asked=2)
     formed = quorum(1, participant("a", round=2), epoch=EPOCH + 3)

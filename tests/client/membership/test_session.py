@@ -1,4 +1,7 @@
-"""The listener's session state machine, event by event, in virtual time."""
+"""The listener's session state machine, event by event, in virtual time.
+
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+"""
 
 from __future__ import annotations
 
@@ -317,7 +320,10 @@ def test_the_first_message_of_a_new_epoch_may_be_a_batch() -> None:
 def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_hello_raises_it(
     broadcast_message: Message,
 ) -> None:
-    """The lighthouse may already know the replica from its trainer, and would never request a Hello."""
+    """The listener must send a Hello unprompted, to make the lighthouse raise its epoch.
+
+    A lighthouse that already knows the replica through its trainer never requests a Hello.
+    """
     driver = Driver().registered(seq=3)
     (registration,) = driver.broadcast(broadcast_message)
     assert isinstance(registration, ToLighthouse)
@@ -646,7 +652,7 @@ def test_a_second_exit_event_is_ignored() -> None:
 
 
 def test_the_exit_of_an_evicted_trainer_is_still_reported() -> None:
-    """The report keeps the lighthouse from treating a process with this token as alive later."""
+    """The exit report keeps the lighthouse from later treating a process with the same token as alive."""
     driver = Driver().registered()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     assert len(sent(driver.died(), Obituary)) == 1

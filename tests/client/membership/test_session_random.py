@@ -2,6 +2,8 @@
 
 The events include lighthouses of any epoch, unrequested responses, duplicate, late or lost notifications, and
 a trainer that joins after its exit. The invariants below must hold after every step.
+
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
 """
 
 from __future__ import annotations

@@ -83,7 +83,7 @@ def test_duplicate_notices_are_reported_once(harness: Harness) -> None:
     assert harness.reported == [notice("b", 2), notice("c", 3), notice("b", 7)]
 
 
-def test_a_notice_that_precedes_its_quorum_prevents_the_install() -> None:
+def test_a_quorum_is_not_installed_if_a_members_failure_was_reported_before_it_arrived() -> None:
     harness = Harness()
     harness.hear(notice("b", 2))
     assert not harness.abort.install(PAIR)
@@ -91,7 +91,7 @@ def test_a_notice_that_precedes_its_quorum_prevents_the_install() -> None:
     assert harness.abort.install(NEXT)
 
 
-def test_between_rounds_nothing_is_aborted(harness: Harness) -> None:
+def test_nothing_is_aborted_between_two_quorums(harness: Harness) -> None:
     harness.abort.begin_round()
     harness.hear(notice("b", 2))
     assert harness.pg.aborted == []
@@ -155,7 +155,7 @@ def test_callbacks_run_even_if_the_process_groups_abort_raises(
     assert "NCCL abort failed" in caplog.text
 
 
-def test_the_failures_kept_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_stored_failures_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(abort_module, "FAILURES_KEPT_MAX", 2)
     harness = Harness()
     harness.hear(notice("b"), notice("c"), notice("d"))
@@ -180,7 +180,7 @@ def test_a_quorum_with_this_replicas_evicted_incarnation_is_not_installed() -> N
 
 
 def test_a_late_eviction_of_an_earlier_incarnation_is_ignored() -> None:
-    """The listener may report it long after the trainer has rejoined over its own connection."""
+    """The listener may report the eviction long after the trainer has rejoined over its own connection."""
     harness = Harness()
     assert harness.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
     harness.abort.on_evicted(EPOCH, incarnation_id(1), STOPPED)

@@ -36,7 +36,7 @@ def test_the_failure_of_an_earlier_incarnation_aborts_nothing(fence: Fence) -> N
 
 
 def test_the_failure_of_a_later_incarnation_aborts_the_quorum(fence: Fence) -> None:
-    """The member's own notification was lost, but the failure of a later incarnation implies it."""
+    """The notification for the earlier incarnation was lost, so its failure must be inferred."""
     assert fence.receive(notice("b", 9), EPOCH, 0) == Outcome(True, trio().quorum_id)
 
 
@@ -71,7 +71,7 @@ def test_a_late_notice_about_an_earlier_quorum_does_not_abort_the_current_one() 
     ("left_at", "own_step", "ends"),
     [(4, 4, True), (3, 4, True), (5, 4, False)],
 )
-def test_a_departure_ends_the_quorum_unless_the_leaver_finished_this_step(
+def test_a_departure_aborts_the_quorum_unless_the_departed_peer_finished_the_current_step(
     fence: Fence, left_at: int, own_step: int, ends: bool
 ) -> None:
     outcome = fence.receive(notice("b", 2, LEFT, step=left_at), EPOCH, own_step)
@@ -127,7 +127,10 @@ def test_a_readopted_incarnation_that_fails_again_aborts_the_quorum() -> None:
 
 
 def test_fencing_works_with_lower_incarnations_after_a_clock_rollback() -> None:
-    """The first old member raises the lighthouse's epoch, but a new replica may have joined earlier."""
+    """After a clock rollback, a restarted lighthouse can assign lower incarnations than its predecessor.
+
+    It raises its epoch when an existing member reconnects, but a new replica may join before that.
+    """
     fence = Fence()
     fence.receive(notice("b", 9), EPOCH, 0)
     joiner = participant("b", 1)._replace(incarnation=incarnation_id(1, EPOCH - 100))

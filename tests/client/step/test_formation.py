@@ -156,7 +156,10 @@ def test_an_abort_during_configure_triggers_a_new_request(harness: Harness) -> N
 
 
 def test_a_second_failure_in_the_aborted_quorum_does_not_affect_the_next(harness: Harness) -> None:
-    """No quorum is in use during the request, and an abort would persist in the transport's new round."""
+    """The second failure arrives while the next quorum is being requested.
+
+    Aborting the checkpoint transport at that point would fail the heal in the next quorum.
+    """
 
     def inject(quorum_id: int) -> None:
         harness.pg.at_configure = lambda quorum_id: None
@@ -285,7 +288,7 @@ def test_an_unreadable_state_is_not_served_and_the_step_continues(
 
 
 def test_transfers_time_out_after_half_the_collective_timeout(harness: Harness) -> None:
-    """The peers can then finish their collective, and the step continues without the joining replica."""
+    """The peers then have time to finish their collective and continue without the joining replica."""
     harness.run(quorum_with(1, peer(step=8)))
     harness.run(quorum_with(2, peer(step=3)))
     assert harness.transport.inactivity_timeouts == [MINUTE / 2, MINUTE / 2]

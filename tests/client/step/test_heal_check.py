@@ -1,4 +1,4 @@
-"""Which steps verify a heal, and which replica is the suspect."""
+"""After a heal: at which steps replicas compare states, and which replica is blamed for a mismatch."""
 
 from __future__ import annotations
 

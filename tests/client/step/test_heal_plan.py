@@ -120,7 +120,7 @@ def in_groups(formed: Quorum, quorum_id: QuorumId) -> Quorum:
     return formed._replace(quorum_id=quorum_id, participants=groups)
 
 
-def test_only_multi_rank_healers_queue_and_a_broken_quorum_is_not_a_failed_step() -> None:
+def test_only_multi_rank_replicas_queue_to_heal_and_a_broken_quorum_does_not_make_them_queue() -> None:
     states = [(0, 0)] * 80
     assert plans(of(*states))[0].waiting == ()
     crowd = in_groups(of(*states), QuorumId(1, 1))
@@ -130,7 +130,10 @@ def test_only_multi_rank_healers_queue_and_a_broken_quorum_is_not_a_failed_step(
 
 
 def test_hundreds_of_groups_sync_although_a_source_serves_four_per_step() -> None:
-    """Which four are served is arbitrary: here, the first four for one rank and the last for another."""
+    """A source may serve any four groups.
+
+    Here, rank 0 serves the first four, and rank 1 serves the last four.
+    """
     states, steps = [(0, 0)] * 200, 0
     while steps == 0 or len({*states}) > 1:
         formed = in_groups(of(*states, failures=(steps,) * len(states)), QuorumId(1, steps))

@@ -1,4 +1,4 @@
-"""The reported phase while several activities overlap."""
+"""The phase that a replica reports, such as compute or heal, while several activities overlap."""
 
 from __future__ import annotations
 

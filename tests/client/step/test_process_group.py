@@ -1,4 +1,4 @@
-"""The defaults of ``ProcessGroup``, for subclasses and for duck-typed groups."""
+"""The default methods of ``ProcessGroup``, for subclasses and for duck-typed groups."""
 
 from __future__ import annotations
 

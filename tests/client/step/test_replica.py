@@ -1,6 +1,7 @@
-"""The rules of a step, with a fake membership, process group and transport.
+"""How ``Replica`` runs and commits a step, with a fake membership, process group and transport.
 
-The quorum thread is real. The test acts as the failure thread by calling ``observer``.
+The thread that requests quorums is real. The test delivers failure notifications by calling ``observer``, as
+the failure thread does in a real trainer.
 """
 
 from __future__ import annotations
@@ -484,7 +485,7 @@ def test_a_departure_aborts_after_a_grace_period_unless_the_peer_was_ahead(
     assert replica.should_commit() is not aborted
 
 
-def test_a_departure_does_not_end_a_step_that_is_done_in_time(harness: Harness) -> None:
+def test_a_departure_does_not_fail_a_step_that_finishes_within_the_grace_period(harness: Harness) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
     harness.hear(notice("b", 2, LEFT, step=5))
@@ -596,7 +597,10 @@ def test_members_and_hears_of_peers_reflect_the_quorum_and_the_lighthouse(harnes
 
 
 def test_members_lists_healing_replicas_last(harness: Harness) -> None:
-    """The heal may fail, and the peers would wait for the checkpoint that the first member must write."""
+    """The first member writes checkpoints, and a replica that fails to heal could not write one.
+
+    Its peers would then wait for that checkpoint.
+    """
     harness.start(quorum_with(1, peer("A", 9, step=3), *synced_peers("b")))
     assert [each.replica_id for each in harness.replica.members()] == ["a", "b", "A"]
 
@@ -604,7 +608,9 @@ def test_members_lists_healing_replicas_last(harness: Harness) -> None:
 # --- healing ------------------------------------------------------------------------------------------
 
 
-def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(harness: Harness) -> None:
+def test_with_async_quorums_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(
+    harness: Harness,
+) -> None:
     harness.serve("b", 8)
     replica = harness.start(quorum_with(1, *synced_peers("b", "c", step=8)))
     assert (replica.current_step(), replica.state_dict()["step"]) == (8, 5)
@@ -624,7 +630,7 @@ def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(
     assert replica.batches_committed() == 18
 
 
-def test_a_quorum_that_changes_during_the_step_does_not_read_the_state(harness: Harness) -> None:
+def test_the_state_is_not_served_until_the_next_step_if_the_quorum_changes_mid_step(harness: Harness) -> None:
     harness.membership.can_stand = True
     replica = harness.start(lambda request: quorum_with(1, *synced_peers("b"))(request)._replace(formation=1))
     replica.allreduce(np.ones(1))
@@ -686,7 +692,7 @@ def test_with_sync_quorums_a_healing_replica_loads_first_and_contributes() -> No
     assert replica.should_commit()
 
 
-def test_a_contributor_that_could_not_heal_aborts_the_average() -> None:
+def test_with_sync_quorums_a_replica_that_failed_to_heal_aborts_the_allreduce() -> None:
     harness = Harness(5, use_async_quorum=False)
     replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     replica.allreduce(np.array([5.0]))
@@ -736,7 +742,7 @@ def test_repeated_load_failures_raise_checkpoint_error(harness: Harness) -> None
         harness.start(quorum_with(LOADS_MAX, *synced_peers("b", step=8))).should_commit()
 
 
-def test_a_source_serves_what_it_has_committed(harness: Harness) -> None:
+def test_a_heal_source_serves_its_committed_state(harness: Harness) -> None:
     harness.start(quorum_with(1, *synced_peers("b", step=3)))
     own = {"step": 5, "batches_committed": 10, "committed_in": 1}
     assert harness.transport.sent == [({"procguard": own, "user": {"default": "own"}}, [1], 5)]

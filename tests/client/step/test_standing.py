@@ -1,4 +1,8 @@
-"""Steps in a standing quorum: when it is reused, and what triggers a new quorum request."""
+"""Steps in a standing quorum: when it is reused, and what triggers a new quorum request.
+
+A standing quorum is one that its members reuse across steps without a new request to the lighthouse. A
+regroup is the lighthouse's instruction to request a new quorum at a given step.
+"""
 
 from __future__ import annotations
 

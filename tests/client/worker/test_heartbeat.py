@@ -1,4 +1,7 @@
-"""A worker's heartbeats with a guard, without one, and across guard restarts."""
+"""A worker's heartbeats with a guard, without one, and across guard restarts.
+
+A guard is the supervisor process that monitors and restarts workers.
+"""
 
 from __future__ import annotations
 
@@ -238,7 +241,7 @@ def test_close_does_not_reconnect_to_a_guard_whose_welcome_is_unread(harness):
     assert harness.connection.calls == ["close"]
 
 
-def test_last_answers_are_not_dropped_at_close(harness: Harness) -> None:
+def test_close_does_not_drop_queued_messages_if_the_guard_is_connected(harness: Harness) -> None:
     harness.connection.deliver(WELCOME)
     harness.beat()
     harness.heart.close()
@@ -274,7 +277,9 @@ def test_the_heartbeat_thread_keeps_sending_during_a_long_command() -> None:
 
 def test_the_worker_reconnects_to_a_guard_restarted_on_the_same_port() -> None:
     received: list[str] = []
-    port = free_ports()  # two consecutive ports: the one after a kernel-chosen port may be taken meanwhile
+    # The adapter needs two consecutive ports. If the kernel chose the first, another process could take the
+    # second.
+    port = free_ports()
     first = ZMQCommunicationAdapter(port_base=port, heartbeat_interval_s=0.02)
     first.initialize()
     first.register_worker("a")

@@ -26,7 +26,10 @@ HOST_ONLY = {
     *("empty", "empty_strided", "_efficientzerotensor", "resize_", "set_", "is_set_to", "record_stream"),
     *("is_pinned", "_pin_memory", "_local_scalar_dense", "_fused_sdp_choice"),
 }
-"""Operators whose CUDA versions only call the runtime. Views are left alone too."""
+"""Operators that are not replaced because their CUDA versions only call the runtime.
+
+View operators are not replaced either.
+"""
 CPU = torch.device("cpu")
 
 _runtime = ctypes.PyDLL(None)
@@ -39,7 +42,7 @@ def install():
     """Register the kernels. A process may fork afterward, as long as it has queued nothing."""
     library = torch.library.Library("aten", "IMPL")
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # about overriding kernels
+        warnings.simplefilter("ignore")  # PyTorch warns about overriding kernels
         for qualified in torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"):
             namespace, _, name = qualified.partition("::")
             packet, _, overload = name.partition(".")
@@ -48,7 +51,7 @@ def install():
                 if not operator.is_view:
                     library.impl(name, partial(_run_operator, operator), "CUDA")
         library.impl("copy_", _copy, "CUDA")
-    # These libraries have no CPU versions, so PyTorch must use its own operators.
+    # cuDNN and the fused attention kernels have no CPU versions here, so PyTorch must use its own operators.
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)
@@ -171,7 +174,8 @@ def _device_of(operator, tensors):
 
 
 def _host_needs_values(operator, tensors):
-    if operator is torch.ops.aten.index.Tensor:  # tagged because of masks
+    # PyTorch tags indexing as having a dynamic output shape, but that applies only to boolean masks.
+    if operator is torch.ops.aten.index.Tensor:
         return any(each.dtype == torch.bool for each in tensors[1:])
     return torch.Tag.dynamic_output_shape in operator.tags or torch.Tag.data_dependent_output in operator.tags
 
@@ -187,13 +191,16 @@ def _run_operator(operator, *args, **kwargs):
         if _host_needs_values(operator, tensors):
             torch.cuda.current_stream().synchronize()
         elif torch.Tag.nondeterministic_seeded in operator.tags:
-            _runtime.drain_stream(stream)  # draws once, and in program order
+            # A random operator must draw its numbers only once and in program order, so finish the queued
+            # kernels first.
+            _runtime.drain_stream(stream)
         resizes = any(each.is_out for each in operator._schema.arguments)
         if _is_idle(stream) and not resizes:
             outputs, values = _allocate_outputs(operator, args, kwargs, device, _as_argument)
             _fill(_targets(outputs, tensors), values)
             return outputs
-        # A trial on copies gives the shapes of the results. Values may not exist yet, so it gets zeros.
+        # Run the operator on copies of its inputs to get the shapes of the results. If the stream is busy,
+        # the input values may not exist yet, so use zeros instead.
         copy = torch.clone if _is_idle(stream) else torch.zeros_like
         outputs, _ = _allocate_outputs(operator, args, kwargs, device, partial(_scratch, copy))
         inputs, keywords = _map(_as_argument, [args, kwargs])

@@ -51,7 +51,7 @@ def test_a_stall_names_the_replica_that_is_waited_for_and_lowers_goodput():
     assert sum(sample.steps for sample in job.health.history) >= 10
 
 
-def test_the_threshold_follows_the_step_time_and_recurring_checkpoints():
+def test_the_stall_threshold_adapts_to_the_step_time_and_to_recurring_slow_steps():
     job = TrainingJob("ab")
     job.commit(6, seconds=3.0)
     assert job.health.stall_after_s == pytest.approx(30.0)

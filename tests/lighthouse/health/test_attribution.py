@@ -32,7 +32,7 @@ def test_no_replica_is_blamed_if_all_report_the_same_failure(report):
 
 @pytest.mark.parametrize("victim", "abcd")
 @pytest.mark.parametrize("direction", ["out", "in", "both"])
-def test_a_cut_is_blamed_on_the_replica_that_is_cut_off(victim, direction):
+def test_a_network_partition_is_blamed_on_the_isolated_replica(victim, direction):
     out = [(victim, peer) for peer in "abcd" if peer != victim]
     links = out * (direction != "in") + [link[::-1] for link in out] * (direction != "out")
     assert faults(links) == {victim: Fault.UNREACHABLE}
@@ -60,7 +60,7 @@ def test_a_replica_that_cannot_heal_is_blamed():
     assert faults(others=StepReport(), c=HEAL) == {"c": Fault.CANNOT_HEAL}
 
 
-def test_the_cover_of_failed_links_is_minimal():
+def test_smallest_cover_returns_the_fewest_replicas_that_include_an_end_of_every_failed_link():
     random, names = Random(1), "abcdefg"
     for _ in range(100):
         links = random.sample(list(combinations(names, 2)), random.randint(1, 8))
@@ -71,7 +71,7 @@ def test_the_cover_of_failed_links_is_minimal():
         assert len(cover) == min(map(len, covers))
 
 
-def test_in_a_large_job_the_cover_names_the_replicas_that_are_cut_off():
+def test_in_a_large_job_the_isolated_replicas_are_blamed_for_the_failed_links():
     names = [f"r{number}" for number in range(100)]
     links = [
         (names[victim], names[victim + offset]) for victim in (10, 50) for offset in range(-4, 5) if offset

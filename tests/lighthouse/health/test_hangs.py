@@ -68,7 +68,7 @@ def test_the_limit_for_first_steps_doubles_after_each_eviction():
     assert job.hang("b") == 121
 
 
-def test_regular_gaps_raise_the_threshold():
+def test_recurring_slow_steps_raise_the_hang_threshold():
     job = AutoJob()
     for _ in range(2):
         job.commit(1, 12.0)
@@ -97,7 +97,7 @@ def test_the_only_up_to_date_replica_is_evicted_only_after_timeout_and_with_a_sn
     assert job.hang("b") == seconds
 
 
-def test_a_replica_that_the_others_need_is_evicted_before_they_time_out():
+def test_a_hung_replica_needed_for_min_replicas_is_evicted_before_its_peers_time_out():
     assert AutoJob("ab", min_replicas=2).hang("b") == 301
 
 
@@ -158,7 +158,7 @@ def test_a_replica_that_hangs_while_it_heals_is_evicted_but_a_slow_transfer_is_n
     assert (job.state("a"), job.state("b")) == (MemberState.ALIVE, MemberState.FAILED)
 
 
-def test_a_source_that_hangs_after_its_receiver_aborts_is_evicted():
+def test_a_heal_source_that_hangs_without_a_receiver_is_evicted():
     job = AutoJob()
     job.set_phase("b", Phase.HEAL)
     assert job.hang("b") == 16

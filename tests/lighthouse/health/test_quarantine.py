@@ -61,14 +61,14 @@ def readmit_after_one_clean_trial(job):
     assert job.members == "abcd"
 
 
-def test_a_replica_that_passes_some_trial_steps_never_exits(job):
+def test_a_replica_that_passes_some_trial_steps_is_never_told_to_exit(job):
     for _ in range(8):
         job.fail(3, b=ERROR)
         assert job.quarantined() == "b"
         readmit_after_one_clean_trial(job)
 
 
-def test_a_replica_that_commits_after_its_quarantine_may_skip_longer_runs(job):
+def test_a_replica_that_commits_after_readmission_may_fail_more_steps_before_the_next_quarantine(job):
     job.fail(3, b=ERROR)
     readmit_after_one_clean_trial(job)
     job.commit(seconds=0.1)
@@ -227,7 +227,9 @@ def test_a_replica_of_an_earlier_release_is_never_quarantined(job):
 
 
 @pytest.mark.parametrize("victim_commits", [False, True])
-def test_a_cut_aborts_the_blocked_step_and_quarantines_its_victim(job, victim_commits):
+def test_a_network_partition_aborts_the_blocked_step_and_quarantines_the_isolated_replica(
+    job, victim_commits
+):
     job.trainer("a").step += victim_commits
     job.set_phase("abcd", Phase.COLLECTIVE)
     job.advance(1.0)
@@ -238,7 +240,7 @@ def test_a_cut_aborts_the_blocked_step_and_quarantines_its_victim(job, victim_co
 
 
 @pytest.mark.parametrize("min_replicas", [1, 2])
-def test_the_wrong_end_of_a_link_is_readmitted_when_the_other_end_fails_again(min_replicas):
+def test_a_replica_wrongly_blamed_for_a_bad_link_is_readmitted_when_its_peer_fails_again(min_replicas):
     job = TrainingJob("abc", min_replicas)
     job.commit(2)
     for cut, quarantined in (("ac", "c"), ("ab", "a")):

@@ -133,7 +133,7 @@ def test_failures_in_one_batch_are_separate_incidents_whose_cost_is_counted_once
     assert cost(scenario).seconds_lost == pytest.approx(0.2)
 
 
-def test_a_second_failure_before_the_next_step_makes_both_cost_more() -> None:
+def test_a_step_lost_to_a_second_failure_counts_for_both_incidents_but_once_in_total() -> None:
     scenario = training("a", "b", "c")
     scenario.kill("c")
     scenario.request_quorum("a", "b", commit_failures=1)
@@ -330,7 +330,7 @@ def test_steps_reported_in_heartbeats_count_toward_an_incident() -> None:
     assert cost(scenario).observed_s == pytest.approx(scenario.now)
 
 
-def test_a_standing_quorum_that_is_left_between_two_steps_costs_nothing() -> None:
+def test_a_failure_between_two_steps_of_a_standing_quorum_loses_no_step() -> None:
     scenario = training("a", "b", "c")
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.kill("c")
@@ -338,7 +338,7 @@ def test_a_standing_quorum_that_is_left_between_two_steps_costs_nothing() -> Non
     assert cost(scenario)[:4] == (1, 0, 0, pytest.approx(0.0, abs=INTERVAL_S))
 
 
-def test_a_step_that_one_replica_aborted_and_another_had_not_started_loses_its_time() -> None:
+def test_a_step_that_one_replica_aborted_and_another_had_not_started_counts_as_lost_time() -> None:
     scenario = training("a", "b", "c")
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)

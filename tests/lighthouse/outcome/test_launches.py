@@ -14,7 +14,7 @@ JOIN_TIMEOUT_S = 60.0
 
 
 def job_without_b(launch="first"):
-    """Replica b crashed at step 40, and replica a is at step 100."""
+    """Return a job in which replica b crashed at step 40 and replica a has reached step 100."""
     job = LaunchScenario()
     job.start("a", "b", launch=launch)
     job.train("a", "b", until=40)
@@ -227,7 +227,7 @@ def test_a_restarted_rank_never_combines_with_one_that_has_trained():
 
 
 @pytest.mark.parametrize("peer_leaves_first", [True, False])
-def test_a_restart_that_healed_into_the_second_phase_does_not_begin_a_third(peer_leaves_first):
+def test_a_replica_that_healed_into_a_second_run_does_not_start_a_third_when_restarted(peer_leaves_first):
     job = job_without_b()
     job.finish("a")
     job.start("a")
@@ -258,7 +258,7 @@ def test_the_replica_with_the_newest_state_gets_time_to_reconnect_after_a_reset(
 
 
 @pytest.mark.parametrize("was_up_to_date", [True, False])
-def test_a_replica_that_fell_behind_within_the_quorum_repeats_the_last_steps(was_up_to_date):
+def test_a_lagging_replica_may_repeat_the_last_steps_only_if_it_was_once_up_to_date(was_up_to_date):
     job = LaunchScenario()
     job.start("a", "b")
     behind = 5 * was_up_to_date
@@ -281,7 +281,7 @@ def test_a_drain_that_never_reached_the_replica_does_not_make_its_exit_a_stop():
     assert job.outcome.outcome is JobOutcome.FINISHED
 
 
-def test_a_peer_at_the_same_step_can_replace_a_replica_only_while_it_requests_a_quorum():
+def test_a_peer_at_the_same_step_counts_as_a_copy_of_the_state_only_while_it_requests_a_quorum():
     job = LaunchScenario()
     job.start("a", "b")
     job.train("a", "b", until=10)

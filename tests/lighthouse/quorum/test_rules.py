@@ -132,7 +132,7 @@ class TestNextQuorum:
         reborn = replace(starting("c"), incarnation=Incarnation(1, 2))
         assert names(decide([requesting("a"), requesting("b"), reborn], quorum("a", "b", "c"), PLAIN)) == "ab"
 
-    def test_new_members_alone_wait_for_the_previous_ones(self) -> None:
+    def test_new_members_do_not_form_a_quorum_without_a_live_previous_member(self) -> None:
         live = [idle("a"), requesting("n"), requesting("o")]
         outcome = decide(live, quorum("a"), PLAIN)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1, ("a",))
@@ -208,7 +208,7 @@ class TestDuringAStandingQuorum:
         assert outcome.reason is Reason.NOBODY_ASKED
 
 
-def test_waiting_has_the_fields_of_its_message() -> None:
+def test_waiting_converts_to_a_quorum_waiting_message_with_the_same_fields() -> None:
     waiting = Waiting(Reason.NO_MAJORITY, 1, 2, ("b",))
     assert waiting.message() == QuorumWaiting(Reason.NO_MAJORITY, 1, 2, ("b",))
     assert type(waiting.message()) is QuorumWaiting

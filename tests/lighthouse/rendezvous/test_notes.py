@@ -21,7 +21,7 @@ def test_each_node_has_one_note_and_delayed_requests_change_nothing():
     assert write(notes, "a", 3, b"") == (b"other",)
 
 
-def test_size_and_topics_are_bounded():
+def test_the_size_of_notes_and_the_number_of_topics_are_bounded():
     notes = Notes()
     write(notes, "a", 1, bytes(BYTES_MAX))
     assert len(write(notes, "b", 1, b"x")) == 1

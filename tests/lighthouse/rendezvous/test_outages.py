@@ -1,4 +1,4 @@
-"""A silent node is evicted only if that cannot destroy the only up-to-date state."""
+"""The lighthouse evicts an unresponsive node only if that cannot destroy the only up-to-date model state."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_a_silent_node_is_evicted_once_its_replica_has_lost_the_state():
     assert is_canceled(nodes)
 
 
-def test_two_replicas_are_not_evicted_in_favor_of_each_other():
+def test_only_one_node_is_evicted_if_both_replicas_have_an_unresponsive_node():
     nodes = running_nodes("a", "b")
     for name in ("v", "w"):
         nodes.join(f"rdzv/other:{name}")

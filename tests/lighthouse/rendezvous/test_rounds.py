@@ -248,7 +248,7 @@ class TestEnding:
         for name in ("a", "spare"):
             assert nodes.status(name).end is RunEnd.FAILED
 
-    def test_finish_survives_a_lighthouse_restart(self) -> None:
+    def test_a_run_succeeds_if_its_nodes_finish_across_a_lighthouse_restart(self) -> None:
         nodes = two_of_two()
         formed = nodes.core.rendezvous.runs[RUN].round
         nodes.restart()

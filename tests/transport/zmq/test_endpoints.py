@@ -201,7 +201,7 @@ def _has_ipv6() -> bool:
     return True
 
 
-def test_a_name_is_tried_as_either_family_until_one_answers(lighthouse):
+def test_a_host_name_is_tried_over_ipv4_and_ipv6_until_one_answers(lighthouse):
     member = ZmqMemberTransport("localhost", lighthouse.port)
     try:
         for _ in range(3):
@@ -218,7 +218,7 @@ def test_a_name_is_tried_as_either_family_until_one_answers(lighthouse):
 
 
 def test_the_address_family_that_answered_is_kept(lighthouse):
-    """Later connections keep it too, because an outage reveals nothing about the lighthouse's address."""
+    """Reconnects use the same family, because an outage reveals nothing about the lighthouse's address."""
     one = ZmqMemberTransport("localhost", lighthouse.port)
     lighthouse.send(introduce(lighthouse, one), b"answer")
     one.wait(DEADLINE_S)
@@ -300,7 +300,7 @@ def test_an_unresolvable_host_does_not_raise():
 # --- misbehaving peers ---------------
 
 
-def test_frames_under_a_chosen_routing_id_are_dropped(lighthouse, member, raw_socket):
+def test_frames_from_a_peer_that_sets_its_own_routing_id_are_dropped(lighthouse, member, raw_socket):
     for chosen in (b"me", b"\0", b"\0abc", b"\0abcde"):
         raw_socket(zmq.DEALER, lighthouse.port, routing_id=chosen).send(b"chosen")
     plain = raw_socket(zmq.DEALER, lighthouse.port)

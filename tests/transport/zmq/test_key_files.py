@@ -293,7 +293,7 @@ def test_find_member_accepts_a_key_file_or_the_key_directory(keys: Keys) -> None
         find_member(keys.directory, "../operators/op")
 
 
-def test_find_person_resolves_a_directory_to_its_only_operator(keys: Keys) -> None:
+def test_find_person_resolves_a_directory_to_its_only_operator_key(keys: Keys) -> None:
     assert find_interactive_key(keys.path("a")) == keys.path("a")
     assert find_interactive_key(keys.directory) == keys.path("op", OPERATOR)
     second = add_key(keys.directory, Listed(OPERATOR, "ann"))

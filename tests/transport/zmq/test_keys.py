@@ -105,7 +105,7 @@ def served(*lighthouses: ZmqLighthouseTransport) -> Iterator[list[Inbound]]:
 
 def test_operator_frames_are_distinguished_from_member_frames(lighthouse, keys):
     with member(lighthouse, keys.member()) as a, member(lighthouse, keys.operator) as operator:
-        for _ in range(2):  # the second time the member is known
+        for _ in range(2):  # in the second iteration, the transport already knows both peers
             a.send(b"member")
             operator.send(b"operator")
             found = until(lighthouse, lambda found: len(found) == 2)

@@ -25,7 +25,7 @@ def server() -> Iterator[ZmqRankServer]:
 
 
 def drained(server: ZmqRankServer, count: int) -> list[Frame]:
-    """Return ``count`` frames, waiting on the descriptor only when there is no input, as a loop must."""
+    """Return ``count`` frames. Like a real event loop, wait on the descriptor only if there is no input."""
     frames: list[Frame] = []
     deadline = time.monotonic() + DEADLINE_S
     while len(frames) < count:
@@ -97,7 +97,7 @@ def test_the_server_uses_the_given_bind_address_and_port(server: ZmqRankServer) 
 
 
 def test_explain_does_not_send_the_lighthouse_probe_to_a_group_server(server):
-    """A group server never answers that probe, so each timeout would take a second longer."""
+    """A group server never answers the probe, so sending it would delay each timeout error by a second."""
     host, _, port = server.address.rpartition(":")
     with closing(ZmqMemberTransport(host, int(port), is_lighthouse=False)) as client:
         assert client.explain() == ""

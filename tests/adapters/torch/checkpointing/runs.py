@@ -39,7 +39,7 @@ def assert_equals_reference(place, steps, prefix=None):
     keys = ("model", "optimizer")
     loaded = dict(zip(keys, get_state_dict(model, trainer.optimizers(model)[0]), strict=True))
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # about loading in a single process
+        warnings.simplefilter("ignore")  # DCP warns about loading in a single process
         dcp.load(loaded, checkpoint_id=place)
     model, optimizer = trainer.reference(steps)
     expected = dict(zip(keys, get_state_dict(named(model), optimizer), strict=True))

@@ -246,7 +246,7 @@ def test_a_stop_saves_and_exits_without_running_the_code_after_the_loop(tmp_path
     assert_equals_reference(CheckpointDirectory(tmp_path).place(2), 2)
 
 
-def test_a_stop_without_a_loader_saves_the_generators_before_the_next_step_draws(tmp_path):
+def test_a_stop_without_a_loader_saves_the_rng_state_before_the_next_step_uses_it(tmp_path):
     def draws(stop_at):
         torch.manual_seed(0)
         model = nn.Linear(2, 1)
@@ -427,7 +427,7 @@ def test_parameter_groups_that_were_added_during_training_are_restored(tmp_path,
     assert_same(model, unfreezing(None, 9, "plain", adds))
 
 
-def test_a_group_that_the_script_no_longer_creates_is_not_restored(tmp_path):
+def test_resuming_is_rejected_if_the_script_no_longer_creates_a_parameter_group(tmp_path):
     model, _ = trainer.setup()
     groups = [{"params": model[3].parameters()}, {"params": model[0].parameters()}]
     with Checkpointer(tmp_path, model, torch.optim.AdamW(groups)) as checkpointer:
@@ -436,7 +436,7 @@ def test_a_group_that_the_script_no_longer_creates_is_not_restored(tmp_path):
         Checkpointer(tmp_path, model, torch.optim.AdamW(model[3].parameters()))
 
 
-def test_what_the_forward_pass_changes_is_copied_at_the_step_boundary(tmp_path, node, monkeypatch):
+def test_tensors_that_the_forward_pass_modifies_are_copied_at_the_step_boundary(tmp_path, node, monkeypatch):
     """The copy thread runs only after the next forward pass, which changes a buffer and a parameter."""
 
     def build():
@@ -585,7 +585,7 @@ def test_a_lone_replica_can_skip_a_batch_that_keeps_failing():
     assert model.weight.isfinite().all()
 
 
-def test_the_lone_membership_has_everything_that_a_step_uses():
+def test_lone_membership_has_every_membership_attribute_that_the_step_package_uses():
     sources = "".join(path.read_text() for path in Path(step_package.__file__).parent.glob("*.py"))
     used = set(re.findall(r"\b_membership\.(\w+)", sources))
     lone = LoneMembership("job", "0", RankGroup(0, 1))

@@ -95,7 +95,7 @@ def test_a_checkpoint_moves_between_tensor_parallel_and_sharded_layouts(runs):
     assert losses(runs, 0) == list(plain_losses(8))
 
 
-def test_stages_resume_their_own_values_and_only_with_the_same_ranks(runs):
+def test_pipeline_stages_resume_their_own_values_and_reject_another_number_of_ranks(runs):
     for steps in (2, 4):
         runs.run("--layout=stages", f"--steps={steps}")
     assert losses(runs, 1) == list(plain_losses(4, bias=1))
@@ -158,7 +158,7 @@ def test_replicated_tensors_are_held_once_per_node_and_written_once(runs, node):
 
 
 @pytest.mark.parametrize(("mode", "least", "most"), [((), 6, 7), (("--fsdp",), 4, 4)], ids=["plain", "fsdp"])
-def test_after_the_loss_of_a_node_only_a_sharded_model_needs_the_disk(runs, node, mode, least, most):
+def test_after_a_node_is_lost_only_a_sharded_model_must_resume_from_disk(runs, node, mode, least, most):
     runs.run(*mode, "--steps", "4")
     survivor, lost = node(), node()
     runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", keepers=[survivor, lost], snapshot_every=1))

@@ -54,7 +54,7 @@ def note(options, **fields):
 
 
 def inject(options, step):
-    """Carry out each ``STEP:RANK:ACTION`` once. Rank ``*`` is every process."""
+    """Inject each fault ``STEP:RANK:ACTION`` once, at its step. Rank ``*`` means every process."""
     rank, replica = os.environ.get("RANK", "0"), os.environ.get("REPLICA_GROUP_ID", "0")
     for fault in options.faults:
         at, victim, action = fault.split(":")
@@ -134,7 +134,8 @@ def with_layout(options):
         parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "3": RowwiseParallel()})
     if "sdp" in options.layout:
         fully_shard(model, mesh=mesh if options.layout == "hsdp" else mesh["dp"])
-    if options.layout == "stages":  # the same keys and shapes, but different values
+    # Like pipeline stages, the ranks have the same keys and shapes but different values.
+    if options.layout == "stages":
         model[0].bias.detach().add_(dist.get_rank())
     optimizer = torch.optim.AdamW(model.parameters(), 0.01, foreach=False)
     with Checkpointer(options.directory / "checkpoints", model, optimizer) as saver:
