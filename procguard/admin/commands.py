@@ -61,7 +61,7 @@ def look_up(
     timeout_s: float,
     pause: Callable[[float], None] = time.sleep,
 ) -> tuple[Snapshot, str, MemberView]:
-    """Fetch a snapshot and ``choose`` a member, giving replicas time to reconnect after a restart."""
+    """Fetch a snapshot and ``choose`` a member, letting replicas reconnect to a restarted lighthouse."""
     while True:
         snapshot = ask(target, job_id, timeout_s)
         all_reconnected = idle_s(snapshot) > RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
@@ -71,7 +71,7 @@ def look_up(
             if all_reconnected:
                 raise
         else:
-            if member.ranks or all_reconnected:  # without ranks, it is known only through its peers
+            if member.ranks or all_reconnected:  # a member without ranks has not reconnected yet
                 return snapshot, job, member
         pause(POLL_INTERVAL_S)
 

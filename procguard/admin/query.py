@@ -1,4 +1,4 @@
-"""Locates a lighthouse and queries it as an observer, over a separate connection."""
+"""Locates a lighthouse and queries it over a separate connection, without joining a job."""
 
 from __future__ import annotations
 

@@ -32,7 +32,10 @@ class Admission(Enum):
     ADOPT = auto()
     """Accept the claimed incarnation, which was assigned before the lighthouse restarted."""
     SUPERSEDE_AND_JOIN = auto()
-    """Fail the holder, which is suspect or lacks this rank, and assign the sender a new incarnation."""
+    """Mark the current holder of the ID as failed, and assign the sender a new incarnation.
+
+    The holder is suspect, or is a rejoining group that still lacks the sender's rank.
+    """
     SUPERSEDE_AND_ADOPT = auto()
     """Fail the holder, which is an earlier incarnation of the sender, and accept the claim.
 
@@ -78,11 +81,11 @@ def _admit_without_claim(hello: Hello, live: Member | None) -> Admission:
         return Admission.RESUME
     gathering = (
         bool(live.slots) and not live.has_requested
-    )  # a group that has requested a quorum was complete
+    )  # a group requests a quorum only after all of its ranks have joined
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
-        # Ranks that have trained never combine with a new process. A group's ranks are at most one round
-        # apart.
+        # Ranks that have already trained must not form a group with a newly started process. The ranks of one
+        # group differ by at most one quorum request.
         if live.rounds and not hello.rounds and (live.rounds > 1 or not is_same_run):
             return Admission.SUPERSEDE_AND_JOIN
         if is_same_run and (live.rounds or hello.rounds <= 1):
@@ -110,7 +113,10 @@ def rejection(admission: Admission, hello: Hello, holder: Member | None) -> Reje
 
 
 def id_in_use(hello: Hello, holder: Member) -> Rejected:
-    """Reject a duplicate replica ID, naming the process that holds it (in a group, the same rank)."""
+    """Reject a duplicate replica ID, and name the process that holds it.
+
+    If the holder is a group, name its process with the sender's group rank, if it has one.
+    """
     slot = holder.slots.get(hello.group_rank) or next(iter(holder.slots.values()))
     which = f"rank {slot.group_rank} of " if holder.group_world_size > 1 else ""
     text = f"{which}replica_id {holder.replica_id!r} is in use by a running process"

@@ -146,7 +146,8 @@ def _serve(config: LighthouseConfig) -> None:
     """Run the lighthouse until it receives a stop signal."""
     run_promptly()
     WIRE.prepare()
-    gc.freeze()  # exclude imported objects from garbage collection, which could delay members by 5 ms
+    # Exclude imported objects from garbage collection. Scanning them could delay replies by 5 ms.
+    gc.freeze()
     with contextlib.ExitStack() as stack:
         keys = read_server(config.keys) if config.keys else None
         state = _open_state(config)
@@ -164,7 +165,8 @@ def _serve(config: LighthouseConfig) -> None:
         )
         core = Core(options, epoch, time.monotonic())
         stay_in_memory()
-        linger_after_parent_exit(0.2)  # an embedded lighthouse still relays its killed agent's exit report
+        # A lighthouse that an agent started must still relay the exit report if that agent is killed.
+        linger_after_parent_exit(0.2)
         alert = None
         if config.webhook_url:
             alert = stack.enter_context(contextlib.closing(Webhook(config.webhook_url))).send
@@ -231,7 +233,7 @@ def _health_options(config: LighthouseConfig) -> HealthOptions:
 
 @contextlib.contextmanager
 def _stop_signals(wake: Callable[[], None]) -> Iterator[list[int]]:
-    """Collect SIGINT and SIGTERM; the first one wakes the loop."""
+    """Record each SIGINT and SIGTERM in the yielded list, and call ``wake`` for the first one."""
     received: list[int] = []
 
     def receive(number: int, frame: object) -> None:

@@ -1,9 +1,9 @@
 """The lighthouse's state machine: ``step(event, now) -> effects``. No clock, socket, file or randomness.
 
 A message only updates the state of its sender. The consequences for other members are decided at the end of
-the message batch: each job publishes its failures in one notification and decides its quorum once, regardless
-of the number of requests. Deadlines are checked only at the end of a turn (one loop iteration), after the
-inbox was read, so a member whose heartbeat is still queued does not time out.
+the message batch: for each job, the core publishes all failures in one notification and evaluates the quorum
+rules once, regardless of the number of requests. Deadlines are checked only at the end of a turn (one loop
+iteration), after the inbox was read, so a member whose heartbeat is still queued does not time out.
 
 ``join_requests`` admits members, ``leases`` detects silent ones, ``member_list`` stores and terminates them,
 ``quorum.requests`` forms quorums, ``rendezvous`` forms the rounds of elastic agents, ``health`` handles
@@ -67,7 +67,7 @@ class Core:
     """The state of all jobs on one lighthouse.
 
     Args:
-        epoch: the generation number of this start, greater than that of any earlier start.
+        epoch: a generation number, which increases each time the lighthouse starts.
         now: monotonic time in seconds. Every later ``now`` must come from the same clock.
 
     Attributes:
@@ -151,7 +151,7 @@ class Core:
         return bool(self.members.changed_jobs) or self._outbox.has_pending
 
     def next_deadline(self) -> float:
-        """Return the latest time for the next ``TurnEnded``. It may turn out that no timer is due then."""
+        """Return the deadline for the next ``TurnEnded``. It is possible that no timer is due then."""
         return self.timers.next()
 
     def snapshot(self, job_id: str, now: float) -> Snapshot:

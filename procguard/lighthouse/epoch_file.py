@@ -10,9 +10,9 @@ same incarnation to different processes.
 An unparsable file is renamed, never overwritten, and the start counts as a restart. A file from a newer
 version is left untouched, and the lighthouse does not start.
 
-A restart on a full disk must not be treated as a first start, after which new replicas may train on their
-own. In that case the lighthouse continues without storing its epoch, and the clock prevents the next start
-from reusing it.
+If the disk is full on a restart, the lighthouse continues without storing its epoch, and the wall clock keeps
+the next start from reusing that epoch. It still treats the start as a restart, because after a first start,
+new replicas could form a quorum without waiting for the previous members.
 """
 
 from __future__ import annotations

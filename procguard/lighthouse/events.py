@@ -51,7 +51,10 @@ class TopicUnsubscribed(Struct, frozen=True):
 
 
 class BatchEnded(Struct, frozen=True):
-    """A batch of messages was read, and more may be queued. Everything except deadlines is processed."""
+    """A batch of messages was read, and more may be queued.
+
+    The core publishes notifications and decides quorums, but does not check deadlines.
+    """
 
 
 class TurnEnded(Struct, frozen=True):
@@ -137,9 +140,9 @@ class Outbox:
         self.effects.append(Log(level, text, job_id, replica_id, {**fields, **more}))
 
     def defer(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Defer work until the next step, so that it delays no member.
+        """Defer work until the next call of ``Core.step``, so that it delays no reply to a member.
 
-        If that step publishes the results of a message batch, the work waits for the one after it.
+        If that call publishes the results of a message batch, the work runs in the call after it.
         """
         self.deferred.append((work, arguments))
 

@@ -11,7 +11,7 @@ from procguard.lighthouse.events import Outbox, PersistEpoch
 from procguard.wire.messages import EPOCH_MAX, QUORUM_NUMBER_BITS
 
 EPOCHS_RESERVED = 1 << 32
-"""A member's claim is ignored if it would leave fewer than this many unused epochs."""
+"""An epoch reported by a member is ignored if accepting it would leave fewer than this many unused epochs."""
 NUMBER_MAX = (1 << QUORUM_NUMBER_BITS) - 1
 
 
@@ -33,7 +33,7 @@ class IdSequence:
         return self.epoch, self._last_number
 
     def observe(self, epoch: int, replica_id: str) -> None:
-        """Raise the epoch above one that a member has seen, if another lighthouse issued a later one."""
+        """If a member has seen a later epoch than this lighthouse's, raise the epoch above that one."""
         if epoch <= self.epoch:
             return
         if epoch > EPOCH_MAX - EPOCHS_RESERVED:

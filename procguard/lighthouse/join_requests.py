@@ -130,7 +130,8 @@ class JoinRequests:
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
         self._update(slot, hello, peer)
         self._leases.grant(slot, now)
-        if hello.min_replicas or len(job.members) == 1:  # a sole member resets an earlier run's value
+        # A job's only member also resets the ``min_replicas`` that an earlier run has left.
+        if hello.min_replicas or len(job.members) == 1:
             job.min_replicas = self._min_replicas(hello)
         if hello.claim and hello.claim.quorum:
             self._learn_quorum(job, hello.claim.quorum, member, now)
@@ -192,8 +193,9 @@ class JoinRequests:
     def _restore_listener(self, slot: Slot) -> None:
         """Restore an earlier listener of a rank, if one is still subscribed.
 
-        When a listener dies, a temporary thread and a new process replace it. The Hello of the process may
-        arrive before that of the thread.
+        When a listener dies, the trainer replaces it with a temporary thread and then with a new process. If
+        the thread's Hello arrives last, the thread is recorded as the listener, so the process must be
+        restored when the thread exits.
         """
         while slot.earlier:
             listener = slot.earlier.pop()
@@ -271,7 +273,7 @@ class JoinRequests:
                 self._learn_member(job, replica_id, incarnation, claimant, now)
 
     def _learn_standing(self, job: Job, quorum: QuorumClaim, now: float) -> None:
-        """Restore the standing quorum, if any, from the latest formation that a member claims."""
+        """Record a claimed quorum as the job's last one, and restore it if it is a standing quorum."""
         job.previous, job.standing = quorum, None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
@@ -285,9 +287,10 @@ class JoinRequests:
     def _learn_member(
         self, job: Job, replica_id: str, incarnation: Incarnation, claimant: Member, now: float
     ) -> None:
-        """Record an incarnation from a claimed quorum.
+        """Record a member that another member lists in its claimed quorum.
 
-        It may be superseded already, or may still reconnect.
+        If a later incarnation has the replica ID, the listed one is reported as superseded. If the listed one
+        has not reconnected yet, it is added as suspect until it does.
         """
         holder = job.members.get(replica_id)
         superseded = Cause(CauseKind.SUPERSEDED)

@@ -21,9 +21,9 @@ from procguard.wire.snapshot_messages import MemberState
 
 _SUSPECT = MemberState.SUSPECT
 RETURN_S_MAX = 12.0
-"""A listener that receives nothing reconnects at least every 10 s."""
+"""The maximum extra time to reconnect. A listener that receives nothing reconnects at least every 10 s."""
 INTERVALS_TOGETHER = 2
-"""Members whose last heartbeats are at most this many intervals apart went silent together."""
+"""Members count as silent together if their last heartbeats are at most this many intervals apart."""
 RECHECK_S = 1.0
 """How often a postponed eviction is reconsidered."""
 
@@ -96,7 +96,9 @@ class Leases:
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
         """Fail the member of a rank that was silent, disconnected, stopped or stalled for too long."""
         text = ""
-        if timer is Timer.STALLED:  # another rank may have paused or progressed, or its heartbeats were lost
+        # Check the stall again: another rank may have paused or made progress, or this rank may be suspect,
+        # so that its heartbeats may have been lost.
+        if timer is Timer.STALLED:
             due = None if slot.suspect else slot.member.watchdog.deadline(slot.progress_timeout_s)
             if due is None or due > now:
                 self._timers.start(timer, slot, now, slot.progress_timeout_s if due is None else due - now)
@@ -112,7 +114,8 @@ class Leases:
             text = f"none for {now - slot.heartbeat_at:.3f} s"
         elif timer is Timer.GRACE:
             trigger, kind = Trigger.GRACE_EXPIRED, CauseKind.CONNECTION_LOST
-        elif timer is Timer.STOPPED or slot.stopped:  # report a stall of a stopped process as a stop
+        # If a stalled process is stopped (SIGSTOP), report the stop as the cause.
+        elif timer is Timer.STOPPED or slot.stopped:
             trigger, kind = Trigger.STOPPED, CauseKind.STOPPED
         else:
             assert timer is Timer.STALLED
@@ -163,8 +166,8 @@ class Leases:
     def _extend_quorum_leases(self, job: Job, now: float) -> None:
         """Extend the leases of a standing quorum's ranks, because one of them has reconnected.
 
-        The others may need as much time to reconnect as they were cut off, since their retransmission and
-        reconnect intervals have grown in the meantime.
+        Each of the other ranks gets as much extra time as it has been silent, up to ``RETURN_S_MAX``, because
+        its retransmission and reconnect intervals have grown during the outage.
         """
         assert job.standing is not None
         job.standing.is_unreachable = False
@@ -222,7 +225,7 @@ class Leases:
         member.transition(trigger, now)
 
     def _progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
-        """Update the member's watchdog. A fixed progress timeout has a timer for each rank that computes."""
+        """Update the member's watchdog. With a fixed progress timeout, also time the rank's compute phase."""
         if heartbeat.phase is not slot.phase:
             slot.member.watchdog.step(PHASE_SIGNALS[heartbeat.phase], now, slot.group_rank)
         elif heartbeat.phase is Phase.HEAL:

@@ -114,7 +114,7 @@ class MemberList:
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
-                # Without text, peers assume that training has finished.
+                # Peers interpret a departure without a text as the end of training.
                 text = text or "before the end of training"
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
         elif slot is not None and not slot.member.live:  # it was evicted after its last step
@@ -124,7 +124,7 @@ class MemberList:
         self._outbox.acknowledge(peer, Ack(KIND_OF[Leave], leave.token))
 
     def blocked(self, peer: bytes, blocked: Blocked, now: float) -> None:
-        """Handle ``Blocked``: evict the sender's replica if that can unblock other replicas."""
+        """Handle ``Blocked``: evict the sender's replica, unless it is the job's only live member."""
         slot = self.by_token.get(blocked.token)
         if slot is None or not slot.member.live or slot.member.incarnation != blocked.incarnation:
             return
@@ -145,7 +145,8 @@ class MemberList:
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
-            elif (standing := self.jobs[member.job_id].standing) is not None:  # it had already timed out
+            # The member had already been marked as failed. Its exit proves that it has stopped training.
+            elif (standing := self.jobs[member.job_id].standing) is not None:
                 standing.ended(member.replica_id, member.incarnation, cause.kind)
         if exit_report.token:
             self.dead_tokens[exit_report.token] = cause
@@ -153,7 +154,10 @@ class MemberList:
         self._outbox.acknowledge(peer, Ack(KIND_OF[Obituary], exit_report.token))
 
     def _named_by(self, exit_report: Obituary) -> list[Slot]:
-        """Find ranks by token, or else by process. After an exec, one process can be a different member."""
+        """Return the ranks that an exit report refers to, by its token or else by its process.
+
+        A process can match several ranks, because it can join as another member after an exec.
+        """
         if exit_report.token:
             slot = self.by_token.get(exit_report.token)
             return [slot] if slot else []
@@ -190,7 +194,7 @@ class MemberList:
         return OperatorResult.DONE
 
     def stop_wanted(self, member: Member, scope: StopScope, reason: str = "") -> None:
-        """Schedule a member, or its whole job, to stop. The next quorum carries the request."""
+        """Schedule a member, or its whole job, to stop. The members learn of this from their next quorum."""
         member.stops, member.stop_reason, member.stop_sent_step = scope, reason, None
         self.changed(member.job_id)
         who = f"Replica {member.replica_id} is" if scope is StopScope.GROUP else "All replicas are"

@@ -43,7 +43,10 @@ if TYPE_CHECKING:
 
 LISTENERS_KEPT_MAX = 8
 STEPS_OVERDUE = 10
-"""A member is overdue after this many times its longest step without a quorum request."""
+"""A member is overdue after this many times its longest step without a quorum request or a new step.
+
+The limit is at least ``join_timeout``.
+"""
 
 
 class Trigger(Enum):
@@ -85,7 +88,8 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
     (_SUSPECT, Trigger.STOPPED): _FAILED,
     (_ALIVE, Trigger.STALLED): _FAILED,
     (_SUSPECT, Trigger.STALLED): _FAILED,
-    (_ALIVE, Trigger.SUPERSEDED): _FAILED,  # by the claim of a later incarnation, never by a new process
+    # Caused by the claim of a later incarnation, or by a new process for a rank that a rejoining group lacks.
+    (_ALIVE, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.NOT_RETURNED): _FAILED,
     (_ALIVE, Trigger.OPERATOR): _FAILED,
@@ -152,7 +156,7 @@ class Slot:
         self.step = 0
         self.heartbeat_at = now
         self.returned_at = -inf
-        """When its heartbeats resumed after a silence, or its process after SIGSTOP."""
+        """When its heartbeats last resumed after a silence, or its process was last stopped or continued."""
         self.compute_us = self.nonfinite_steps = 0
         self.saved: tuple[SavedState, float] | None = None
         """The last reported snapshot and checkpoint state, and when it was received."""
@@ -244,7 +248,7 @@ class Member:
         self.idle_since = now
         """When it last had a pending request or was seen to take a step. Only valid without a request."""
         self.longest_step_s = 0.0
-        """The longest step between an answer and the next request, which may be several steps later."""
+        """Its longest time per step: the time without a pending request, divided by the steps taken."""
         self.answered_round = 0
         self.answer: Quorum | None = None
         self.answered_at = now
@@ -254,7 +258,7 @@ class Member:
         A member that has seen a later epoch ignores that answer.
         """
         self.stops = StopScope.NONE
-        """What stops after its next step, at its own request or an operator's."""
+        """Whether the member or the whole job stops after the next step, at its request or an operator's."""
         self.stop_reason = ""
         self.stop_sent_step: int | None = None
         """The step at which a quorum told all its ranks to stop, or at which it stopped without a quorum."""
@@ -356,7 +360,7 @@ class Job:
         self.claimed = False
         """Whether ``previous`` was learned from members' claims after a lighthouse restart."""
         self.claim_invalidated = False
-        """Whether the claimed quorum's members without a request were told that it is invalid."""
+        """Whether ``previous`` was invalidated for those of its members that had not requested a quorum."""
         self.formed_at = 0.0
         """When ``previous`` was formed or, if claimed, learned."""
         self.standing: StandingQuorum | None = None
@@ -373,7 +377,8 @@ class Job:
         self.requests_missing = 0
         """The number of further requests that must arrive before the quorum is decided again.
 
-        A thousand requests that arrive one by one therefore cost three decisions, not a thousand.
+        A thousand requests that arrive one by one therefore cause three evaluations of the quorum rules
+        instead of a thousand.
         """
         self.join_timeout_expired = False
         """Whether ``join_timeout`` has just expired. Applies to the next decision only."""
@@ -388,7 +393,7 @@ class Job:
         return sorted([m for m in self.members.values() if m.state <= _SUSPECT], key=_REPLICA_ID)
 
     def saw_step(self, member: Member, step: int, now: float) -> None:
-        """Record a member's step. It shows a commit only if the member is in the last quorum."""
+        """Record a member's step as job progress, but only if the member is in the last quorum."""
         progress = self.health.progress
         if (step <= progress.step and progress.has_started) or member.answer is not self.health.quorum:
             return

@@ -7,23 +7,23 @@ are:
   the time of the last read. A member whose heartbeat is queued therefore never times out.
 - *A message flood does not block timers.* The inbox is read for at most half a heartbeat interval before
   deadlines are checked. Effects that need no deadline, especially failure notifications, are published after
-  each batch. A flood fails no member: transports serve connections fairly, so a heartbeat waits only for its
-  connection's turn, and a lease lasts at least three intervals.
+  each batch. A flood cannot make a member time out: transports read their connections in rotation, so a
+  heartbeat waits only until its connection is read, and a lease lasts at least three intervals.
 - *A stall of the loop does not count against members.* If a turn starts more than a heartbeat interval late
   or lasts longer than that, this process was stopped, suspended or starved of CPU. The core learns of the
   stall before it checks deadlines. A wait lasts at most half an interval, so every stall is detected before
   it could expire a lease.
-- *Notifications come first.* The first frame of a turn is its own batch, whose effects are sent before more
-  is read. The loop then waits a few milliseconds at most for the next frame, because the notified members
-  need the CPU too. Less urgent work, such as logging, follows.
+- *Notifications come first.* The first frame of a turn is handled alone, and its effects are sent before more
+  is read. The loop then sleeps for up to a few milliseconds, or until the next frame arrives, to leave the
+  CPU to the notified members. Less urgent work, such as logging, follows.
 - *Heartbeats are batched.* Members send heartbeats together when the beacon arrives. After two heartbeats
   within half a millisecond, the loop reads once per millisecond until the burst ends.
 
 No peer can terminate the loop. Invalid frames are dropped and counted. If a step raises because of a bug,
 such as a failed ``assert`` in the core, its event is lost. The error is logged with its traceback, counted
-and shown in each ``Snapshot``, and the loop continues. Stopping would take down all jobs over what is at
-worst one member's incorrect record, which its next Hello corrects. Errors that peers cannot cause, such as a
-broken transport, propagate.
+and shown in each ``Snapshot``, and the loop continues. Exiting would affect all jobs, whereas the lost event
+at worst leaves one member's record incorrect until that member's next Hello. Errors that peers cannot cause,
+such as a broken transport, propagate.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ from procguard.wire.snapshot_messages import SnapshotRequest
 BATCH_COUNT_MAX = 250
 """Frames per batch. This is about a millisecond of work, by which a notification may be delayed."""
 NOISY_BATCH_COUNT_MAX = 50
-"""The limit after an invalid frame, which takes several times as long as a heartbeat."""
+"""Frames per batch after an invalid frame, which takes several times as long to handle as a heartbeat."""
 INTERVALS_PER_WAIT_MAX = 0.5
 INTERVALS_PER_READ_MAX = 0.5
 FAST_RATE_PER_S = 2_000
@@ -232,7 +232,8 @@ class Service:
             return type(message) is Heartbeat
         elif type(inbound) is OneWayFrame:
             message = self._decoded(inbound.payload, now)
-            if type(message) is Heartbeat:  # every other message needs an answer
+            # Other messages need an answer, which a one-way connection cannot carry.
+            if type(message) is Heartbeat:
                 self._step(MessageReceived(NO_PEER, message), now)
                 return True
         elif type(inbound) is Subscribed:
@@ -280,7 +281,7 @@ class Service:
     def _log_refusal(self, text: str, now: float) -> None:
         """Log each rejection once, because the rejected client retries indefinitely.
 
-        The history is bounded.
+        Only the last ``REFUSALS_KEPT_MAX`` messages are remembered.
         """
         if text in self._refused:
             return

@@ -17,7 +17,7 @@ from procguard.wire.messages import Settings
 RETURN_TIMEOUTS = 2
 """After a lighthouse restart, members have this many heartbeat timeouts to reconnect."""
 RETURNS_S_MAX = 60.0
-"""Each reconnect extends the wait, until this long after the first reconnect."""
+"""Each reconnect extends the wait for the remaining members, up to this long after the first reconnect."""
 
 
 def return_timeout_s(settings: Settings) -> float:
@@ -43,7 +43,7 @@ class Timer(IntEnum):
     JOIN = auto()
     """A job has enough requests for a quorum and waits for its remaining members."""
     CLAIMED_QUORUM = auto()
-    """Some members of a job's quorum from before a lighthouse restart wait for the others."""
+    """After a lighthouse restart, some members of the last quorum have requested a new one, but not all."""
     NODES_AWAITED = auto()
     """A run has enough nodes for a round and waits for more."""
     RESTART_LIMIT = auto()
@@ -73,7 +73,7 @@ class Timers:
         self._return_wait_s = 0.0
 
     def start(self, timer: Timer, subject: Any, now: float, length_s: float) -> None:
-        """Start or restart a timer. ``subject`` is a slot, member, job or run, or None for the lighthouse."""
+        """Start or restart a timer. ``subject`` is a slot, member, job or run, or None for a global timer."""
         self.others.start((timer, subject), now, length_s)
 
     def stop(self, timer: Timer, subject: Any) -> None:
@@ -83,7 +83,7 @@ class Timers:
         return (timer, subject) in self.others
 
     def run_while(self, wanted: bool, timer: Timer, subject: Any, now: float, length_s: float) -> None:
-        """Run a timer while ``wanted`` is true, so that it expires only if ``wanted`` stays true."""
+        """Start the timer if ``wanted`` is true and it is not running yet. Stop it if ``wanted`` is false."""
         if not wanted:
             self.stop(timer, subject)
         elif not self.runs(timer, subject):

@@ -7,7 +7,7 @@
 - The transport, never the peer, chooses a peer's address, and does not reuse it while that peer is known.
 - ``send`` and ``publish`` never block. ``send`` returns False if the peer is gone or is not reading.
 - ``publish`` may drop frames silently.
-- The publisher is notified of each subscription, and of its end when its last connection closes.
+- The publisher is notified when a topic gains its first subscriber, and when it loses its last one.
 - Every queue is bounded, and no frame from a peer can make a method raise.
 """
 
@@ -165,14 +165,14 @@ class MemberTransport(Protocol):
     """A member's side: a request connection, and optionally a second one for notifications."""
 
     def send(self, frame: bytes) -> bool:
-        """Queue a frame for the lighthouse, connected or not; False when the bounded queue is full."""
+        """Queue a frame for the lighthouse, even while disconnected. Return False if the queue is full."""
         ...
 
     def send_one_way(self, frame: bytes) -> bool:
         """Send a frame that needs no reply, on the notification connection if there is one.
 
-        A lost packet delays only its own connection, so this provides an independent path. Returns False if
-        the frame was dropped.
+        A lost packet delays only its own TCP connection, so a frame sent this way is not held up by losses on
+        the request connection. Returns False if the frame was dropped.
         """
         ...
 
@@ -192,7 +192,10 @@ class MemberTransport(Protocol):
         ...
 
     def receive(self, count_max: int) -> list[bytes]:
-        """Return frames from the lighthouse, oldest first, never an echo of a sent one. Never blocks."""
+        """Return frames from the lighthouse, oldest first. Never blocks.
+
+        If the socket has connected to itself, the member's own frames are not returned.
+        """
         ...
 
     def notices(self, count_max: int) -> list[bytes]:
@@ -200,7 +203,10 @@ class MemberTransport(Protocol):
         ...
 
     def explain(self) -> str:
-        """Explain a silent server if keys or versions mismatch, or return "". May take a second."""
+        """Return a message if the server does not respond because of a key or version mismatch, or else "".
+
+        This may take a second.
+        """
         ...
 
     def close(self) -> None:

@@ -51,7 +51,7 @@ def _without_surrogates(value: Any) -> Any:
 
 
 _VERSION_AND_KIND = slice(1, 3)
-"""Valid for frames with fewer than 16 items, whose array header is one byte."""
+"""The position of the version and kind in a frame with under 16 items, whose array header is one byte."""
 
 _ANOTHER_LENGTH = "Expected `array` of length"
 """msgspec's error text for a record with too few or too many fields."""
@@ -92,8 +92,8 @@ class Codec(Generic[M]):
     def prepare(self, *kinds: type[M]) -> None:
         """Build the decoders for these kinds in advance, or for all kinds if none are given.
 
-        Each takes about a millisecond on first use, and a failure notification passes through three
-        processes.
+        Building a decoder takes about a millisecond. On first use, that would delay a failure notification in
+        each of the three processes that it passes through.
         """
         for kind in kinds or self._numbers:
             self._add_decoder(self._numbers[kind], kind)
@@ -235,7 +235,8 @@ def _with_claim_cache(
     """Return a decoder for the fields of a ``Hello`` that caches the decoded quorum claim.
 
     After a lighthouse restart, every member sends the same list of its last quorum's members, which is 110 KB
-    for 5,000 members. Decoding every copy would take half a minute, and members repeat their Hello sooner.
+    for 5,000 members. Decoding every copy would take half a minute, and members would time out and resend
+    their Hello before then.
 
     Args:
         unread: decodes the fields with an ``_UnreadClaim``.

@@ -1,7 +1,7 @@
 """Messages with which the lighthouse examines replicas that are alive but slow down or stop their job.
 
 Earlier releases never see them: the lighthouse sends them only to replicas whose requests carry a
-``StepReport``, and a replica only to a lighthouse whose quorums carry a ``Directive``.
+``StepReport``, and a replica sends them only to a lighthouse whose quorums carry a ``Directive``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Vitals(NamedTuple):
     compute_us: UInt63
     """Median compute time of the rank's recent steps in microseconds. 0: unknown."""
     nonfinite_steps: UInt63
-    """As in ``StepReport``."""
+    """The number of consecutive steps in which the rank's gradients were excluded as non-finite."""
     saved: SavedState | None = None
 
 
@@ -42,7 +42,7 @@ class Diagnose(NamedTuple):
 
     number: UInt63
     addresses: Annotated[tuple[Text, ...], Meta(max_length=PROBED_MAX)]
-    """Process group handles to connect to. Empty: report the training thread's stack instead."""
+    """The process group addresses to probe. If empty, the rank reports its training thread's stack."""
 
 
 class Diagnosis(NamedTuple):

@@ -7,7 +7,8 @@ Only the most advanced replicas are compared, because the others heal anyway. Th
 of a quorum see the same participants and reach the same result, so no healing instructions are needed. The
 reference is the state of a strict majority of the compared replicas. Two differing replicas have no majority.
 
-A comparison that verifies a heal always has a reference: the replicas that have gone longest without healing.
+A checksum that is sent to verify a heal needs no majority. The reference is then the state of the replicas
+that have gone longest without healing.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class StateSum(NamedTuple):
     sums: tuple[int, ...]
     """One 64-bit checksum per rank of the group."""
     healed_at: int | None = None
-    """Set if the comparison verifies a heal: the step at which this replica healed or resumed, or 0."""
+    """The step at which this replica last healed or resumed, or 0. None unless a heal is being verified."""
 
 
 def with_sum(text: bytes, reported: StateSum | None) -> bytes:

@@ -49,7 +49,7 @@ class RankRequest(NamedTuple):
     """The highest lighthouse epoch that this rank has seen."""
     participant: Participant
     last: CommitDecision | None
-    """The last commit decision that it received, for a server that has started since."""
+    """The last commit decision that the rank received, in case the server has been replaced since."""
     goes_on: StandingId | None
     """Its last quorum, if this rank can reuse it for another step."""
 
@@ -88,7 +88,8 @@ class GroupWithdrew(NamedTuple):
 class GroupWaiting(NamedTuple):
     """From the server: there is no quorum yet.
 
-    ``ranks`` have not sent a request. Once all have, ``waiting`` is the lighthouse's reason.
+    ``ranks`` lists the ranks that have not sent a request yet. Once all have, ``waiting`` holds the
+    lighthouse's reason for the wait.
     """
 
     round: UInt63

@@ -29,12 +29,14 @@ JOB = "guard"
 START_VARIABLE = "PROCGUARD_START"
 """The environment variable that tags every worker and its descendants.
 
-It holds one token per guard above the process, separated by ``:``. Each token identifies one start.
+It holds one token per guard above the process, separated by ``:``. Each token identifies one start of a
+worker by that guard.
 """
 LISTENER = "listener"
-"""Takes the place of the last token in a listener's environment.
+"""Appended as the last token of ``START_VARIABLE`` in a listener's environment.
 
-A listener deliberately outlives its trainer to report the exit to the lighthouse, and then exits.
+It keeps a guard from killing the listener as an orphan. A listener deliberately outlives its trainer to
+report the exit to the lighthouse, and then exits.
 """
 
 

@@ -1,4 +1,4 @@
-"""Recognizes peers of release b3093b4, which silently drop any message that has a field added since.
+"""Recognizes peers of release b3093b4, which silently drop messages with fields added in later releases.
 
 That release uses the same protocol version number, so it is identified by the length of its records.
 """

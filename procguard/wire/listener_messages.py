@@ -56,7 +56,7 @@ class UncaughtError(NamedTuple):
 
     text: Text
     exit_code: UInt63 | None = None
-    """If given, other threads delay the exit, so report the failure now."""
+    """Set if other threads delay the trainer's exit. The listener then reports the failure immediately."""
 
 
 class StopListener(NamedTuple):

@@ -32,11 +32,11 @@ NAMED_MAX = 6
 BROKEN_QUORUM = (1 << 32) + 1
 """Added to ``commit_failures`` when a quorum was invalidated before its step began.
 
-Like a failed commit, this forces a new quorum ID and another heal source, but it does not count as a lost
+Like a failed commit, this forces a new quorum ID and another heal source, but it is not counted as a lost
 step.
 """
 STOP_DEADLINE_S = 5.0
-"""How long a stopping replica waits for its peers in total. Schedulers often allow it only 30 seconds."""
+"""The total time that a stopping replica waits for its peers. Schedulers often kill it after 30 seconds."""
 QUORUM_NUMBER_BITS = 21
 EPOCH_MAX = (1 << (63 - QUORUM_NUMBER_BITS)) - 1
 
@@ -66,7 +66,8 @@ def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
     def declare(record: type[R]) -> type[R]:
         defaults = record._field_defaults  # type: ignore[attr-defined]
         for name in defaults.keys() - set(names):
-            del defaults[name]  # msgspec reads these; the constructor has its own
+            # msgspec reads ``_field_defaults``. The constructor keeps a separate copy of the defaults.
+            del defaults[name]
         if "capability_level" in defaults:
             defaults["capability_level"] = 0  # the level of a peer that announces none
         return record
@@ -204,9 +205,9 @@ class QuorumClaim(NamedTuple):
     quorum_id: QuorumId
     members: tuple[tuple[Name, Incarnation], ...]
     formation: UInt63 = 0
-    """As in ``Quorum``."""
+    """Copied from ``Quorum.formation``."""
     lease_s: Seconds = 0.0
-    """As in ``Quorum``."""
+    """Copied from ``Quorum.lease_s``."""
 
 
 class Claim(NamedTuple):
@@ -259,7 +260,10 @@ class Hello(NamedTuple):
     rounds: UInt63 = 0
     """The number of quorum requests that this rank has begun. If not 0, it rejoins without a restart."""
     has_auto_timeout: bool = False
-    """Whether ``progress_timeout`` is "auto". ``progress_timeout_s`` is then for older lighthouses only."""
+    """Whether ``progress_timeout`` is "auto".
+
+    If so, ``progress_timeout_s`` is a fallback, such as for older lighthouses that do not support "auto".
+    """
 
 
 class StopScope(IntEnum):
@@ -279,7 +283,7 @@ class Heartbeat(NamedTuple):
     threaded: bool
     """Whether a trainer thread sends the heartbeats. The GIL can delay it, so the longer lease applies."""
     stopped: bool
-    """Whether the trainer is in process state T (SIGSTOP). A debugger's ``t`` does not count."""
+    """Whether the trainer is stopped by a signal (process state T), as opposed to a debugger (state t)."""
     phase: Phase
     progress: UInt63
     step: UInt63
@@ -327,10 +331,10 @@ class StepReport(NamedTuple):
     """Consecutive steps in which its gradients were excluded as non-finite."""
     has_healed: bool = False
     batch: UInt63 | None = None
-    """The job-wide number of its batch, if the step failed and a data loader named the samples."""
+    """The job-wide number of its batch. Set if the step failed and a data loader reported its samples."""
     samples: Text = ""
     serves_observers: bool = False
-    """It can take part in a transfer quorum."""
+    """It can send its state to observers, which are starting replicas that are not in a quorum yet."""
     observes: bool = False
     """It requests only the job's state, not membership in a quorum."""
     waited_s: Seconds = 0.0
@@ -399,7 +403,7 @@ class Leave(NamedTuple):
 
 
 class Blocked(NamedTuple):
-    """A rank asks for its replica to be evicted, because its other ranks cannot end a failed step."""
+    """A rank's request to evict its replica, because the replica's other ranks are stuck in a failed step."""
 
     token: Token
     incarnation: Incarnation
@@ -408,7 +412,7 @@ class Blocked(NamedTuple):
 
 @optional_fields("step")
 class Obituary(NamedTuple):
-    """An exit report: the kernel confirms that a process has exited. It is identified by token or process."""
+    """An exit report: the kernel confirms that the process given by ``token`` or ``process`` has exited."""
 
     job_id: Name
     token: Annotated[bytes, Meta(max_length=16)]
@@ -420,13 +424,13 @@ class Obituary(NamedTuple):
 
 @optional_fields("asked_at")
 class Resync(NamedTuple):
-    """A listener's request for all notifications after ``seq``, to catch up or to confirm that it has."""
+    """A listener's request for all notifications after ``seq``, to catch up or to confirm it missed none."""
 
     token: Token
     epoch: UInt63
     seq: UInt63
     asked_at: Seconds = 0.0
-    """The listener's clock, echoed in ``NoticeBatch``. 0 if it is not needed."""
+    """The send time on the listener's clock, echoed in ``NoticeBatch``. 0 if no echo is needed."""
 
 
 class Lookup(NamedTuple):
@@ -444,7 +448,7 @@ class AnswerWanted(NamedTuple):
 
 
 class Kill(NamedTuple):
-    """Evicts one incarnation, so a repeat cannot affect a later one. Only operators may send it."""
+    """An operator's request to evict one incarnation. Repeating it cannot affect a later incarnation."""
 
     job_id: Name
     replica_id: Name
@@ -454,8 +458,8 @@ class Kill(NamedTuple):
 class Drain(NamedTuple):
     """An operator's request that a replica or its whole job stop gracefully after a step.
 
-    The next quorum normally carries the stop. The lighthouse also sends this message to a replica that is
-    waiting for that quorum, because it may never form.
+    A replica normally learns of the stop from its next quorum. The lighthouse also sends this message to a
+    replica that is waiting for a quorum, because that quorum may never form.
     """
 
     job_id: Name
@@ -477,7 +481,10 @@ class Settings(NamedTuple):
     standing_lease_s: Seconds = 0.0
     """How long a member reuses its quorum without hearing from the lighthouse. 0 disables reuse."""
     observer_wait_s: Seconds = 0.0
-    """How long an observer waits for peers that take no step; 0: observers are not supported."""
+    """How long a starting replica waits to fetch the state from peers that take no step.
+
+    0 means that the lighthouse does not support such observers.
+    """
 
 
 @optional_fields("capability_level")
@@ -542,14 +549,14 @@ class Directive(NamedTuple):
     must_exit: bool = False
     """The quarantined replica will not be readmitted."""
     batch_shift: UInt63 = 0
-    """The contributors rotate their batch numbers by this many places."""
+    """The replicas that contribute to the step rotate their batch numbers by this many places."""
     bad_batches: tuple[BadBatch, ...] = ()
     lost_step: UInt63 = 0
-    """If not 0, this quorum starts from an earlier step although the job had reached this one."""
+    """If not 0, the step that the job had reached before. This quorum starts from an earlier step."""
     is_late: bool = False
     """The job ended at ``lost_step`` without these members, so they must not train."""
     loss: Text = ""
-    """Explains ``lost_step`` or ``is_late``."""
+    """A human-readable explanation of the rollback (``lost_step``) or the rejection (``is_late``)."""
     observers: tuple[Name, ...] = ()
     """If not empty, this is a transfer quorum: these replicas fetch the others' state, and no step runs."""
 
@@ -587,18 +594,19 @@ class Quorum(NamedTuple):
 class Regroup(NamedTuple):
     """Ends one formation of a standing quorum: members request a new quorum after ``at_step`` commits.
 
-    All earlier formations end too, regardless of their step.
+    A formation is one period of reuse, numbered by ``Quorum.formation``. All earlier formations end too,
+    regardless of their step.
     """
 
     quorum_id: QuorumId
     formation: UInt63
     at_step: UInt63
     is_over: bool
-    """Whether a member has already sent its request, so that the step can be abandoned."""
+    """Whether a member has already requested a new quorum, so that the others can abandon their step."""
 
     @property
     def order(self) -> tuple[int, int]:
-        """Greater for a later formation of the same job."""
+        """A sort key that is greater for a later formation of the same job."""
         return self.quorum_id.epoch, self.formation
 
 
@@ -659,7 +667,10 @@ class LookedUp(NamedTuple):
     incarnation: Incarnation
     group_address: Text
     peer_step: UInt63 | None = None
-    """Below this step, another live replica can replace this one's state. None from an earlier release."""
+    """If this replica is below this step, another live replica can restore its state.
+
+    None from a lighthouse of an earlier release.
+    """
 
 
 class Ack(NamedTuple):
@@ -699,7 +710,10 @@ class Notice(NamedTuple):
 
     @property
     def left_in_good_order(self) -> bool:
-        """Whether it left voluntarily between two steps. A signal can end a process during a collective."""
+        """Whether it left voluntarily between two steps.
+
+        An exit by a signal does not count, because it can happen during a collective.
+        """
         return self.left and self.cause.signal is None
 
     def __str__(self) -> str:
@@ -708,7 +722,7 @@ class Notice(NamedTuple):
 
 @optional_fields("regroup", "asked_at")
 class NoticeBatch(NamedTuple):
-    """The notifications of one lighthouse step. ``seq`` numbers a job's batches within the epoch."""
+    """A job's notifications that are published together. ``seq`` numbers the batches within the epoch."""
 
     epoch: UInt63
     seq: UInt63

@@ -28,7 +28,7 @@ class Departure(NamedTuple):
     reason: LeaveReason
     step: UInt63
     attempt: Text = ""
-    """See ``Provenance``."""
+    """Identifies one start of the group, as in ``Provenance.attempt``."""
     exit_code: UInt63 | None = None
     """The exit code of the group's processes, once it is known."""
     has_returned: bool = False
@@ -61,7 +61,7 @@ class GroupReport(NamedTuple):
     step: UInt63 | None = None
     """The newest step that its current attempt has reported."""
     departure: Departure | None = None
-    """What its trainer stated, in case the lighthouse was unreachable at the time."""
+    """The departure that its trainer reported to the launcher, in case the lighthouse did not receive it."""
     exit_code: UInt63 | None = None
     """None while it runs or may be restarted."""
 
@@ -77,7 +77,7 @@ class LaunchReport(NamedTuple):
     replicas: UInt63
     node_rank: UInt63
     may_be_late: bool
-    """The ID is this node's own, so the node may belong to a launch that has already finished."""
+    """Whether each node has its own ``launch_id``, so that this node may be late for a finished launch."""
     groups: tuple[GroupReport, ...]
     epoch: UInt63 = 0
     """The epoch of the lighthouse that sent ``known``."""

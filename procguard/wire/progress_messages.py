@@ -15,18 +15,20 @@ PREFIX = "X_PROCGUARD_PROGRESS="
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Each report of a trainer carries its whole state, so the next one replaces a lost one.
+    """A progress report. Each one holds the trainer's whole state, so a lost report needs no resending.
 
     Attributes:
         step: this step has completed.
         progress: the program has called ``report_progress()`` without a step.
         is_healing: the pause is a state transfer, not one that the program has declared.
-        is_state: the report only updates the state, and is not progress.
-        manager: set if the process has a Manager, which reports its steps and waits. If not 0, the seconds
-            after which to restart a replica that was left behind.
+        is_state: the report only updates what the process is doing, and does not count as progress.
+        manager: set if the process has a Manager, which reports each step and each wait for peers. A nonzero
+            value is the delay in seconds before a replica is restarted after its peers have continued without
+            it.
         is_done: its last Manager has shut down.
-        collectives: from the worker hook. True: they have advanced. False: there is no process group anymore.
-        is_left_behind: from the listener. The other replicas have continued without this one.
+        collectives: set by the worker hook. True if the process has made progress in its collectives, and
+            False if it no longer has a process group.
+        is_left_behind: set by the listener if the other replicas have continued without this one.
     """
 
     pid: int

@@ -107,19 +107,22 @@ class NodeReport(NamedTuple):
     offer: NodeOffer | None
     """Its request to join the next round, if any."""
     finish: Finish
-    """Whether its workers have succeeded in that round."""
+    """Whether its workers have succeeded in ``round``."""
     failure: Text
-    """The failure of its workers in that round, or empty."""
+    """The failure of its workers in ``round``, or empty."""
     end: RunEnd
     """If not ``OPEN``, ends the run for all nodes."""
     end_reason: Text
     claim: RoundAssignment | None
-    """That round in full, for a lighthouse that may have restarted."""
+    """The full assignment of ``round``, from which a restarted lighthouse restores the round."""
 
 
 NOTES_PREFIX = "procguard/notes/"
-"""A SET of one key with this prefix replaces the node's own note. The answer has every node's note and an
-``amount`` of 1. An older lighthouse treats it as an ordinary SET and answers with 0."""
+"""The key prefix of notes, which are values that the nodes of a run share outside of a round's store.
+
+A SET of one key with this prefix replaces the node's own note. The answer has every node's note and an
+``amount`` of 1. An older lighthouse treats it as an ordinary SET and answers with an ``amount`` of 0.
+"""
 
 
 class StoreOperation(IntEnum):

@@ -75,7 +75,7 @@ class QuarantineView(NamedTuple):
     strikes: UInt63
     """Quarantines and failed probes since the replica last trained without a fault."""
     retry_in_s: Seconds | None
-    """Time until the next probe. None: it is not readmitted, and exits with code 94."""
+    """Time until the next probe. None if the replica will not be readmitted and must exit with code 94."""
 
 
 @optional_fields("stop_reason", "compute_s", "straggler", "quarantine")
@@ -147,13 +147,13 @@ class IncidentView(NamedTuple):
     next_step: UInt63 | None
     """The number of that step."""
     steps_lost: UInt63
-    """Steps that were discarded until then. Overlapping incidents report the same steps."""
+    """Steps discarded before the next commit. Overlapping incidents report the same steps."""
     seconds_lost: Seconds
-    """Time without lasting progress. Overlapping incidents report the same time."""
+    """Time spent on lost steps or waiting for a quorum. Overlapping incidents report the same time."""
     healed_s: Seconds | None
     """Time until the same replica ID had rejoined and was up to date."""
     healed_steps: UInt63 | None
-    """Steps that the job committed from its next quorum until then, inclusive."""
+    """Steps that the job committed from the first quorum after the incident up to and including the heal."""
 
 
 @optional_fields("seconds_settled")
@@ -257,11 +257,11 @@ class HealthView(NamedTuple):
     waited_for: tuple[Name, ...] = ()
     """During a stall, the first few replicas that the others wait for."""
     stack: Text = ""
-    """The Python stack of the first of them, innermost frame last. Empty if it is not available."""
+    """The Python stack of the first replica in ``waited_for``, innermost frame last, or empty if unknown."""
     history: tuple[ThroughputSample, ...] = ()
     """Oldest first. Neighboring intervals are merged to keep the number bounded."""
     incidents: tuple[HealthIncidentView, ...] = ()
-    """The most recent ones, newest first."""
+    """The most recent health incidents, newest first."""
     quarantines: UInt63 = 0
     """Number of quarantines since the lighthouse started."""
 

@@ -21,9 +21,10 @@ def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
 
 
 def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outbox) -> bool:
-    """Abort a step in which a member reported a local error no later than ``by``. Return whether it did.
+    """Abort the step if a member reported a local error at or before the time ``by``.
 
-    That member has aborted its own process group, but not every backend notifies its peers.
+    Return whether the step was aborted. The failed member has aborted its own process group, but not every
+    backend notifies the peers of that.
     """
     quorum = job.health.quorum
     if quorum is None or all(member.request for member in members):
@@ -40,7 +41,8 @@ def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outb
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
     """Abort the step of drained members that wait for a busy peer, such as one that is saving.
 
-    A replica applies the same deadline to a stop that it has requested itself.
+    This is needed only for an operator's drain. A replica that requested its own stop enforces the same
+    deadline itself.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
     drained = [m for m in members if m.stops and m.watchdog.waited_s(now) >= limit_s]
@@ -53,5 +55,6 @@ def _abort(job: Job, members: Sequence[Member], reason: str, outbox: Outbox) -> 
     abort = Abort(job.health.quorum.quorum_id, clipped(reason))
     later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
     for member in members:
-        for slot in () if member.request else member.slots.values():  # earlier releases do not know Abort
+        # Earlier releases do not support ``Abort``, so they receive ``Excluded`` instead.
+        for slot in () if member.request else member.slots.values():
             outbox.send(slot.listener_peer, abort if member.health.report else Excluded(slot.token, later))

@@ -16,7 +16,7 @@ from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, 
 HEALING_S = 10.0
 """A state transfer counts as active for this long after its last progress."""
 HEALING_MIN_S = 0.3
-"""Progress this soon after a quorum formed may belong to a transfer that fails immediately."""
+"""Transfer progress is ignored for this long after a quorum forms, since a transfer may fail right away."""
 FAILURES_TO_SHOW = 3
 _WAITING = frozenset({Phase.QUORUM, Phase.COLLECTIVE, Phase.HEAL})
 

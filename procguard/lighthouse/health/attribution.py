@@ -57,9 +57,10 @@ def attribute(
 
     Args:
         reports: what the replicas reported about this step. Earlier releases report nothing.
-        replicas: all members of the step's quorum. Among equal explanations, the last ones are blamed.
+        replicas: all members of the step's quorum. If several sets explain the evidence equally well,
+            replicas later in this list are blamed.
         failed_probes: links on which a probe failed.
-        up_to_date: replicas that hold the current state. At least one of them is never blamed for a link.
+        up_to_date: replicas that hold the current state. Failed links are never blamed on all of them.
     """
     errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
     if errors:
@@ -126,9 +127,10 @@ def smallest_cover(
     order: Sequence[str],
     is_allowed: Callable[[Collection[str]], bool] = lambda names: True,
 ) -> tuple[str, ...]:
-    """Return the smallest allowed set that contains one end of every link, preferring the end of ``order``.
+    """Return the smallest allowed set of replicas that contains one end of every link.
 
-    A collective needs both directions of a link, so the direction does not matter.
+    Ties favor replicas that come later in ``order``. A collective needs both directions of a link, so the
+    direction does not matter.
     """
     edges = {frozenset(link) for link in links}
     involved = {name for edge in edges for name in edge}

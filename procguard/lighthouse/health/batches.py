@@ -1,8 +1,8 @@
 """Determines whether a failure is caused by a batch or by a replica.
 
-After a local error, the next quorum rotates the batches among the replicas. If the batch fails on its new
-replica while the first replica now succeeds, the data is at fault. If it succeeds there, the first replica
-is.
+After a local error, the next quorum rotates the batches among the replicas. If the batch also fails on its
+new replica while the first replica now succeeds, the data is at fault. If the batch succeeds on its new
+replica, the first replica is at fault.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from procguard.lighthouse.health.attribution import named
 from procguard.wire.messages import BadBatch, Failure, StepReport, clipped
 
 ATTEMPTS_TO_SUSPECT = 5
-"""If no replica succeeds, a batch is suspected after failing this many times."""
+"""A batch is reported as possibly bad after this many failed attempts, even without conclusive evidence."""
 
 
 @dataclass

@@ -1,7 +1,7 @@
 """``progress_timeout="auto"``: evicts a replica when its peers have waited for it for too long.
 
-The replica is only marked as failed, so a false positive costs one heal. Its delay is never learned as a
-normal step time.
+The replica is marked as failed but not killed, so after a false positive it only has to rejoin and heal. The
+delay that it caused is excluded from the estimate of the normal step time.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         limit_s = max(progress.pace.limit_s(FLOOR_S), progress.shared_delay_s)
         if is_starting := progress.commits < member.health.first_commit + FIRST_STEPS:
             limit_s = max(limit_s, member.health.first_steps_s)
-        # If the job needs this member, evicting it only helps to restart it before its peers time out.
+        # If the job has fewer than ``min_replicas`` without this member, an eviction helps only by restarting
+        # it before its peers time out. Wait at least half of its progress timeout.
         if len(live) - 1 < job.min_replicas:
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
         first = member.slots[0]
@@ -61,7 +62,11 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
 
 
 def _update_healing_watchdogs(job: Job, now: float) -> None:
-    """Count a rank in a state transfer as waiting only while a peer may be receiving from it."""
+    """Update the watchdogs of the ranks that are in a state transfer.
+
+    Such a rank counts as waiting, rather than hung, only while another replica may be receiving state from
+    it.
+    """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)
     moving = set(healing(job, [slot.member for slot in slots], now))

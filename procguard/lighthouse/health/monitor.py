@@ -54,10 +54,13 @@ BLOCKED_S = 0.4
 OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
 """The data path is also probed when a step is overdue, since a rank that waits for its GPU appears busy."""
 PROBE_ROUNDS_MAX = 8
-"""The limit per step. A rank accepts no connections during a collective, so probes could fill its backlog."""
+"""The maximum number of probe rounds per step.
+
+A rank accepts no connections during a collective, so more probes could fill its listen backlog.
+"""
 PROBE_PAUSE_S = 0.5
 TRANSFER_S = 1.0
-"""A transfer that made progress within this time may saturate the network, so it is not probed."""
+"""No probes start if a state transfer made progress within this time, since it may saturate the network."""
 STRAGGLING_S, STRAGGLING_STEPS = 5.0, 30
 """A replica must be a straggler for this long before it is evicted."""
 STACK_REQUEST = 0
@@ -171,7 +174,7 @@ class HealthMonitor:
         return Directive(batch_shift=batches.shift, bad_batches=tuple(batches.bad.values()))
 
     def formed(self, job: Job, quorum: Quorum, now: float) -> None:
-        """Record a quorum. Call it before the members' answers are replaced."""
+        """Record a new quorum. Call this before storing the quorum in each ``Member.answer``."""
         health, last = job.health, job.health.quorum
         step = max([participant.step for participant in quorum.participants])
         if quorum.directive is not None and quorum.directive.is_late:
@@ -187,7 +190,8 @@ class HealthMonitor:
                 member.health.first_commit = health.progress.joined_at = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
                 for slot in member.slots.values():
-                    slot.nonfinite_steps = 0  # healing replaces the state that caused them
+                    # Healing replaces the state that caused the non-finite gradients.
+                    slot.nonfinite_steps = 0
         health.quorum, health.formed_at = quorum, now
         health.is_reviewed = health.is_aborted = False
         if has_failed and job in self._probing:
@@ -200,7 +204,10 @@ class HealthMonitor:
         return Directive(clipped(quarantine.blame.reason), quarantine.is_final)
 
     def extends_join_timeout(self, job: Job, now: float) -> bool:
-        """Return whether absent members get more time: they are healing, or were only just unblocked."""
+        """Return whether to restart the join timeout for members that have not requested the next quorum.
+
+        It restarts if a member is healing, or if this call aborts the failed step that they are blocked in.
+        """
         members = quorum_members(job)
         if healing(job, members, now):
             return True
@@ -220,7 +227,7 @@ class HealthMonitor:
             evict_hung(job, members, self._members, now)
 
     def refresh(self, job: Job, now: float) -> None:
-        """Bring the stragglers up to date for a snapshot."""
+        """Recompute which replicas are stragglers, before a snapshot is taken."""
         self._find_outliers(job, quorum_members(job), now)
 
     def _find_outliers(self, job: Job, members: Sequence[Member], now: float) -> None:
@@ -296,7 +303,9 @@ class HealthMonitor:
         probing = self._probing[job]
         probing.is_running = False
         if commits != job.health.progress.commits or not set(quorum_members(job)) <= set(probed):
-            return  # without the links of a member that joined meanwhile, the wrong end could be blamed
+            # Discard the result if a step has committed or a member has joined since the probe began. Without
+            # the new member's links, the wrong end of a link could be blamed.
+            return
         probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
         probing.rounds += 1
         if failed is not None:

@@ -46,10 +46,10 @@ def ring_pairs(members: Sequence[Member]) -> list[tuple[Member, Member]]:
 
 
 def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozenset[Link]:
-    """Return the failed links that can be attributed.
+    """Return the failed links that are reliable enough to blame a replica for.
 
-    Ranks do not probe at exactly the same time. A cut that begins or ends meanwhile can look like one bad
-    link, so an isolated one-way failure counts only if it occurs in two consecutive rounds.
+    Ranks do not probe at exactly the same time. A network outage that begins or ends during a round can look
+    like one bad link, so an isolated one-way failure counts only if it occurs in two consecutive rounds.
     """
     peers: dict[str, set[str]] = defaultdict(set)
     for a, b in failed:

@@ -50,7 +50,7 @@ class History:
             ]
 
     def interrupt(self) -> None:
-        """Exclude the time until the next sample."""
+        """Start a new interval at the next sample, so that the time until then is not recorded."""
         self._start = None
 
     def view(self, now: float) -> tuple[ThroughputSample, ...]:
@@ -70,7 +70,7 @@ class Progress:
         replicas: size of the current quorum.
         full_size: replicas that the job has when none is missing.
         joined_at: ``commits`` when a replica last joined.
-        shared_delay_s: how long all replicas were late together in the current step.
+        shared_delay_s: the longest period in the current step in which no replica made progress.
     """
 
     def __init__(self, stall_timeout_s: float = 0.0) -> None:
@@ -111,7 +111,7 @@ class Progress:
             self._is_disturbed = True
 
     def disturb(self) -> None:
-        """Count the current gap as lost time instead of learning from it."""
+        """Count the current gap as lost time, and exclude it from the step time estimate."""
         self._is_disturbed = True
 
     def pause(self, duration_s: float, now: float) -> None:
@@ -155,7 +155,7 @@ class Progress:
         return 0.0 if self._gap_start is None else now - self._gap_start
 
     def goodput(self, now: float) -> float | None:
-        """Productive replica time as a share of the full job's replica time."""
+        """Return the replicas' total productive time as a fraction of ``full_size`` * elapsed time."""
         gap_s = self.gap_s(now)
         lost_s = gap_s if self._is_disturbed or gap_s > self.stall_after_s else 0.0
         available_s = self._available_s + lost_s * self.full_size

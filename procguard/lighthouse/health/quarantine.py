@@ -1,15 +1,16 @@
 """Keeps replicas that prevent commits out of quorums, and readmits them once they pass a probe.
 
 A replica is only quarantined at the moment a quorum forms, by leaving it out. All other members are waiting
-for that same answer, so a quarantine cannot create a second quorum. The remaining replicas must number at
+for that same quorum, so a quarantine cannot create a second one. The remaining replicas must number at
 least ``min_replicas`` and include one with the current state. If that stops being true, the quarantine ends.
 
 A quarantined replica keeps requesting quorums and is told to run *trial steps*: on its own, without
 committing. Their reports, and a probe of the data path, decide whether it is readmitted. Each failed probe
-doubles the wait for the next one. After the last, the replica is told to exit.
+doubles the wait for the next one. If the last allowed probe fails, the replica is told to exit.
 
-A loop may report errors to skip batches. A replica quarantined for errors therefore needs only one clean
-trial step, and must exit only if it fails all probes of one quarantine period and fails again after healing.
+A training loop may report errors to skip batches. A replica quarantined for errors therefore needs only one
+clean trial step, and must exit only if it fails all probes of one quarantine period and fails again after
+healing.
 """
 
 from __future__ import annotations
@@ -39,10 +40,10 @@ FORCED_HEAL_INTERVAL_S = 60.0
 
 
 def mark_current(job: Job, members: Sequence[Member]) -> None:
-    """Note which members hold the newest state among their most recent requests.
+    """Set ``is_current`` on the members whose last quorum request shows the newest state.
 
-    When a connection breaks during a collective, some members may commit the step and others not. The others
-    stay current, because they can repeat that step.
+    When a connection breaks during a collective, only some members may commit the step. Those that did not
+    commit it stay current, because they can repeat that step.
     """
     newest = max([_state(member) for member in members])
     claimed = dict(job.previous.members) if job.claimed and job.previous else {}
@@ -63,7 +64,11 @@ def can_continue(job: Job, members: Sequence[Member]) -> bool:
 
 
 def can_force_heal(member: Member, blame: Blame, sources: Sequence[Member], now: float) -> bool:
-    """Return whether a corrupt state may explain this fault, and one of these members can replace it."""
+    """Return whether to force ``member`` to heal.
+
+    This requires a fault that a corrupt state may explain, an up-to-date member in ``sources``, and no other
+    forced heal within ``FORCED_HEAL_INTERVAL_S``.
+    """
     is_due = now - member.health.forced_heal_at >= FORCED_HEAL_INTERVAL_S
     is_own = blame.fault in (Fault.ERROR, Fault.NONFINITE)
     return is_due and is_own and any(source.health.is_current for source in sources)
@@ -93,7 +98,7 @@ def cleared_by(job: Job, name: str) -> list[Member]:
 
 
 def explain(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
-    """Attribute a failed step of these members, given the probes and the bad links seen earlier."""
+    """Return which members caused a failed step, given their reports, probes and earlier bad links."""
     cleared = {member.replica_id: cleared_by(job, member.replica_id) for member in members}
     names = sorted(cleared, key=lambda name: len(cleared[name]))  # among ties, the last is blamed
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
@@ -167,7 +172,10 @@ class Quarantines:
             self._outbox.log(text, job.job_id, member.replica_id, logging.WARNING)
 
     def release(self, job: Job, member: Member, why: str, now: float) -> None:
-        """Readmit a member. Except for reported errors, one or two more faults quarantine it again."""
+        """Readmit a member.
+
+        Unless it was quarantined for reported errors, one or two more faults quarantine it again.
+        """
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
         quarantine.incident.ended_at = record.readmitted_at = now
@@ -187,7 +195,8 @@ class Quarantines:
             return
         others = [m for m in job.members.values() if m.live and m.health.quarantine is None]
         if others and not any(other.request for other in others):
-            return  # the others may be about to finish training
+            # The other members have not requested a quorum, and may be about to finish training.
+            return
         missing = max(1, job.min_replicas) - len(others)
         candidates = [m for m in members if not _is_final(m) and not _has_finished_without(job, m)]
         if 0 < missing <= len(candidates):
@@ -294,5 +303,5 @@ def _has_source(job: Job, member: Member) -> bool:
 
 
 def _is_superseded(job: Job, member: Member) -> bool:
-    """Return whether the job has a later state than this member, and does not need it."""
+    """Return whether another member has a later state, or the job has finished without this member."""
     return _has_source(job, member) or _has_finished_without(job, member)

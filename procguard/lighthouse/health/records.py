@@ -82,7 +82,7 @@ class MemberHealth:
     """The report in ``request``. A replica of an earlier release sends none, and is never quarantined."""
     asked_at: float = 0.0
     is_current: bool = False
-    """Whether it holds the job's newest state, or is only behind by a step that some peers committed."""
+    """Whether it holds the job's newest state, or is one step behind because only some peers committed."""
     score: float = 0.0
     """Rises with each failed step that it causes without reporting an error, and falls with each commit."""
     errors: int = 0
@@ -92,14 +92,17 @@ class MemberHealth:
     is_at_fault: bool = False
     """Whether its errors are known not to be caused by the data."""
     missed: tuple[int, StepReport] | None = None
-    """The packed ID of a quorum whose step it missed, and the report of a peer that timed out."""
+    """The packed ID of a quorum whose step it missed, and the report of a peer that timed out waiting."""
     strikes: int = 0
     has_error_strikes: bool = False
     """Whether its last quarantine was for reported errors, in which case a commit clears its strikes."""
     has_healed_for_errors: bool = False
     """Whether it was readmitted in order to heal, and has not committed a step since."""
     must_heal: bool = False
-    """Whether quorums force it to load a peer's state, because the job cannot afford to quarantine it."""
+    """Whether the next quorum forces it to load a peer's state.
+
+    This replaces a quarantine if the job cannot continue without this member.
+    """
     forced_heal_at: float = -inf
     readmitted_at: float = -inf
     quarantine: Quarantine | None = None
@@ -111,7 +114,10 @@ class MemberHealth:
     first_commit: float = -inf
     """The job's commit count when the member entered its first quorum, if this lighthouse formed it."""
     first_steps_s: float = FIRST_STEPS_S
-    """How long its peers wait for each of its first steps. Kept when it rejoins without a restart."""
+    """How long it may take for each of its first steps before it is evicted as hung.
+
+    The value is kept when the member rejoins without a restart.
+    """
 
 
 @dataclass(eq=False)
@@ -142,7 +148,7 @@ class JobHealth:
     """Whether the members of ``quorum`` were told to abort because one of them failed the step."""
     reviewed_commits: int = 0
     form_at: float = -inf
-    """The end of the backoff after steps that no quarantine can fix."""
+    """The earliest time for the next quorum, which is delayed if steps keep failing without a quarantine."""
     failure: str = ""
     """Why the last failed step failed."""
     failed_links: frozenset[Link] = frozenset()

@@ -24,7 +24,7 @@ EXTRA_ERRORS_MAX = 100
 BACKOFF_AFTER = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LAST_S = 1.0
-"""Below the two seconds of silence after which a client reconnects."""
+"""The longest backoff. It is shorter than the two seconds of silence after which a client reconnects."""
 _NO_STEP = StepReport()
 
 
@@ -88,13 +88,18 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
-            has_committed = record.request is not None and record.request.step > first_step  # not just healed
+            # A member that only healed is at ``first_step``, and has not committed a step itself.
+            has_committed = record.request is not None and record.request.step > first_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
 
     def _reset_errors(self, record: MemberHealth) -> None:
-        """Reset a member's errors after a commit, and tolerate twice as many from now on."""
+        """Reset a member's error count after a commit.
+
+        From then on, the member may report twice that many errors on top of the usual limit, up to
+        ``EXTRA_ERRORS_MAX``.
+        """
         if record.has_error_strikes:
             record.errors += self._limit + record.extra_errors
             record.strikes, record.has_error_strikes = 0, False
@@ -123,13 +128,15 @@ class Review:
         assert last is not None
         excused = self._review_batches(job, reports, can_rotate=len(reports) == len(returned), now=now)
         blamed = explain(job, returned, reports)
-        if len(returned) < len(last.participants):  # the missing member explains what its peers saw
+        # If a member is missing, its absence explains its peers' failures, except for local errors.
+        if len(returned) < len(last.participants):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed = last.quorum_id.packed, waiter
-        if _has_healed_another(job, returned):  # the source was busy, so the others could not heal yet
+        # If one member has healed, the others may have failed to heal only because the source was busy.
+        if _has_healed_another(job, returned):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._describe(job, reports, blamed, now)
         over_limit = {}

@@ -18,7 +18,10 @@ SPEEDUP_MIN = 1.1
 def find_stragglers(
     compute_s: Mapping[str, float], step_s: float, known: Collection[str] = ()
 ) -> dict[str, StragglerView]:
-    """Return the stragglers, given each replica's compute time. ``known`` ones have a lower threshold."""
+    """Return the stragglers, given each replica's compute time.
+
+    Replicas in ``known`` are already stragglers, and remain so down to a lower threshold.
+    """
     if len(compute_s) < 2:
         return {}
     usual_s = median_low(compute_s.values())

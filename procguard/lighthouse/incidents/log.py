@@ -13,11 +13,13 @@ and its own clock, the lighthouse derives:
   lost.
 
 Losses are charged to an incident while it is open, that is, until the first step without its member is
-committed. Overlapping incidents share their losses, and the job counts them once. A member outside the last
-quorum costs nothing. Steps that are slower because a replica is healing or missing do not count as a loss.
+committed. Overlapping incidents share their losses, and the job counts them once. No loss is charged for a
+member that was not in the last quorum. Steps that are slower because a replica is healing or missing do not
+count as a loss.
 
-While a job has no members, its clock is paused. The next quorum counts that time as lost, unless all members
-left gracefully, in which case the job had ended and a new run begins.
+While a job has no members, its observed time does not advance. When the next quorum forms, the time without
+members is added as lost time, unless all members left gracefully, in which case the job had ended and a new
+run begins.
 
 In a standing quorum, steps are reported by heartbeats, so times are accurate to one heartbeat interval.
 Nothing is persisted, so the counts start over when the lighthouse restarts.
@@ -51,7 +53,7 @@ class Incident:
     silent_s: float
     told_count: int
     costs: bool
-    """The member was in the last quorum."""
+    """Whether losses are charged to this incident, which requires that the member was in the last quorum."""
     quorum_at: float | None = None
     done_before: int = 0
     """The number of steps that the job had executed when the next quorum formed."""
@@ -63,7 +65,7 @@ class Incident:
     healed_steps: int | None = None
 
     def view(self, now: float, pending_s: float) -> IncidentView:
-        """Return the view for a snapshot. ``pending_s`` is the time lost so far without a new quorum."""
+        """Return the view for a snapshot. ``pending_s`` is the time lost so far waiting for a new quorum."""
         return IncidentView(
             self.number,
             self.notice.replica_id,
@@ -212,7 +214,8 @@ class IncidentLog:
     def _stepped(self, replica_id: str, step: int, now: float) -> None:
         """Record the number of steps that a member of the last quorum has committed."""
         if step > self._steps:
-            if self._since is None and self._steps:  # its quorum predates a lighthouse restart
+            # The first steps after a lighthouse restart come from a quorum that formed before it.
+            if self._since is None and self._steps:
                 self._since = now
             self._done += step - self._steps
             self._steps, self._progress_at = step, now
@@ -240,7 +243,8 @@ class IncidentLog:
         steps = max(int(self._discarded_step is not None), self._steps - step)
         if step < self._steps:
             seconds = self._productive_s(now) - self._times.seconds_at(step)
-        elif self._discarded_step == step:  # no other replica has committed it
+        # The step was discarded, and no other replica has committed it.
+        elif self._discarded_step == step:
             seconds = now - self._progress_at
         else:
             seconds = self._idle_s(now)
@@ -265,7 +269,7 @@ class IncidentLog:
         return self._observed(now) - self._seconds_lost
 
     def _drop(self, incident: Incident) -> None:
-        """Remove an incident that exceeds the limit from the indexes."""
+        """Remove an incident from ``_open`` and ``_unhealed``, because the log exceeds ``INCIDENTS_MAX``."""
         if incident in self._open:
             self._open.remove(incident)
         unhealed = self._unhealed.get(incident.notice.replica_id, [])
@@ -292,7 +296,7 @@ class IncidentLog:
         )
 
     def _pending_s(self, incident: Incident, now: float) -> float:
-        """Return the time that an incident has cost so far, while no quorum has formed since."""
+        """Return the time that an incident has cost so far, or 0 once the next quorum has formed."""
         waits = incident.costs and incident.quorum_at is None and incident in self._open
         return self._idle_s(now) if waits else 0.0
 

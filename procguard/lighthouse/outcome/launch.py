@@ -26,18 +26,19 @@ class Node(NamedTuple):
 
 
 class Launch:
-    """The state that outlives the members of a job.
+    """One launch of a job. It is kept after the members have failed or left.
 
     Attributes:
         members: the latest member of each replica group.
         holders: the members of the last quorum by replica ID, or the members that they rejoined as.
         synced: the holders that were up to date at some point and have been in every quorum since.
-        synced_at_finish: the value of ``synced`` when a replica finished. They may still repeat its last
-            steps.
+        synced_at_finish: the value of ``synced`` when a replica finished. These holders may still repeat the
+            finished replica's last steps.
         nodes: the last report of each launcher, by node rank.
         informed: the (node rank, group) pairs whose launcher exits knowing that the job has ended.
         has_trained: whether this lighthouse has formed a quorum for the launch.
-        previous_step: the step at which the previous launch finished, until this one trains.
+        previous_step: the step at which the previous launch finished. Reset to 0 when this one forms a
+            quorum.
         previous_phase: the record of the previous launch, if the same processes began this one, as in a
             script that trains in several phases.
     """
@@ -83,9 +84,10 @@ class Launch:
         )
 
     def replaceable_below(self, member: Member) -> int:
-        """Return the step below which restarting this replica loses nothing.
+        """Return a step limit. If this replica's step is below it, a peer can restore the replica's state.
 
-        A peer at the same step may be blocked as well, unless all of its ranks are requesting a quorum.
+        A peer at the same step counts only if all of its ranks are requesting a quorum. Otherwise it may be
+        blocked just like this replica.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and _is_safe(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)
@@ -93,8 +95,9 @@ class Launch:
     def depends_on(self, member: Member) -> bool:
         """Return whether ending this replica's processes could destroy the only up-to-date state.
 
-        The members of a quorum take each step together, so a peer's heartbeat may lag by one step. A replica
-        outside the last quorum counts too, because the members of that quorum may have failed since.
+        The members of a quorum take each step together, so a peer whose heartbeat is one step behind counts
+        as up to date. The result can also be True for a replica outside the last quorum, because the members
+        of that quorum may have failed since.
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False
@@ -102,7 +105,11 @@ class Launch:
         return self.peer_step(member) < max(step - 1, min(step, 1))
 
     def awaits_finisher(self, now: float, apart_from: int) -> bool:
-        """Return whether the job's result depends on a launcher that may only be paused or cut off."""
+        """Return whether a node other than ``apart_from`` has yet to report the exit of a finished group.
+
+        The job's result depends on that exit. A silent launcher counts for ``SUSPICION_S``, because it may
+        only be paused or disconnected.
+        """
         return any(
             rank != apart_from
             and now - node.reported_at < SUSPICION_S
@@ -111,12 +118,13 @@ class Launch:
         )
 
     def is_running(self, now: float, apart_from: int | None = None) -> bool:
-        """Return whether any replica runs or will be restarted, optionally ignoring one launcher."""
+        """Return whether any replica runs or will restart. Ignore the launcher of node ``apart_from``."""
         for rank, node in self.nodes.items():
             if node.running and rank != apart_from and now - node.reported_at < LAUNCHER_SILENCE_S:
                 return True
         if self.nodes and self.record.is_final:
-            return False  # only launchers know whether a replica still has work to do
+            # After the job has ended, only the launchers know whether a replica still has work to do.
+            return False
         return any(member.live for member in self.members.values()) or any(
             self.is_holder(each) and now - each.state_since < SUSPICION_S for each in self.holders.values()
         )
@@ -126,7 +134,7 @@ class Launch:
 
 
 def _is_safe(member: Member) -> bool:
-    """Return whether there is no reason to doubt that this replica keeps its state."""
+    """Return whether this replica is alive, has all of its ranks, and is neither stopped nor restarting."""
     if member.state is not MemberState.ALIVE or member.is_restarting or not member.complete:
         return False
     return not any(slot.stopped for slot in member.slots.values())

@@ -36,7 +36,8 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            is_outdated = launch.previous_phase and group.exit_code is None  # may be about the previous phase
+            # A departure without an exit code may refer to the script's previous training phase.
+            is_outdated = launch.previous_phase and group.exit_code is None
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
                 group.exit_code is not None
@@ -59,7 +60,11 @@ class Launchers:
         )
 
     def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
-        """Return a launcher's launch, or None while it is unclear whether it is late or starts a new one."""
+        """Return the launch that a launcher belongs to.
+
+        Return None while it is unclear whether the launcher is late for a finished launch or starts a new
+        one.
+        """
         launches, latest = self._launches, self._launches.latest.get(report.job_id)
         named = launches.find(report.job_id, report.launch_id)
         if named is not None and report.known is None and _is_requeued(named, now):
@@ -83,21 +88,29 @@ class Launchers:
         if not launch.record.has_members:
             return is_idle_restart(view, group)
         member = launch.members.get(group.group)
-        if member is None:  # it may still be starting, and will then get JobFinished
+        # A group that has not joined may still be starting. It gets ``JobFinished`` when it joins.
+        if member is None:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        if not launch.is_holder(member):  # obsolete unless it resumed at the last step without a quorum
+        # A replica outside the last quorum is obsolete, unless it resumed at the job's last step and no
+        # quorum has formed.
+        if not launch.is_holder(member):
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > SUSPICION_S:
             return True  # it was evicted at the last step, and has had time to save
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            return True  # the job rolled back, but the evicted replica then finished after all
+            # The job rolled back after evicting a replica, but that replica then finished training.
+            return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 
 
 def is_concluded(view: OutcomeView) -> bool:
-    """Return whether the job has ended, and needs no restart to repeat the work after its training loop."""
+    """Return whether the job has ended and no replica needs a restart.
+
+    A restart is needed if every replica that finished training then failed in the code after its training
+    loop.
+    """
     if view.outcome is not JobOutcome.FINISHED:
         return view.is_final
     return view.is_final and any(each.exit_code in (None, DONE) for each in view.departures)
@@ -118,13 +131,19 @@ def _has_left(record: JobRecord, group: GroupReport) -> bool:
 
 
 def _exits_informed(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
-    """Return whether a launcher exits knowing that the job has ended. If not, its replacement is late."""
+    """Return whether a launcher exits knowing that the job has ended.
+
+    Otherwise, a launcher that replaces it is treated as late, rather than as the start of a new launch.
+    """
     is_settled = not others_run or any(each.exit_code == DONE for each in view.departures)
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)
 
 
 def _is_requeued(launch: Launch, now: float) -> bool:
-    """Return whether a new launcher with this ID resumes a stopped job. A requeue keeps the ID."""
+    """Return whether a new launcher with this launch's ID resumes the job after a stop.
+
+    A scheduler that requeues a job keeps its launch ID.
+    """
     is_stopped = launch.current_record().outcome(is_running=True) is JobOutcome.STOPPED
     return is_stopped and not launch.is_running(now)
 

@@ -1,11 +1,12 @@
 """Assigns members and quorums to launches, and detects when a job rolls back. Pure.
 
-An unknown launch ID continues the job's latest launch, unless that has ended. The nodes of one launch
-therefore need not agree on an ID, and a relaunch after a failure is compared with the steps committed before.
+A member with an unknown launch ID is assigned to the job's latest launch, unless that launch has ended. The
+nodes of one launch therefore need not agree on an ID. It also means that a job relaunched after a failure
+keeps its record, so that lost steps are detected.
 
-Trainers without a launch ID can be ambiguous. If all trainers that request a quorum missed the end of a
-finished job, they are either late or the first of a second run. They wait for the rest of that run, and count
-as late if it does not arrive.
+Without launch IDs, there is one ambiguous case. If all trainers that request a quorum missed the end of a
+finished job, they are either late or the first trainers of a second run. They wait for the other replicas of
+a second run, and are rejected as late if those do not arrive.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from procguard.wire.outcome_messages import Departure, JobOutcome
 JOBS_KEPT_MAX = 2_000
 IDS_KEPT_MAX = 20_000
 RECONNECT_S = 12.0
-"""A listener that has lost its connection tries to reconnect at least every 10 s."""
+"""How long a disconnected member may take to return. Its listener retries at least every 10 s."""
 _UNKNOWN = Provenance()
 _UNSTATED = (LeaveReason.FINISHED, LeaveReason.STOPPED, LeaveReason.JOB_STOPPED)
 """The reason assumed for a replica that states none, indexed by its ``StopScope``."""
@@ -101,7 +102,8 @@ class Launches:
                 member.step, member.is_restarting = last.step, last.is_restarting
         if is_new:
             origin, departure = member.provenance or _UNKNOWN, launch.record.departures.get(member.group)
-            # Only a launcher's trainers know how their previous attempt ended.
+            # Only a trainer started by a launcher knows whether its previous attempt crashed or exited
+            # deliberately.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().returned(member.group, retracts=not has_crashed)
         self._assign(member, launch)
@@ -141,7 +143,8 @@ class Launches:
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
             if not record.is_final and all(each.has_exited for each in ahead):
-                # A peer committed one more step and then exited. No other replica has that step.
+                # A peer committed one more step and then exited. No other replica has that step, so the
+                # record goes back to this member's step.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
@@ -157,7 +160,8 @@ class Launches:
         launch = self._launch_for(job, members)
         step, reached = max([each.step for each in participants]), launch.current_record().step
         if launch.has_trained and launch is job.launch:
-            reached = max(reached, job.health.progress.step)  # heartbeats miss a rollback by the script
+            # If the script loaded an earlier state, heartbeats no longer show the step that it had reached.
+            reached = max(reached, job.health.progress.step)
         is_retry = step == reached - 1 and any(map(launch.is_holder, members))
         if launch.record.is_final and step < reached:
             is_retry |= any(each in launch.synced_at_finish and launch.is_holder(each) for each in members)
@@ -165,7 +169,8 @@ class Launches:
         if not continues and launch.record.is_final:
             if any(member.provenance or member.health.report for member in members):
                 return self._reject_late(job, launch, members, now)
-            launch, reached = self._begin(job.job_id, launch), 0  # earlier releases would train anyway
+            # Replicas of earlier releases would ignore a rejection and train, so begin a new launch.
+            launch, reached = self._begin(job.job_id, launch), 0
         lost = 0 if is_retry else max(0, reached - step)
         if lost and (waiting := self._await_holders(job, launch, members, step, now)):
             return waiting
@@ -207,7 +212,11 @@ class Launches:
     def _await_holders(
         self, job: Job, launch: Launch, members: Sequence[Member], step: int, now: float
     ) -> Waiting | None:
-        """Wait for replicas that may hold a newer state, about as long as repeating their steps takes."""
+        """Return what to wait for if absent replicas may hold a newer state, or None to form the quorum now.
+
+        The wait lasts about as long as repeating the missing steps would, or ``join_timeout`` if that is
+        longer.
+        """
         absent = [each for each in launch.holders.values() if each.step > step and _may_return(each, now)]
         repeat_s = (launch.record.step - step) * (job.health.progress.step_s or 0.0)
         if not absent or not _may_wait(launch, members, max(self._join_timeout_s, repeat_s), now):
@@ -248,7 +257,8 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
     last = record.departures.get(group)
     has_finished = last is not None and last.reason is LeaveReason.FINISHED and not last.has_returned
     if last is not None and has_finished and last.attempt == origin.attempt:
-        return not _is_phase_behind(launch, last)  # its script trains a second time
+        # The same processes join again, so their script starts another training phase.
+        return not _is_phase_behind(launch, last)
     is_unknown = last is None and group not in launch.members
     return not (origin.launch_id or origin.is_restart) and (has_finished or is_unknown)
 
@@ -256,8 +266,8 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
 def _is_phase_behind(launch: Launch, last: Departure) -> bool:
     """Return whether a restarted script healed from its first training phase into a later one.
 
-    The phase that it starts next has then already finished, so it must not begin a new launch. Only a replica
-    that ran both phases can do that.
+    The phase that the script starts next has then already finished, so it must not begin a new launch. Only a
+    replica that also finished the previous phase may begin one.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [
@@ -290,7 +300,7 @@ def _may_return(member: Member, now: float) -> bool:
 
 
 def _may_wait(launch: Launch, members: Sequence[Member], limit_s: float, now: float) -> bool:
-    """Return whether these members can wait longer. They spend at most half of their quorum timeout on it."""
+    """Return whether these members can keep waiting, up to ``limit_s`` and half of their quorum timeout."""
     asked_at = min([member.health.asked_at for member in members])
     launch.waiting_since = max(asked_at, min(launch.waiting_since, now))
     left_s = min([member.request_expires_at for member in members]) - now

@@ -1,7 +1,7 @@
 """Derives a job's outcome from the reasons for which its replicas left. Pure.
 
-A departure only counts while no later step has been committed. A replica that leaves early therefore finishes
-the job only until its peers commit their next step.
+A departure only counts while no later step has been committed. If a replica finishes early, the job therefore
+counts as finished only until its peers commit their next step.
 
 The lighthouse keeps this record. A launcher evaluates a copy if it cannot reach the lighthouse.
 """
@@ -41,7 +41,10 @@ class JobRecord:
     # --- events
 
     def depart(self, departure: Departure) -> None:
-        """Record a departure. A replica that comes back too late cannot undo the end of the job."""
+        """Record a departure.
+
+        Once the job has ended, a later departure of a restarted group cannot undo that outcome.
+        """
         last = self.departures.get(departure.group)
         completes = departure.reason is LeaveReason.FINISHED and departure.step >= self.step
         if last and last.has_returned and self._is_decisive(last) and not completes and self.is_final:
@@ -60,7 +63,8 @@ class JobRecord:
         """Record that new processes have joined for a group, so its earlier ones did not succeed.
 
         Args:
-            retracts: the script exited with an error on purpose, so its departure did not mean "finished".
+            retracts: change a ``FINISHED`` departure to ``FAILED``, because the script deliberately exited
+                with an error.
         """
         if (last := self.departures.get(group)) is not None:
             if retracts and last.reason is LeaveReason.FINISHED:
@@ -98,7 +102,8 @@ class JobRecord:
         """Record a quorum that trains from ``step``, and the committed steps that it has to repeat."""
         if self.is_final and step < self.step and not lost:
             return  # the quorum repeats the last step, which only the finished replica had committed
-        if step < self.step:  # an early departure must not count once the job is behind it again
+        # After a rollback, departures at or beyond the new step must not finish or stop the job.
+        if step < self.step:
             self._stopped_at = -1
             self.departures = {
                 group: each._replace(reason=LeaveReason.FAILED) if each.step >= step else each
@@ -110,7 +115,7 @@ class JobRecord:
             self.last_loss = clipped(f"went back from step {step + lost} to step {step}: {why}")
 
     def restore(self, known: OutcomeView, *, has_trained: bool = False) -> None:
-        """Merge an earlier copy of the record. Its step is ignored if a quorum has formed since."""
+        """Merge an earlier copy of the record. Ignore the copy's step if a quorum has formed since."""
         if not has_trained:
             self.step = max(self.step, known.step)
         if known.lost_steps > self.lost_steps:
@@ -124,7 +129,7 @@ class JobRecord:
 
     @property
     def finishers(self) -> list[Departure]:
-        """The departures that finish the job. One at step 0 counts only if it exited successfully."""
+        """The departures that finish the job. A departure at step 0 counts only if its exit code is 0."""
         finished = [each for each in self.departures.values() if each.reason is LeaveReason.FINISHED]
         if 0 < self.replicas <= sum(each.exit_code == DONE for each in finished):
             return finished

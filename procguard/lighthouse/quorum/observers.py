@@ -43,14 +43,15 @@ class _Request(NamedTuple):
 class _Record:
     waiting: dict[Member, _Request] = field(default_factory=dict)
     answers: dict[Member, tuple[int, Quorum]] = field(default_factory=dict)
-    """The last transfer quorum of each member, with its round, in case it gets lost."""
+    """The round and the last transfer quorum of each member, kept to resend the quorum if it gets lost."""
 
 
 class Observers:
     """The observers of all jobs.
 
     Args:
-        wait_s: how long an observer waits for a step boundary, beyond a few steps and declared pauses.
+        wait_s: how long an observer waits for a step boundary. ``WAIT_STEP_TIMES`` step times are added, and
+            declared pauses do not count.
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
@@ -58,7 +59,10 @@ class Observers:
         self._records: WeakKeyDictionary[Job, _Record] = WeakKeyDictionary()
 
     def take(self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float) -> bool:
-        """Handle a request from an observer or for a past transfer quorum. Return False otherwise."""
+        """Handle a request if it is from an observer or repeats one answered by a transfer quorum.
+
+        Return whether it was such a request.
+        """
         participant = request.participant
         observes = participant.report is not None and participant.report.observes
         record = self._records.setdefault(job, _Record()) if observes else self._records.get(job)
@@ -93,10 +97,11 @@ class Observers:
         return record is not None and any(_ahead_of(job, *each) for each in record.waiting.items())
 
     def answer(self, job: Job, now: float, *, could_form: bool) -> list[Member]:
-        """Answer the observers that can be served. Return the sources, whose requests are answered too.
+        """Send a transfer quorum to the observers that can be served, and return the members that serve them.
 
         Args:
-            could_form: the next quorum would not wait for the members that have not requested it.
+            could_form: a regular quorum could form now, so do not wait for the members that have not
+                requested one.
         """
         record = self._records.get(job)
         if record is None or not record.waiting:

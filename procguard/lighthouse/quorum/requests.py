@@ -47,11 +47,14 @@ from procguard.wire.protocol import KIND_OF
 from procguard.wire.snapshot_messages import MemberState
 
 RANKS_SENT_PER_S = 4_000_000
-"""Each participant receives about 100 bytes per rank. A 10 Gbit/s network carries twice this rate."""
+"""The assumed rate at which rank entries are sent, counting each recipient of a quorum separately.
+
+An entry takes about 100 bytes. A 10 Gbit/s network carries at least twice this rate.
+"""
 
 
 class QuorumRequests:
-    """Takes quorum requests, decides for each job, and answers."""
+    """Receives quorum requests, decides each job's quorum, and sends it to the participants."""
 
     def __init__(
         self,
@@ -75,8 +78,8 @@ class QuorumRequests:
     def request(self, peer: bytes, request: QuorumRequest, now: float) -> None:
         """Handle ``QuorumRequest``.
 
-        A repeated request gets the same answer again, unless that answer may still be in transit. Answering a
-        thousand groups takes a gigabyte, and resending would only delay it.
+        A repeated request gets the same answer again, unless that answer may still be in transit. The answers
+        to a thousand groups total a gigabyte, and resending them would only delay their delivery.
         """
         slot = self._members.find(peer, request.token)
         if slot is None:
@@ -133,7 +136,8 @@ class QuorumRequests:
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
         """Drop a withdrawn request and acknowledge that, so that the sender can leave."""
         participant = request.participant
-        if participant.stops:  # an operator may have requested a wider stop
+        # An operator may have requested a stop of the whole job, so keep the larger scope.
+        if participant.stops:
             stops, reason = max(
                 (member.stops, member.stop_reason), (participant.stops, participant.stop_reason)
             )
@@ -165,7 +169,7 @@ class QuorumRequests:
     # --- the standing quorum
 
     def watch_standing(self, job: Job, now: float) -> None:
-        """Track a standing quorum's pace, and schedule a decision if a request or a stop is pending."""
+        """Record a standing quorum's step, and schedule a decision if a request or a stop is pending."""
         standing = job.standing
         if standing is None:
             return
@@ -266,8 +270,8 @@ class QuorumRequests:
     def invalidate_claimed(self, job: Job) -> None:
         """Invalidate a quorum that reached only some of its members before the lighthouse restarted.
 
-        Those members block in a collective, while the others wait for them in a quorum request. A member that
-        is merely between two steps loses nothing.
+        The members that received it block in a collective, while the others wait for them in a quorum
+        request. A member that is only between two steps loses no work from the invalidation.
         """
         assert job.previous is not None
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
@@ -288,7 +292,8 @@ class QuorumRequests:
         join_timeout_s = self._settings.join_timeout_s
         was_in = frozenset(job.previous.members) if job.previous else frozenset()
         if any(m.request and (m.replica_id, m.incarnation) in was_in for m in live):
-            # The last step with the departing members is complete, so do not wait for them.
+            # A member of the previous quorum has requested the next one, so the last step with the stopping
+            # members is over. Do not wait for them.
             live = [member for member in live if not member.is_leaving]
         for member in live:
             member.note_step(now)
@@ -392,7 +397,7 @@ def _can_stand(participants: Sequence[Participant]) -> bool:
 
 
 def _previous_quorum_is_gone(job: Job) -> bool:
-    """Return whether each member of the previous quorum has ended for certain or has already rejoined."""
+    """Return whether each member of the previous quorum has definitely exited or has already rejoined."""
     members = job.previous.members if job.previous else ()
     live = {member.replica_id for member in job.live()}
     return all(

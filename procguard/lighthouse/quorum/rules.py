@@ -26,7 +26,10 @@ class MemberStatus(Struct, frozen=True):
     suspect: bool
     request: Participant | None
     counted: bool
-    """Whether it has requested a quorum before and is not overdue. A majority is more than half of these."""
+    """Whether it has requested a quorum before and is not overdue.
+
+    A quorum needs more than half of the members for which this is True.
+    """
 
 
 class Conditions(Struct, frozen=True):
@@ -61,9 +64,9 @@ class Waiting(NamedTuple):
 
     @property
     def only_for_stragglers(self) -> bool:
-        """Whether there are enough requests for a quorum.
+        """Whether there are enough requests for a quorum, but some live members have not sent one.
 
-        The other members get ``join_timeout`` to follow.
+        The quorum forms without those members after ``join_timeout``.
         """
         return self.reason in (Reason.PREVIOUS_MEMBERS_MISSING, Reason.MEMBERS_MISSING)
 
@@ -131,7 +134,7 @@ def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions
 def _too_few(
     live: Sequence[MemberStatus], candidates: Sequence[MemberStatus], min_replicas: int
 ) -> Waiting | None:
-    """Check the size: at least ``min_replicas``, and more than half of the members that count."""
+    """Return what to wait for, unless there are ``min_replicas`` candidates and they form a majority."""
     have = len(candidates)
     if not have:
         return Waiting(Reason.NOBODY_ASKED, 0, min_replicas)

@@ -2,8 +2,8 @@
 
 A step's collectives need all members of the quorum, so no step can complete once a member requests another
 quorum or has definitely exited. Until the lighthouse knows of either, all members may be training, even if
-they are silent. It then forms no other quorum until the lease expires, within which each member must hear
-from the lighthouse.
+they are silent. In that case, the lighthouse forms no other quorum until the lease expires. A member that has
+had no contact with the lighthouse for that long stops using the quorum.
 
 A new replica joins at a step far enough ahead that all members are notified before they reach it.
 """
@@ -19,13 +19,14 @@ CHANGES_KEPT = 4
 OBSERVED_S_MIN = 0.4
 """The minimum time that the observations must span before the step time is estimated."""
 NOTIFY_INTERVALS = 5
-"""The heartbeat intervals within which every member learns the step at which to regroup, counted from the
-heartbeat that reported the last step.
+"""The number of heartbeat intervals that it takes to notify every member of a ``Regroup``.
+
+They are counted from the heartbeat that reported the last step.
 """
 OBSERVATION_DELAY_S = 0.6
 """The maximum delay before a new step is observed: the next heartbeat, plus the beacon after it."""
 LATE_S = 0.3
-"""How long to wait for the other members after the first request at the announced step."""
+"""How long the other members get to reach the step in a ``Regroup`` after the first request at that step."""
 DEFINITE_ENDS = frozenset(
     {
         CauseKind.LEFT,
@@ -37,9 +38,9 @@ DEFINITE_ENDS = frozenset(
 )
 """The causes that prove that a member has stopped training.
 
-Silence does not, because a partitioned member keeps training. A connection that was closed and not replaced
-implies a working network and an exited process, although a firewall reset looks the same. A new process is
-started under a member's replica ID only when the old one is known to be gone.
+Missing heartbeats prove nothing, because a partitioned member keeps training. A connection that was closed
+and not replaced implies a working network and an exited process, although a firewall reset looks the same. A
+new process is started under a member's replica ID only when the old one is known to be gone.
 """
 
 
@@ -100,9 +101,10 @@ class StandingQuorum:
     # --- invalidation
 
     def on_member_request(self, step: int, now: float) -> Regroup | None:
-        """Record a quorum request at ``step``, which no member can now complete. Return what to publish.
+        """Record a member's quorum request at ``step``, which no member can now complete.
 
-        Return None if the members are reaching the announced step, since the others are about to request too.
+        Return the ``Regroup`` to publish. Return None if the member has just reached the step that an earlier
+        ``Regroup`` announced, since the other members are about to send their requests too.
         """
         if not self.is_over:
             self.is_over, self._over_at = True, now
@@ -146,5 +148,6 @@ class StandingQuorum:
         # A heartbeat may report many steps just after the previous observation.
         step_s = max(last_at - first_at, self._heartbeat_s) / (last - first)
         since_last_s = now - last_at + OBSERVATION_DELAY_S
-        at_most = int(self._notify_s / step_s) + 1  # they may have paused, for example to evaluate
+        # Cap the estimate, since the members may have paused after their last step, for example to evaluate.
+        at_most = int(self._notify_s / step_s) + 1
         return min(int((since_last_s + self._notify_s) / step_s), at_most)

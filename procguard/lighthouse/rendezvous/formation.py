@@ -4,7 +4,7 @@
 2. The round waits for the live nodes of the previous round, which must first stop their workers. A node that
    takes longer than ``STOP_S`` joins later as a new node.
 3. Once all survivors of the previous round have arrived, the round forms immediately and includes any waiting
-   nodes. A first round with fewer than ``max_nodes`` nodes waits for the last call timeout.
+   nodes. A first round with fewer than ``max_nodes`` nodes waits ``last_call_s`` for more nodes.
 
 Nodes of the previous round take priority, so a spare never displaces one. A node gets its requested rank, or
 else its previous rank. The remaining nodes fill the gaps.
@@ -20,7 +20,7 @@ from procguard.wire.rendezvous_messages import RoundReason, RoundWaiting, RunLim
 
 MISSING_SHOWN_MAX = 20
 STOP_S = 45.0
-"""Agents give their workers 30 s to exit before killing them."""
+"""How long a round waits for nodes to stop their workers. Agents kill their workers after 30 s."""
 
 
 class Candidate(NamedTuple):
@@ -88,5 +88,5 @@ def _or_last(rank: int | None) -> float:
 
 
 def should_grow(joining: int, nodes: int, limits: RunLimits) -> bool:
-    """Return whether to cancel a running round to admit new nodes, which happens unless it is full."""
+    """Return whether to cancel a running round to admit new nodes. A round with ``max_nodes`` is kept."""
     return joining > 0 and nodes < limits.max_nodes

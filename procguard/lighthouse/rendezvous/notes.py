@@ -1,7 +1,8 @@
 """Notes that the nodes of a run leave for each other, such as the states of their workers. Pure.
 
-Unlike the round's store, notes remain readable after a round is canceled, and a lighthouse restart only loses
-them until they are written again. They use the store's messages with a reserved key.
+Unlike the round's store, notes remain readable after a round is canceled, and after a lighthouse restart,
+they are missing only until the nodes write them again. They are sent as store requests with a reserved key
+prefix.
 """
 
 from __future__ import annotations

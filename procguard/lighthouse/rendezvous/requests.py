@@ -75,7 +75,8 @@ class RendezvousRequests:
             return
         run = self.runs.setdefault(job_id, Run(job_id))
         if run.end is RunEnd.SUCCEEDED and name not in run.nodes and not report.round:
-            # This may be the next job with the same ID. It repeats its report until this run is deleted.
+            # This node may belong to the next run with the same ID. It repeats its report until the finished
+            # run is deleted.
             self._outbox.send(peer, INITIAL_STATUS._replace(epoch=self._ids.epoch))
             return
         if report.claim is not None:
@@ -126,15 +127,16 @@ class RendezvousRequests:
         self._members.changed(run.job_id)
 
     def confirm_failure(self, run: Run) -> None:
-        """Blame a worker failure on the workers, because no lost node was detected in the meantime."""
+        """Count a worker failure as the workers' own fault, because no lost node was detected since."""
         run.is_failure_confirmed = True
         self._members.changed(run.job_id)
 
     def postpones_eviction(self, slot: Slot, now: float) -> bool:
-        """Return whether a silent node stays in its round, because an eviction restarts all of its workers.
+        """Return whether to postpone a silent node's eviction, which would restart all workers of the run.
 
-        It stays while all other nodes are silent too, which indicates a lighthouse outage, and while its
-        workers hold the only up-to-date state of a job or the result of its finished training.
+        It is postponed while all other nodes are silent too, which indicates a lighthouse outage. It is also
+        postponed while the run's workers hold the only up-to-date state of a job, or have finished training
+        and not exited yet.
         """
         member = slot.member
         run = self.runs.get(member.job_id)
@@ -165,7 +167,10 @@ class RendezvousRequests:
         return False
 
     def _stayed_reachable(self, slot: Slot, run: Run, now: float) -> bool:
-        """Return whether a node was reachable throughout the time that a silent node had to reconnect."""
+        """Return whether this node has been reachable for at least the run's keep-alive timeout.
+
+        If so, a lighthouse outage cannot explain why another node is silent.
+        """
         has_heartbeat = now - slot.heartbeat_at <= self._settings.heartbeat_timeout_s
         return (
             has_heartbeat
@@ -208,7 +213,7 @@ class RendezvousRequests:
         self._answer_reports(run)
 
     def _tolerate_stalls(self, job: Job, run: Run, now: float) -> None:
-        """Apply the run's keep-alive timeout, because evicting a node restarts every worker.
+        """Raise the nodes' timeouts to the run's keep-alive timeout, since an eviction restarts every worker.
 
         Between rounds there is no restart to avoid, so a closed connection gets only the usual grace period.
         """
@@ -228,8 +233,8 @@ class RendezvousRequests:
     def _broadcast_status(self, run: Run) -> None:
         """Broadcast a change of status.
 
-        The wait reason changes with every new node, so it triggers no broadcast, and nodes get it in the
-        answers to their reports.
+        ``waiting`` changes with every new node, so a change of that field alone is not broadcast. Nodes
+        receive it in the answers to their reports.
         """
         before, run.last_status = run.last_status, run.status(self._ids.epoch)
         status = run.last_status

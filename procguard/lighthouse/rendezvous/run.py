@@ -123,7 +123,8 @@ class Run:
         self.nodes[name] = node
         if is_new:
             self._change(name, node, report)
-        # After a lighthouse restart, the claim arrives in a repetition of the report.
+        # Check repeated reports too: after a lighthouse restart, a node adds its claim of the round to a
+        # report that it has already sent.
         if report.finish and self._is_about_round(name, node, report):
             self.finished[name] = report.finish
         return None
@@ -177,7 +178,10 @@ class Run:
 
     @property
     def exceeds_restart_limit(self) -> bool:
-        """Whether the last failure exceeds the restart limit, unless a lost node caused it."""
+        """Whether restarting after the last worker failure would exceed the restart limit.
+
+        This becomes False if a lost node turns out to have caused the failure.
+        """
         allowed = self.limits.max_restarts if self.limits else None
         is_last = allowed is not None and self.restart_count >= allowed
         return bool(self.failure) and is_last and self.end is RunEnd.OPEN

@@ -4,8 +4,8 @@ At each CURVE handshake, libzmq sends a request over an inproc socket and holds 
 reply. The loop that drains the sockets replies, which avoids another thread that could hang or complicate
 forking.
 
-Rejected peers leave no state. libzmq asks only once per connection, so the drain detects keys that are
-revoked later from each frame's user ID.
+No state is kept for rejected peers. libzmq checks a key only once per connection. To detect keys that are
+revoked later, the transport also checks the ZAP user ID of the frames that it receives.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Authenticator:
         self.socket.set(zmq.LINGER, 0)
         self.socket.bind(ENDPOINT)
         self.reload_result = ""
-        """The result of the last allow-list reload. The reader clears it."""
+        """The result of the last allow-list reload. The caller clears it after reading it."""
 
     def serve(self, count_max: int) -> list[RefusedKey]:
         """Answer pending requests, and return the rejected keys. Never blocks."""

@@ -1,16 +1,17 @@
 """The ZeroMQ endpoints: a ROUTER and XPUBs at the lighthouse, and a DEALER and an XSUB at a member.
 
-Single-part copied messages, a plain poller and a bounded nonblocking drain measured faster than asyncio or
-multipart messages. Payloads are received as ``zmq.Frame`` objects and then copied, because reading ``more``
-from the frame costs half as much as querying the socket.
+This module sends single-part messages with copying, waits with a plain poller, and reads a bounded number of
+messages without blocking. That is faster than asyncio or multipart messages. Payloads are received as
+``zmq.Frame`` objects and then copied, because reading ``more`` from the frame costs half as much as querying
+the socket.
 
 A peer can misbehave in three ways. First, it can choose its own routing ID. libzmq rejects a duplicate
 (ROUTER_HANDOVER is off), and this module drops frames unless the ID looks generated: 5 bytes with a leading
 zero.
 
 Second, it can send a multipart message. The parts are dropped, and each counts toward the drain limit. libzmq
-buffers an unfinished message without a limit, so peers that can connect are trusted that far. With keys, only
-members can do this, because libzmq buffers nothing before the handshake completes.
+buffers an unfinished message without a limit, so any peer that can connect is trusted not to exhaust memory
+this way. With keys, only members can do this, because libzmq buffers nothing before the handshake completes.
 
 Third, it can end another peer's subscription by unsubscribing from the topic. It must know the topic, and a
 listener's own topic is private.
@@ -69,7 +70,10 @@ from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
 
 ROUTING_ID_BYTES = 5
 OPEN_FILES_MAX = 1 << 16
-"""Each trainer needs three descriptors: one for itself and two for its listener. Without any, libzmq spins.
+"""The descriptor limit to request.
+
+Each trainer needs three descriptors: one for itself and two for its listener. If none is free, libzmq retries
+accepting in a busy loop.
 """
 FILES_SHARE_MAX = 0.9
 """The fraction of the descriptor limit that triggers a warning. At the limit, new peers cannot connect."""
@@ -148,7 +152,7 @@ class ZmqLighthouseTransport:
         """The poll result of the last ``wait``, until it is drained. If None, ``drain`` polls again."""
 
     def _bind_next(self, bind: str, port: int) -> int:
-        """Bind the notification port. Members assume ``port + 1`` until the lighthouse names another."""
+        """Bind the notification port. Members use ``port + 1`` until a ``Welcome`` specifies another port."""
         try:
             return self._notices.listen(self._router, bind, self._port + 1)
         except UsageError:
@@ -202,7 +206,8 @@ class ZmqLighthouseTransport:
                 if payload.more:
                     self._in_parts = True
                 elif peer[0] != 0 or len(peer) != ROUTING_ID_BYTES:
-                    continue  # chosen by the peer
+                    # The peer chose this routing ID itself, so drop the frame.
+                    continue
                 elif self._authenticator is None or peer in self._plain_members:
                     add(Frame(peer, payload.bytes))
                 else:
@@ -283,7 +288,7 @@ class ZmqLighthouseTransport:
 
     def send(self, peer: bytes, frame: bytes) -> bool:
         if len(frame) > ANSWER_BYTES_MAX:
-            return False  # the member would drop the connection
+            return False  # the member would disconnect on receiving an oversized frame
         try:
             self._router.send(peer, _NOBLOCK_MORE)
             if len(frame) < SHARED_BYTES_MIN:
@@ -297,7 +302,10 @@ class ZmqLighthouseTransport:
         return True
 
     def _shared_copy(self, frame: bytes) -> zmq.Frame:
-        """Reuse one copy of a frame. For 5,000 members, copies of a 0.5 MB quorum would take gigabytes."""
+        """Return one libzmq frame that all recipients share.
+
+        For 5,000 members, separate copies of a 0.5 MB quorum would take gigabytes.
+        """
         if self._shared[0] is not frame:
             self._shared = frame, zmq.Frame(frame, copy=True)
         return self._shared[1]
@@ -370,7 +378,7 @@ class ZmqMemberTransport:
 
     def send(self, frame: bytes) -> bool:
         if len(frame) > FRAME_BYTES_MAX:
-            return False  # the lighthouse would drop the connection
+            return False  # the lighthouse would disconnect on receiving an oversized frame
         try:
             self._dealer.send(frame, _NOBLOCK)
         except zmq.Again:
@@ -441,7 +449,8 @@ class ZmqMemberTransport:
         frames: list[bytes] = []
         is_ready = self._seen.pop(source, None)
         for _ in range(count_max):
-            if is_ready is None:  # querying is ten times cheaper than catching zmq.Again
+            # Querying the socket for input is ten times cheaper than catching ``zmq.Again``.
+            if is_ready is None:
                 is_ready = int(source.get(_EVENTS)) & _POLLIN
             if not is_ready:
                 break

@@ -1,9 +1,10 @@
 """Detects failed connections to the lighthouse's port from libzmq's monitor events.
 
 The monitor identifies a connection by its descriptor on accept and disconnect, but not in handshake events.
-It reports no handshake event if the first byte is invalid, and never a peer's address or data. A connection
-therefore counts as failed if no handshake succeeded between its accept and its disconnect. Another
-connection's success can hide a failure, which loses a log line but never misreports a member.
+It reports no handshake event if the first byte is invalid, and never reports a peer's address or data. A
+connection therefore counts as failed if no handshake succeeded between its accept and its disconnect. A
+concurrent successful handshake can hide a failure. That only omits a log line, and a member's connection is
+never reported as failed by mistake.
 
 The authenticator reports rejected keys, because it knows the key. The client is not told why it was rejected,
 so ``why_refused`` probes the server to infer the reason.
@@ -67,7 +68,8 @@ class Handshakes:
         """Return a message for the operator if this event shows that a connection failed.
 
         Args:
-            event: the monitor's first part: 16 bits of event number, 32 of a value (an fd, or an error).
+            event: the first frame of a monitor message, with a 16-bit event number and a 32-bit value (a
+                descriptor or an error code).
         """
         number, value = struct.unpack("=Hi", event)
         if number == zmq.EVENT_ACCEPTED:
@@ -122,9 +124,10 @@ class Handshakes:
 
 
 def why_refused(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse: bool = True) -> str:
-    """Diagnose a silent server. Returns an empty string unless the keys or the release do not match.
+    """Return why a server does not respond if the cause is a key or release mismatch, or else "".
 
-    Only a lighthouse is asked for its release. Another server would not answer, which costs a timeout.
+    The release is checked only if ``is_lighthouse`` is set. Other servers ignore that query, so the check
+    would wait for its timeout.
     """
     mechanism, address = _mechanism(host, port)
     if mechanism == _WITH_KEYS and keys is None:

@@ -223,9 +223,11 @@ def find_member(path: Path, name: str) -> Path:
 def find_interactive_key(path: Path) -> Path:
     """Return the key file for an interactive command.
 
-    A file is returned as is. In a directory, use the only operator key, or any member key if there is none.
+    If ``path`` is a file, return it. If it is a key directory, return its only operator key, or any member
+    key if it has no operator key.
     """
-    if not os.path.isdir(path):  # also if inaccessible; reading it reports the error
+    # An inaccessible path is treated as a file, so that reading it reports the error.
+    if not os.path.isdir(path):
         return path
     for role, subdirectory in ((OPERATOR, ROLE_DIRECTORIES[OPERATOR]), (MEMBER, ROLE_DIRECTORIES[MEMBER])):
         names = _names_in(path / subdirectory)

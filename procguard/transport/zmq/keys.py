@@ -5,7 +5,8 @@ advance, and the lighthouse accepts only public keys on its allow-list, so neith
 All traffic is encrypted.
 
 Keys are 32 bytes, stored as 64 hexadecimal digits in files and in memory. No ``repr`` includes a secret. File
-access is in ``key_files``, because a listener receives its key through an inherited pipe.
+access is in a separate module, ``key_files``, which a listener does not need because it receives its key
+through an inherited pipe.
 """
 
 from __future__ import annotations
@@ -73,12 +74,12 @@ class MemberKeys:
         }
 
     def within_group(self) -> MemberKeys:
-        """Return the keys for connecting to the group's rank 0, which serves with this same key."""
+        """Return the keys for connecting to the group's rank 0, whose server uses this member's key pair."""
         listed = Listed(self.role, self.name)
         return MemberKeys(self.origin, listed, self.public, self._secret, self.public)
 
     def as_server(self) -> ServerKeys:
-        """Return the keys for rank 0's server, which accepts only this same key."""
+        """Return the keys for rank 0's server, which uses this member's key pair and accepts no other key."""
         own = OneKey(self.public, Listed(self.role, self.name))
         return ServerKeys(self.origin, self.public, self._secret, own)
 

@@ -20,7 +20,7 @@ from procguard.transport.zmq.sockets import XPUB, Context, Options, Socket, list
 
 SOCKETS_COUNT = 16
 SILENT_SHARE_MAX = 4
-"""The maximum number of frames to read per frame requested, since duplicate subscriptions are skipped."""
+"""``receive`` reads at most this many times ``count_max`` frames, including the frames that it skips."""
 
 # Plain ints, because an enum argument makes each call 20% slower.
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -75,8 +75,8 @@ class NoticeSockets:
     def receive(self, count_max: int) -> Iterator[tuple[zmq.Frame, bool]]:
         """Yield up to ``count_max`` frames from listeners, and whether each is part of a multipart message.
 
-        Only a topic's first subscription and last unsubscription are yielded. A short result means that the
-        input is drained, unless most frames were skipped for that reason.
+        Only a topic's first subscription and last unsubscription are yielded, and the others are skipped.
+        Fewer than ``count_max`` frames mean that no input is left, unless most frames were skipped.
         """
         for fd, _ in self._epoll.poll(0):
             self._unread[fd] = self._by_fd[fd]
@@ -97,7 +97,10 @@ class NoticeSockets:
                 del self._unread[fd]
 
     def _is_first_or_last(self, text: bytes) -> bool:
-        """Count subscriptions. Returns False if another socket also has the topic, as after a reconnect."""
+        """Update a topic's subscriber count, and return whether the frame should be yielded.
+
+        Returns False if another socket also has a subscriber for the topic, as after a reconnect.
+        """
         kind, topic = text[:1], text[1:]
         if kind == _SUBSCRIBES:
             self._subscribers[topic] += 1

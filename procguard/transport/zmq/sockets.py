@@ -28,7 +28,10 @@ RECONNECT_MS_MAX = 250
 BACKLOG_COUNT = 4096
 """The listen backlog. It is large because all members reconnect simultaneously after a restart."""
 PEER_QUEUE_COUNT_MAX = 128
-"""Frames queued at the lighthouse per member and direction. Small, as each may be FRAME_BYTES_MAX long."""
+"""Frames queued at the lighthouse per member and direction.
+
+The limit is small because each frame may be ``FRAME_BYTES_MAX`` long.
+"""
 MEMBER_QUEUE_COUNT_MAX = 1000
 NOTICE_QUEUE_COUNT_MAX = 250
 """Notifications queued per listener. A listener that falls further behind loses some and requests a resync.
@@ -43,7 +46,7 @@ WAIT_S_MAX = 3600.0
 PORT_MAX = (1 << 16) - 1
 EPHEMERAL_PORTS_FILE = "/proc/sys/net/ipv4/ip_local_port_range"
 _ZERO_COPY_RECV = 10
-"""An option of libzmq's contexts since 4.3.0, for which pyzmq has no name."""
+"""The libzmq context option ``ZMQ_ZERO_COPY_RECV`` (since 4.3.0), for which pyzmq has no constant."""
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
@@ -52,7 +55,7 @@ Options = dict[int, int | bytes]
 EVERY_SOCKET: Options = {
     zmq.LINGER: LINGER_MS,
     zmq.HANDSHAKE_IVL: HANDSHAKE_MS,
-    # Detect a vanished machine within 25 s, even with unacknowledged data (MAXRT).
+    # Detect an unreachable machine within 25 s. ``TCP_MAXRT`` covers connections with unacknowledged data.
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 10,
     zmq.TCP_KEEPALIVE_INTVL: 5,
@@ -62,8 +65,9 @@ EVERY_SOCKET: Options = {
 }
 SERVER: Options = {
     zmq.BACKLOG: BACKLOG_COUNT,
-    # A ZAP domain without a handler does not affect ProcGuard peers. It rejects protocols older than ZMTP 3,
-    # which libzmq accepts without a handshake, and thus HTTP requests, which resemble them.
+    # Setting a ZAP domain, even without a handler, makes libzmq reject protocols older than ZMTP 3, which it
+    # otherwise accepts without a handshake. This also rejects HTTP requests, which resemble those protocols.
+    # ProcGuard peers are unaffected.
     zmq.ZAP_DOMAIN: b"procguard",
 }
 ROUTER: Options = SERVER | {
@@ -187,7 +191,8 @@ def _listen_shared(host: str, port: int) -> socket.socket:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARK_BYTES)  # forked children close it
+        # Mark the socket, so that forked children close it (see ``after_fork``).
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARK_BYTES)
         listening.setblocking(False)
         listening.bind(address)
         listening.listen(BACKLOG_COUNT)
@@ -210,11 +215,13 @@ def endpoint(host: str, port: int | str) -> str:
 def endpoint_from_shared_port(host: str, port: int) -> str:
     """Return a connect endpoint whose local port does not prevent a server from binding that port.
 
-    Otherwise, a connection that got a stopped lighthouse's port as its ephemeral port would block the next
-    lighthouse, until a minute after it closed. libzmq makes the local port reusable if a source is given.
+    Otherwise, if a connection got a stopped lighthouse's port as its ephemeral port, the next lighthouse
+    could not bind that port until a minute after the connection closed. libzmq makes the local port reusable
+    if the endpoint includes a source address.
 
-    The source is ``*`` because for any other, libzmq lists all interfaces on each attempt and aborts the
-    process if no descriptor is free. It is in brackets because an endpoint cannot begin with ``*``.
+    The source address is ``*`` because for any other address, libzmq lists all interfaces on each attempt and
+    aborts the process if no descriptor is free. It is in brackets because an endpoint cannot begin with
+    ``*``.
     """
     return endpoint(host, port).replace("//", "//[*]:0;")
 
