@@ -28,7 +28,7 @@ INTEGRATIONS = (
     "tests/docs/test_frameworks_guide.py*",
     # Datasets and TorchData
     "tests/adapters/torch/*::test_parquet_shards_*",
-    "tests/adapters/torch/*::*_stateful_data_loader",
+    "tests/adapters/torch/*::*_stateful_data_loader*",
     "tests/benchmarks/test_page.py::*streaming*",
     # torchft
     "tests/benchmarks/test_quorum.py::test_a_small_quorum",

@@ -10,7 +10,6 @@ and torchft's two polling intervals are ignored with a log message.
 from __future__ import annotations
 
 from procguard.system import ctrl_c
-from procguard.system.helper_process import linger_after_parent_exit
 
 if __name__ == "__main__":
     ctrl_c.quiet_start()
@@ -39,6 +38,7 @@ from procguard.lighthouse.events import LighthouseOptions
 from procguard.lighthouse.health.records import HealthOptions
 from procguard.lighthouse.page_process import page_process
 from procguard.lighthouse.service import Service
+from procguard.system.helper_process import linger_after_parent_exit
 from procguard.system.logs import written_log
 from procguard.system.promptness import run_promptly, stay_in_memory
 from procguard.system.webhook import Webhook

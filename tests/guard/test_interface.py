@@ -418,9 +418,9 @@ class OwnAdapter(MockCommunicationAdapter):
 
 
 def test_custom_adapter_is_loaded_by_import_path(tmp_path: Path) -> None:
-    command = python(f"import os; open({str(tmp_path / 'printed')!r}, 'w').write(os.environ['GREETING'])")
+    command = python(f"import os; open({str(tmp_path / 'greeting')!r}, 'w').write(os.environ['GREETING'])")
     own = {"adapter_type": "tests.guard.test_interface:OwnAdapter", "adapter_config": {"greeting": "hello"}}
     with Guard(tmp_path, [{"worker_id": "w0", "command": command}], communication=own) as guard:
         guard.start()
         assert guard.wait() == 0, guard.printed
-    assert (tmp_path / "said").read_text() == "hello, w0"
+    assert (tmp_path / "greeting").read_text() == "hello, w0"

@@ -8,7 +8,7 @@ from benchmarks.document.suite import Benchmark
 
 def test_report_has_its_command_and_commit_and_survives_a_failed_rerun(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(measure, "REPORTS", tmp_path)
-    monkeypatch.setattr(measure, "LOOK_S", 0.01)
+    monkeypatch.setattr(measure, "CPU_SAMPLE_S", 0.01)
     assert measure.measure_all([Benchmark("state_check", 0, ("--mib=1 --checks=2",))]) == []
     (report,) = measure.saved()
     assert report["commands"] == ["python -m benchmarks.state_check --mib=1 --checks=2"]

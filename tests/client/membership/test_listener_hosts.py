@@ -32,7 +32,7 @@ from tests.client.fakes import DEADLINE_S, Clock, FakeTransport, joined, no_serv
 PROGRAM = """
 import os, signal, socket, sys
 from procguard.client.membership.link import Link
-from procguard.wire.listener_messages import Stop, UncaughtError, LogLine
+from procguard.wire.listener_messages import StopListener, UncaughtError, LogLine
 from procguard.client.membership.spawn import inherited_fds
 fds = inherited_fds()
 link = Link(socket.socket(fileno=fds[0]), 30.0)
@@ -46,7 +46,7 @@ while (messages := link.receive()) is not None:
         if message == UncaughtError("hang up"):
             link.close()
             signal.pause()
-        if message == Stop():
+        if message == StopListener():
             sys.exit(0)
 """
 
