@@ -201,7 +201,7 @@ def _has_ipv6() -> bool:
     return True
 
 
-def test_a_host_name_is_tried_over_ipv4_and_ipv6_until_one_answers(lighthouse):
+def test_a_member_reaches_a_host_name_again_after_each_reconnect(lighthouse):
     member = ZmqMemberTransport("localhost", lighthouse.port)
     try:
         for _ in range(3):
