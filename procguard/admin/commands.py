@@ -1,6 +1,7 @@
 """Operator commands for a lighthouse, which authorizes them by the key of the connection.
 
-A command names the incarnation that was looked up, so a repeated request never affects a later one.
+Each command targets one incarnation of a replica. If the replica restarts, a retried command therefore does
+not affect the new incarnation.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, S
 
 POLL_INTERVAL_S = 0.5
 RECONNECT_TIMEOUTS = 2
-"""The number of heartbeat timeouts for which a restarted lighthouse waits for previous members.
+"""How long to wait for members to reconnect to a restarted lighthouse, in heartbeat timeouts.
 
 The wait starts over whenever one of them reconnects.
 """
@@ -77,7 +78,10 @@ def look_up(
 
 
 def idle_s(snapshot: Snapshot) -> float:
-    """Return the seconds since a pre-restart member last reconnected, or else the lighthouse's uptime."""
+    """Return the seconds since a member last reconnected to a restarted lighthouse.
+
+    If no member has reconnected, return the lighthouse's uptime.
+    """
     members = [member for job in snapshot.jobs for member in job.members]
     reconnected = [each for each in members if each.ranks and each.incarnation.epoch < snapshot.epoch]
     return min([each.in_state_s for each in reconnected], default=snapshot.uptime_s)

@@ -89,7 +89,7 @@ class Observer:
     def close(self) -> None:
         """Close the transport without waiting for unsent requests."""
         if self.unanswered_since < inf:
-            self.transport.reconnect()  # drops them
+            self.transport.reconnect()  # drops the unsent requests
         self.transport.close()
 
 

@@ -104,7 +104,7 @@ class LocalElasticAgent:
         node_check_timeout: Seconds after which the node check is skipped with a warning.
         diagnosis: Load a hook into Python workers that reports their collectives, stacks and exceptions.
         warm_restart: Restart Python workers from a standby process that has imported their packages.
-            A list names packages to preload in addition to those that are known to be safe.
+            Packages that are known to be safe are preloaded. Pass a list of names to preload more.
     """
 
     def __init__(
@@ -373,8 +373,9 @@ class LocalElasticAgent:
             case core.StopWorkers():
                 self._stop(effect)
             case core.KillWorkers() if not self._supervisor.is_present:
-                # With a supervisor, a scheduler's signal arrives twice: from the scheduler, and again when
-                # the supervisor forwards it. A second signal then does not kill the workers.
+                # A second stop signal kills the workers only if the agent has no supervisor. With a
+                # supervisor, one signal can arrive twice: directly from the scheduler, and forwarded by the
+                # supervisor.
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )

@@ -1,6 +1,6 @@
 """The agent's state machine: decides when this node's workers start and stop, and how the run ends. Pure.
 
-- ``JOINING``: the nodes are forming a round, until it forms, times out, or a signal arrives.
+- ``JOINING``: the agent waits until a round forms, the rendezvous times out, or a signal arrives.
 - ``RUNNING``: some workers are running, until all succeed, one fails, the round is canceled, or a signal
   arrives.
 - ``STOPPING``: the remaining workers are being terminated.
@@ -9,8 +9,8 @@
 - ``ENDED``: the final state.
 
 Workers start and stop as a group: if one fails, all restart in a new round. They also restart when the round
-is canceled because a node left or joined or another node's workers failed, but that does not count as a local
-failure.
+is canceled, which does not count as a local failure. A round is canceled when a node leaves or joins, or when
+another node's workers fail.
 """
 
 from __future__ import annotations
@@ -214,7 +214,7 @@ class CountFailure:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Notify the other nodes that this node is leaving, before its workers disconnect from theirs."""
+    """Notify the other nodes that this node is leaving, before they see its workers disconnect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,7 +250,7 @@ class AgentCore:
         self._may_restart: bool | None = True
         """None while ``CountFailure`` is pending."""
         self._outcome: Outcome | None = None
-        """The run's outcome once the workers have stopped."""
+        """The outcome with which the run will end after the workers have stopped."""
         self._failure = ""
 
     def step(self, event: Event) -> tuple[Effect, ...]:

@@ -1,7 +1,7 @@
 """Reads the batches of a map-style dataset through a ``DataLoader``.
 
-Workers prefetch the batches that follow if membership does not change. After a change, a prefetched batch is
-kept for as long as this rank may still need it.
+Workers prefetch upcoming batches on the assumption that the job's membership stays the same. If the
+membership changes, a prefetched batch is kept for as long as this rank may still need it.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class IndexedSource:
         while wanted not in self._kept:
             try:
                 batch = next(self._batches)
-            except BaseException:  # the iterator has skipped that batch or stopped, so restart it
+            except BaseException:  # the iterator has skipped the failed batch or stopped, so recreate it
                 self._batches = None
                 self._ahead.forget()
                 raise
@@ -89,11 +89,11 @@ class IndexedSource:
         return self.sampler.samples(place)
 
     def state_dict(self) -> dict[str, str]:
-        """Return no state, because the position follows from the Manager's counters."""
+        """Return no state, because the data position follows from the Manager's counters."""
         return {}
 
     def load_state_dict(self, state_dict: dict[str, str]) -> None:
-        """Reject the position of a stream."""
+        """Reject state that was saved by the loader of a streaming dataset."""
         if state_dict:
             raise UsageError(
                 f"the saved loader state has the keys {list(state_dict)}, but the position in a map-style "

@@ -16,7 +16,10 @@ class KeptGradients:
         self._kept = [(each, each.grad, each.grad._version) for each in parameters if each.grad is not None]
 
     def restore(self) -> None:
-        """Restore the gradients that the loop set to None. Raises ``UsageError`` if it zeroed them."""
+        """Restore the gradients that the loop set to None.
+
+        Raises ``UsageError`` if the loop zeroed the gradients in place instead.
+        """
         for parameter, gradient, version in self._kept:
             if gradient._version != version and not gradient.any():
                 raise UsageError(

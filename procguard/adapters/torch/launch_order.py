@@ -1,8 +1,11 @@
 """The order in which all replicas reduce their buckets.
 
-The first step of a quorum uses the order of the parameters, and sums the positions at which the buckets
-became complete. The later steps of that quorum use the resulting order. A replica that joins, or that missed
-the commit, always causes a new quorum, so the order never has to be healed or saved.
+The first step of a quorum reduces the buckets in parameter order. Meanwhile, each replica records the order
+in which its buckets became complete. Each bucket's position in that order is summed over the replicas, and
+later steps of the quorum sort the buckets by these sums.
+
+The order never has to be healed or saved, because a replica that joins or misses a commit always causes a new
+quorum.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from procguard.env import TrainerSettings
 from procguard.wire.messages import BadBatch, Directive, Incarnation, Participant, Quorum, QuorumId, StopScope
 
 SUSPECT_AFTER = 3
-"""Failed attempts in a row after which ``skip_bad_batches`` leaves out the batch."""
+"""The number of consecutive failed attempts at a batch after which ``skip_bad_batches`` skips the batch."""
 
 
 def is_alone(settings: TrainerSettings, lighthouse_addr: str | None, min_replica_size: int) -> bool:

@@ -16,11 +16,11 @@ from procguard.errors import CollectiveMismatch, ProcGuardError
 
 TURNS_MAX = 16
 YIELDS_FOR_STEPS = 32
-"""If replicas are in different turns, the one that healed within this many steps skips a turn."""
+"""The number of steps after healing during which a replica skips a turn to match its peers. See ``Turns``."""
 
 
 class Share(NamedTuple):
-    """This replica's part in a step whose samples are not divided equally."""
+    """This replica's share of a step's samples, which may differ from the shares of other replicas."""
 
     step: int
     """The value of ``steps_begun`` in that step."""
@@ -29,14 +29,15 @@ class Share(NamedTuple):
     portion: float
     """Fraction of the loss terms, such as tokens, that this replica computes."""
     is_required: bool
-    """Whether the step must not commit without these samples."""
+    """Whether the step can only commit if it includes this replica's samples."""
 
 
 class Turns:
     """Keeps replicas in the same turn when several optimizers train different models in separate steps.
 
-    A turn is the step of one optimizer. A restarted loop begins with its first model, regardless of which one
-    its peers train next. If the models have the same shapes, their gradients would be averaged together.
+    A turn is the step of one optimizer. A restarted training loop begins with its first model, even if the
+    other replicas train another model next. Without a check, the gradients of two different models with the
+    same shapes would be averaged together.
     """
 
     def __init__(self) -> None:
@@ -63,7 +64,7 @@ class Turns:
             manager.report_error(CollectiveMismatch(text, manager.quorum_id()))
 
     def stepped(self, manager: Any) -> None:
-        """After a step in the wrong turn, make a replica that has just healed skip one turn."""
+        """If the replicas stepped different optimizers and this replica healed recently, skip one turn."""
         if len(self._optimizers) < 2:
             return
         step = manager.current_step()
@@ -98,15 +99,15 @@ class Loop:
     """The live wrappers by ``id``, in order of creation."""
     has_had_model: bool = False
     schedulers: int = 0
-    """Number of registered schedulers, which identifies each one in healing."""
+    """The number of schedulers registered so far. Used to give each scheduler a unique state key."""
     has_optimizer: bool = False
     data_ranks: int = 1
     """Number of ranks in the replica that receive different batches."""
     batch_step: int | None = None
-    """The step that a batch started, until ``zero_grad`` is called in it."""
+    """The step that was started by taking a batch. Reset to None when the loop calls ``zero_grad``."""
     share: Share | None = None
     streams: int = 0
-    """Number of streaming loaders, which identifies each one in healing."""
+    """The number of streaming loaders created so far. Used to give each loader a unique state key."""
     has_scaler: bool = False
     """Whether a ``GradScaler`` is in use, so that non-finite gradients are expected."""
     device: Any = "cpu"
@@ -120,7 +121,7 @@ class Loop:
     is_counted: bool = False
     """Whether the script has used ``loader.epochs`` or ``TrainingManager.steps``."""
     open_epochs: int = 0
-    """Passes over the loader and iterations of ``loader.epochs`` that are in progress."""
+    """The number of unfinished passes over the loader, plus unfinished iterations of ``loader.epochs``."""
     turns: Turns = field(default_factory=Turns)
     updates: Callable[[], Any] = field(default_factory=lambda: lambda: None)
     """Returns the ``PreparedStep`` if it has several optimizers, and otherwise None."""
@@ -140,7 +141,7 @@ class Loop:
             model.step_counted()
 
     def has_updates(self) -> bool:
-        """Return whether some of several optimizers have stepped, and the step has not ended."""
+        """Return whether the loop has several optimizers and one has stepped in the unfinished step."""
         return (step := self.updates()) is not None and step.has_updates
 
     def end_updates(self) -> None:
@@ -167,7 +168,7 @@ def loop_of(manager: Any) -> Loop:
 
 
 def share_of(manager: Any) -> Share:
-    """Return this replica's part in the current step. Waits for the quorum."""
+    """Return this replica's share of the current step's samples. Waits for the quorum."""
     share, step = loop_of(manager).share, manager.steps_begun()
     if share is not None and share.step == step:
         return share

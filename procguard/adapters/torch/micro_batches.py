@@ -74,7 +74,10 @@ class MicroBatches:
         return self._sum(loss, self.weight)[1]
 
     def _sum(self, value: float | torch.Tensor, factor: float) -> tuple[float, float]:
-        """Return ``factor`` times the mean over this replica's ranks, and its sum over all replicas."""
+        """Average ``value`` over this replica's ranks and multiply the mean by ``factor``.
+
+        Returns this replica's product and the sum of the products of all replicas.
+        """
         self._check_step()
         number = (
             float(value.detach() if isinstance(value, torch.Tensor) else value) * factor if factor else 0.0

@@ -1,7 +1,7 @@
 """The NCCL backend. It is tested against an emulator, never on a GPU.
 
-Any call into NCCL can block on a dead peer, so each runs on a thread that can be abandoned: one connects, one
-launches collectives, one delivers results, and one aborts.
+Any call into NCCL can block on a dead peer, so each call runs on a thread that can be abandoned. Separate
+threads connect, launch collectives, deliver results, and abort.
 """
 
 from __future__ import annotations
@@ -38,23 +38,27 @@ from procguard.errors import CollectiveAborted
 from procguard.system.threads import JobThread
 
 TORCH_TIMEOUT = timedelta(days=365)
-"""ProcGuard enforces timeouts itself, by ending the quorum."""
+"""An effectively infinite timeout for torch. ProcGuard enforces timeouts itself, by ending the quorum."""
 LAUNCH_GRACE_S = 2.0
-"""How long an abort waits for a launch in progress. A launch takes longer than this only if a peer fails
-while NCCL connects.
+"""How long an abort waits for a launch in progress. A launch exceeds this limit only if a peer fails while
+NCCL connects.
 """
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_CUDA_EVENT_CACHE": "1",  # the flight recorder points to events until a watchdog retires them
 }
-"""In blocking-wait mode torch starts no watchdog for a group. Disabling error handling is not enough: after a
-network error the watchdog sets a process-wide flag, and the default group's monitor kills the process."""
+"""Environment variables that select blocking-wait mode, in which torch starts no watchdog for a group.
+
+Disabling error handling is not enough: after a network error the watchdog sets a process-wide flag, and the
+default group's monitor kills the process.
+"""
 
 _environment_lock = threading.Lock()
 _idle_launchers: list[JobThread] = []
-"""Launch threads are reused, because in PyTorch 2.6 a ``Work`` corrupts memory if it outlives the thread that
-created it.
+"""Idle threads for launching collectives.
+
+They are reused because in PyTorch 2.6 a ``Work`` corrupts memory if it outlives the thread that created it.
 """
 _log = logging.getLogger(__name__)
 
@@ -91,9 +95,11 @@ class NcclBackend:
             self._results = torch.cuda.Stream(device, priority=-1)  # from another pool than NCCL's streams
         self._closed: Future[Any] = Future()
         self._communicator = threading.Lock()
-        """Serializes launches, polls and the abort. A poll during a launch makes torch cache "in progress"
-        and miss all later errors. A poll during an abort blocks with the GIL held. An abort during a launch
-        leaves the launch polling a null communicator.
+        """Serializes collective launches, status polls and the abort.
+
+        A poll during a launch makes torch cache the status "in progress" and miss all later errors. A poll
+        during an abort blocks with the GIL held. An abort during a launch leaves the launch polling a null
+        communicator.
         """
         self._kinds: set[Hashable] = set()
         self._newest = torch.cuda.Event()
@@ -188,7 +194,7 @@ class NcclBackend:
             raise CollectiveAborted(f"{self._place} was aborted", self._place.quorum_id)
 
     def _has_completed(self, works: Sequence[dist.Work]) -> bool:
-        """Poll the communicator, if it is free. Works also count as completed after an asynchronous error."""
+        """Return whether all works have finished or failed, or False if the communicator's lock is held."""
         if not self._communicator.acquire(blocking=False):
             return False
         try:
@@ -248,7 +254,8 @@ def _has_run(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
 def _retire_for_graph_capture() -> None:
     """Mark a collective as finished for CUDA graph capture.
 
-    PyTorch 2.6 delays graph capture until a watchdog has done so, and this group has no watchdog.
+    PyTorch 2.6 delays graph capture until a watchdog has marked all collectives as finished, and this group
+    has no watchdog.
     """
     if (retire := _pending_query_counter()) is not None:
         retire()

@@ -1,10 +1,13 @@
 """Keeps NaN and infinite gradients out of the average, according to ``Manager.on_nonfinite``.
 
-Buckets are normally sent during the backward pass, before all gradients are known. A replica that then finds
-a non-finite value fails the step: before it sends the last bucket or, on a GPU, before it confirms the step.
-The next attempt is deferred: buckets wait until the backward pass ends, so that the replica can send zeros
-instead, on all of its ranks. A flag in the last bucket tells the peers that a replica sent zeros. Only if it
-is set does another collective determine what fraction of the batch is still included.
+Buckets are normally sent during the backward pass, before all gradients are known. A replica that finds a
+non-finite value therefore fails the step. It does so before it sends the last bucket or, on a GPU, before it
+confirms the step.
+
+When the step is retried, the reduction is deferred: no bucket is sent until the backward pass ends. All ranks
+of the affected replica can then send zeros instead of their gradients. A flag in the last bucket reports that
+a replica sent zeros. If the flag is set, an extra collective computes the fraction of the batch that is still
+included.
 """
 
 from __future__ import annotations
@@ -22,11 +25,17 @@ from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.errors import CollectiveError
 
 OVERFLOWS_MAX = 5
-"""A replica counts as faulty after this many consecutive ``GradScaler`` overflows in steps in which another
-replica had finite gradients. By then, the scale has been halved that many times.
+"""The number of consecutive ``GradScaler`` overflows after which a replica counts as faulty.
+
+An overflow counts only if another replica had finite gradients in the same step. Each overflow halves the
+loss scale.
 """
 EXCLUDED, FINITE_BEFORE = 0, 1
-"""Indices of the flags. Each rank that shares a bucket has its own flag at ``FINITE_BEFORE + rank``."""
+"""Indices of the flags in the last bucket.
+
+``EXCLUDED`` means that a replica sent zeros. ``FINITE_BEFORE + rank`` means that this rank's gradients were
+finite in its last completed check.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -35,8 +44,9 @@ class FiniteCheck:
     """Checks the gradients of one model in each reduction.
 
     Args:
-        spans_replica: all ranks of the replica end their backward passes together, so they can agree to
-            exclude it. Otherwise, as with pipeline stages, non-finite gradients always fail the step.
+        spans_replica: whether all ranks of the replica end their backward passes together. If so, they can
+            agree to exclude the replica's gradients. Otherwise, as with pipeline stages, non-finite gradients
+            always fail the step.
     """
 
     def __init__(self, manager: Any, *, spans_replica: bool) -> None:
@@ -66,7 +76,11 @@ class FiniteCheck:
         self._step, self._sums, self._is_excluded = step, [], False
 
     def add(self, gradients: torch.Tensor) -> None:
-        """Include gradients in the check. A sum is non-finite if any element is, and takes only one pass."""
+        """Include gradients in the check.
+
+        Only their sum is checked. It takes one pass to compute, and is non-finite if any element is
+        non-finite.
+        """
         is_narrow = gradients.dtype == torch.float16
         self._sums.append(gradients.sum(dtype=torch.float32 if is_narrow else None))
 
@@ -77,7 +91,7 @@ class FiniteCheck:
         return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
 
     def judge(self, are_finite: bool | None) -> bool:
-        """Act on the result of the check, and return whether to send zeros instead. May fail the step."""
+        """Return whether this replica must send zeros instead of its gradients. May fail the step."""
         manager, is_finite = self._manager, are_finite is not False
         self._follows_overflow = self._was_finite is False and not is_finite
         self._was_finite = are_finite

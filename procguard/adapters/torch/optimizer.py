@@ -133,14 +133,14 @@ class Optimizer(torch.optim.Optimizer):
         return commits
 
     def _wrappers(self) -> set[DistributedDataParallel]:
-        """Return the wrappers that average the gradients, judging by each group's first trained parameter."""
+        """Return the model wrappers that own the first trainable parameter of each parameter group."""
         trained = (next((p for p in group["params"] if p.requires_grad), None) for group in self.param_groups)
         found = {wrapper_of(parameter) for parameter in trained if parameter is not None}
         return {wrapper for wrapper in found if wrapper is not None}
 
     def _begin_step(self) -> None:
-        # A zero_grad at the end of the loop must not start a step after a stop, which would rejoin the job.
-        # If the loop continues anyway, backward starts the step.
+        # After a graceful stop, a zero_grad at the end of the loop must not start a step, because this
+        # replica would then rejoin the job. If the loop continues anyway, backward starts the step.
         if not (self._wrappers() and self.manager.should_stop()):
             begin_step(self.manager)
 
@@ -155,7 +155,7 @@ class Optimizer(torch.optim.Optimizer):
         return all(gradient is not None and not local(gradient).any() for gradient in gradients)
 
     def _problem(self) -> str | None:
-        """Return why the training loop's use of this step is invalid, if it is."""
+        """Return an error message if the training loop has misused this step, or else None."""
         if all(wrapper.has_reduced() for wrapper in self._wrappers()):
             return None
         return (

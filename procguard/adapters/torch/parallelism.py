@@ -46,7 +46,7 @@ def ddp_modules(model: nn.Module) -> list[Any]:
 
 
 def compute_device(parameter: torch.Tensor) -> torch.device:
-    """Return the device that trains a parameter. With FSDP's CPU offloading, it is stored elsewhere."""
+    """Return the device that trains a parameter. FSDP's offloading stores the parameter on the CPU."""
     if is_dtensor(parameter) and parameter.device_mesh.device_type != parameter.device.type:
         return torch.empty(0, device=parameter.device_mesh.device_type).device
     return parameter.device
@@ -57,7 +57,8 @@ def describe(model: nn.Module) -> str:
     trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
     shapes = [(tuple(each.shape), str(each.dtype)) for each in trained.values()]
     size = sum(each.numel() for each in trained.values())
-    # Replicas of different releases compare this text, so it must not change for unsharded models.
+    # Replicas that run different ProcGuard releases compare this text, so it must not change for unsharded
+    # models.
     summary = f"{len(shapes)} parameters of {size:,} elements (shapes {_checksum(shapes)})"
     if not any(is_dtensor(each) for each in trained.values()):
         return summary
@@ -110,9 +111,11 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
 
 
 def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bool | None:
-    """Return whether ranks that hold the same model average gradients, or None if this step cannot show it.
+    """Return whether the ranks that hold the same model average their gradients with each other.
 
-    A training loop may average by hand, so this compares gradients. All ranks of the replica must call it.
+    A training loop may average gradients manually, so the ranks compare their gradient norms. Returns None if
+    the step has failed or no norm is finite and nonzero on all ranks. All ranks of the replica must call
+    this.
     """
     if ddp_modules(model) or any(is_dtensor(each) for each in model.parameters()) or fsdp_modules(model):
         return True

@@ -1,7 +1,7 @@
 """Recreates the parameter groups that a script added to its optimizer during training.
 
-A restarted script builds the optimizer as it was at step 0, and may be past the step at which it calls
-``add_param_group``.
+A restarted script builds the optimizer as it was at step 0, but may resume after the step in which it would
+call ``add_param_group``.
 """
 
 from __future__ import annotations

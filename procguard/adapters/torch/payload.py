@@ -84,7 +84,7 @@ class Payload:
 
     @property
     def is_in_place(self) -> bool:
-        """Whether the results are in the caller's tensors as soon as the backend has them."""
+        """Whether the results are in the caller's tensors as soon as the backend finishes."""
         return not self._copied and self._divisor == 1
 
     def _copy(self, kind: Kind, tensors: list[torch.Tensor]) -> torch.Tensor:

@@ -110,8 +110,8 @@ def prepare(
             augmentation do not depend on which rank computes it.
         shuffle_buffer, open_shards, skip_bad_batches: see ``ElasticLoader``.
         checkpoint_dir: a directory that all ranks share. The job resumes from the newest snapshot or
-            checkpoint, and saves in the background and in ``manager.shutdown()``. SIGTERM and SIGUSR1 then
-            make it save and exit with code 143, unless you pass other ``stop_signals``, and
+            checkpoint, and saves in the background and in ``manager.shutdown()``. SIGTERM and SIGUSR1 make
+            the job save and exit with code 143, unless you pass other ``stop_signals``. With this option,
             ``progress_timeout`` defaults to "auto".
         checkpoint_every: steps or time between checkpoints on disk. Default: 10 minutes.
         keep_checkpoints: number of checkpoints to keep. Default: 3.
@@ -177,7 +177,8 @@ def prepare(
         elastic = None if loader is None else loader_for(manager, loader, layouts[0], **options)
         sampler = None if elastic is None else elastic.sampler
         duplicates = DuplicateData(manager) if sampler is None and manager.has_peers else None
-        # Several models are reduced after the backward pass, so that their order is fixed.
+        # With several models, gradients are reduced after the backward pass, so that all replicas reduce the
+        # models in the same order.
         wrap = partial(PreparedModel, overlaps=len(trained) == 1, duplicates=duplicates)
         wrapped = {
             id(each): wrap(manager, each, layout.local_group, sampler)
@@ -317,7 +318,7 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
             store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
         timeout = (
             3 * DEFAULT_TIMEOUT
-        )  # longer than the Manager's default, or a hung peer could kill this rank
+        )  # must exceed the Manager's default timeout, or a hung peer could crash this rank
         dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
     actual = dist.get_rank(), dist.get_world_size()
     if rank not in (None, actual[0]) or ranks not in (None, actual[1]):
@@ -329,7 +330,10 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
 
 
 def broadcast_unsharded(model: nn.Module) -> None:
-    """Start all ranks from rank 0's values, as torch's DDP does. A sharded model keeps its own buffers."""
+    """Broadcast rank 0's unsharded values to all ranks, as torch's DDP does.
+
+    The buffers of a sharded model are not broadcast.
+    """
     is_sharded = any(is_dtensor(each) for each in model.parameters())
     for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
         if not is_dtensor(tensor):

@@ -44,7 +44,7 @@ class PreparedModel(DistributedDataParallel):
         super().__init__(manager, module, whole_replica=WholeReplica(local_group, overlaps))
         self.training = module.training
         self._sampler, self._duplicates = sampler, duplicates
-        # These buckets differ in size from those of the base class.
+        # All replicas must use this class, because its buckets differ in size from those of the base class.
         manager.require_alike("a model from prepare()")
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -151,8 +151,9 @@ class PreparedOptimizer(Optimizer):
     def step(self, closure: Any = None) -> bool:
         """Update the weights if the step commits, and return whether it did.
 
-        With several optimizers, the last call of an iteration commits them all. The earlier ones return
-        whether their update was applied, and it is rolled back if the step fails afterward.
+        With several optimizers, the last ``step`` call of an iteration commits the updates of all optimizers.
+        Each earlier call returns whether its update was applied. Those updates are rolled back if the step
+        fails afterward.
         """
         if "found_inf" in self.__dict__ and (scaler := _calling_scaler()) is not None:
             self._shared.discovered.use_scaler(scaler)
@@ -224,7 +225,7 @@ class PreparedOptimizer(Optimizer):
 
 
 def _calling_scaler() -> GradScaler | None:
-    """Return the ``GradScaler`` whose ``step`` is running. It does not identify itself to an optimizer."""
+    """Find the calling ``GradScaler`` on the stack, because torch does not pass it to the optimizer."""
     frame = sys._getframe().f_back
     while frame is not None:
         if frame.f_code.co_name == "step" and isinstance(caller := frame.f_locals.get("self"), GradScaler):

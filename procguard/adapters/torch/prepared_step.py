@@ -19,7 +19,10 @@ from procguard.errors import CollectiveMismatch, UsageError
 
 UPDATES_MAX = 1000
 DECAYED = 1e-3
-"""A decay by this factor within the first epoch suggests a per-epoch scheduler that advances per step."""
+"""The learning rate decay factor that triggers a warning if it is reached within the first epoch.
+
+Such a fast decay suggests that a scheduler meant to advance per epoch is advancing per step.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -55,7 +58,7 @@ class PreparedStep:
         return bool(self._updates.counts)
 
     def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
-        """Commit the step if this is its last optimizer. Otherwise run ``update`` tentatively."""
+        """Commit the step if all other optimizers have stepped. Otherwise run ``update`` tentatively."""
         manager, index = self._manager, self.optimizers.index(optimizer)
         if self._updates.add(index):
             return self._commit(update)

@@ -1,9 +1,11 @@
 """One configured quorum of a PyTorch process group: its pending collectives and the error that ended it.
 
-As in ``io_thread``, the thread that removes a task from its quorum, under the quorum's lock, completes the
-task's future. That is either the thread on which the backend finished the task, or the thread that ends the
-quorum (on an abort, a timeout, a failed peer or the next ``configure``). Only that thread touches the
-caller's tensors, so a backend that keeps working on the private copies of an aborted operation does no harm.
+As in ``io_thread``, exactly one thread completes a task's future: the thread that removes the task from the
+quorum while holding the quorum's lock. Normally, this is the thread on which the backend finished the task.
+After an abort, a timeout, a peer failure or a new ``configure`` call, it is the thread that ends the quorum.
+
+No other thread writes to the caller's tensors. The backend works on private copies, so it does no harm if it
+keeps running an aborted operation.
 """
 
 from __future__ import annotations
@@ -78,7 +80,7 @@ class TorchQuorum(GroupQuorum):
         return self.launch(task)
 
     def launch(self, task: Task) -> WaitHandles:
-        """Pass a registered collective to the backend. A quorum of one replica has none."""
+        """Pass a registered collective to the backend. A quorum of one replica has no backend."""
         problem: Exception | None = None
         with self._launching:
             with self._lock:

@@ -2,7 +2,7 @@
 
 A bucket passes through three stages: a reduce-scatter within the replica, an all-reduce of this rank's part
 across replicas, and an all-gather within the replica. All ranks issue the local collectives in the same
-order, also in a failed step, because the others may not know of the failure yet.
+order, even in a failed step, because some ranks may not have detected the failure yet.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ import torch
 import torch.distributed as dist
 
 BUCKETS_IN_FLIGHT = 3
-"""A bucket is gathered once this many later ones have started, so that the link is not idle meanwhile."""
+"""The number of later buckets that start before a bucket is all-gathered.
+
+This overlap keeps the network between the replicas busy.
+"""
 
 
 @dataclass
@@ -38,7 +41,7 @@ class RankExchange:
 
     Args:
         group: the ranks of this replica.
-        waiting: marks a wait that other replicas may be causing.
+        waiting: returns a context manager to enter while this rank may be blocked by other replicas.
     """
 
     def __init__(
@@ -79,7 +82,7 @@ class RankExchange:
                 self._average_next()
 
     def finish(self) -> None:
-        """Run the remaining stages, and order later work after them."""
+        """Run the remaining stages. On a GPU, make the current stream wait for them."""
         with self._in_side_stream():
             while self._scattering:
                 self._average_next()

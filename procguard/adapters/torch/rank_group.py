@@ -21,7 +21,7 @@ POLL = timedelta(seconds=0.25)
 
 
 class RankGroup:
-    """A Gloo group over all ranks, which all of them must create. A single rank needs none.
+    """A Gloo group over the ranks of a replica. Every rank must create this object.
 
     Collectives raise ``ReplicaGroupLost`` if another rank has failed.
 
@@ -59,7 +59,10 @@ class RankGroup:
         return [json.loads(each.numpy().tobytes()) for each in gathered]
 
     def together(self, function: Callable[[], T]) -> T:
-        """Call a function on all ranks. If it raises ``UsageError`` or ``CheckpointError``, all ranks do."""
+        """Call a function on all ranks.
+
+        If the function raises ``UsageError`` or ``CheckpointError`` on any rank, all ranks raise an error.
+        """
         try:
             result = function()
         except (UsageError, CheckpointError) as error:

@@ -1,4 +1,4 @@
-"""``job_rank``: a number for each process of a job, where ``RANK`` only counts within a replica."""
+"""``job_rank``: a job-wide rank for each process. ``RANK`` is only unique within a replica."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from procguard.client.checkpoint.shards import local
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 
 POSITION, FLAGS = 0, 1
-"""Indices into a bucket's notes."""
+"""Indices into a bucket's notes, which are extra values at the end of the bucket. See ``Reduction``."""
 
 
 class Reduces(Protocol):
@@ -57,8 +57,10 @@ class Reduces(Protocol):
 class Reduction:
     """Averages buckets across replicas.
 
-    Each bucket ends with notes that are summed along with it: its position for ``order``, and then the flags
-    of ``check``. They are read at the end of the backward pass or, on a GPU, in ``conclude`` if possible.
+    Each bucket ends with a few extra values, called notes, which are summed along with the gradients. The
+    first note is the bucket's position in the order of completion, which ``order`` uses. The other notes are
+    the flags of ``check``. The sums are read at the end of the backward pass. On a GPU, reading them is
+    postponed until ``conclude`` if possible.
 
     Args:
         local_group: if given, buckets are also summed over these ranks of the replica.
@@ -84,7 +86,7 @@ class Reduction:
         self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
         self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
         self._positions: dict[int, int] = {}
-        """In which order the buckets became complete."""
+        """Each bucket's position in the order in which the buckets became complete."""
         self._started = 0
         self._works: list[Any] = []
         self._stream: Any = None
@@ -123,7 +125,7 @@ class Reduction:
             self._start_next()
 
     def finish(self) -> None:
-        """Reduce the remaining buckets, and order later work after all reductions."""
+        """Reduce the remaining buckets, and make subsequent computation wait for all reductions."""
         if not self._has_failed and any(bucket.was_overwritten() for bucket in self._buckets):
             error = UsageError(
                 "another wrapper or hook, such as torch's DistributedDataParallel, overwrote gradients while "
@@ -175,7 +177,7 @@ class Reduction:
         self.fail(CollectiveError(reason, self._quorum_id))
 
     def _share(self) -> float:
-        """Return this replica's weight in the average, which is applied for free during the bucket copy."""
+        """Return this replica's weight in the average. Gradients are scaled while copied to a bucket."""
         try:
             self.gives_frozen = not self._manager.is_participating()
             if hasattr(self._manager, "quorum_id"):
@@ -185,7 +187,7 @@ class Reduction:
             return share_of(self._manager).weight
         except UsageError:
             raise
-        except Exception as error:  # noqa: BLE001  # no quorum, or a lost rank: should_commit raises it again
+        except Exception as error:  # noqa: BLE001  # e.g. no quorum; should_commit raises the error again
             self.fail(error)
             return 1.0
 
@@ -309,7 +311,7 @@ def notes_needed(check: FiniteCheck | None, order: LaunchOrder | None, ranks: in
 
 
 def _lose(bucket: Bucket, flat: torch.Tensor, stream: Any) -> None:
-    """Replace a bucket's memory, from the pool of the stream that allocated it."""
+    """Give a bucket new memory, allocated on the same CUDA stream as its old memory."""
     if stream is None:
         bucket.lose(flat)
         return

@@ -1,9 +1,11 @@
 """Undoes what a resumed script repeats before its first step.
 
-A checkpoint already includes the script's initialization and, if it was taken during an epoch, the code at
-the top of that epoch. After healing, the peer's state is simply loaded again. A checkpoint is not reloaded,
-because a script may change hyperparameters after ``prepare`` on purpose, so only the changes that its loop
-makes are undone.
+A checkpoint already includes the effects of the script's initialization. If it was taken during an epoch, it
+also includes the effects of the code at the top of that epoch. A resumed script runs this code a second time.
+
+This module restores the weights, and undoes the training loop's changes to hyperparameters and registered
+state. It does not reload the whole checkpoint, because a script may change hyperparameters after ``prepare``
+on purpose. A replica that heals simply loads the peer's state again instead.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ class ResumedState:
         self._groups = self._resumed_groups if self._is_in_epoch else []
 
     def loop_replays(self) -> None:
-        """Handle the first pass of a loop that counts from 0."""
+        """Call when a loop restarts at epoch 0. After a mid-epoch resume, this calls ``epoch_replayed``."""
         if self._is_in_epoch:
             self.epoch_replayed()
 
@@ -82,7 +84,10 @@ class ResumedState:
             parts[key].load(transform(state, lambda path, value: value))
 
     def _sample(self) -> dict[str, tuple[int, bytes]]:
-        """Return each parameter's version and first bytes. The bytes reveal changes through ``.data``."""
+        """Return each parameter's version counter and first few bytes, to detect later changes.
+
+        The bytes are needed because a write through ``.data`` does not increment the version counter.
+        """
         return {name: (each._version, _first_bytes(local(each))) for name, each in self._parameters.items()}
 
     def _restore_weights(self) -> None:

@@ -25,7 +25,8 @@ class RunningStatistics:
         Layers in evaluation mode are included, because all replicas must reduce tensors of the same size.
 
         Args:
-            repair: replace non-finite values, which a discarded step leaves behind, with earlier ones.
+            repair: replace non-finite statistics with the last finite ones. A discarded step can leave
+                non-finite statistics behind.
         """
         if (values := self._flat()) is None:
             return None

@@ -1,8 +1,8 @@
 """``DistributedSampler``: gives each rank of each replica group a fixed share of the training set.
 
 The shares are based on the maximum number of groups, because shares that changed with each quorum would
-repeat samples. While a group is down, its share is skipped. Later epochs make up for that, because they
-reshuffle the shares.
+repeat samples. While a group is down, its share is skipped. Each epoch reshuffles the shares, so other groups
+can train on the skipped samples in later epochs.
 """
 
 from __future__ import annotations

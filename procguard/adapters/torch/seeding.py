@@ -11,7 +11,7 @@ import torch
 
 SEEDS = 2**32
 STRIDE = 0x9E3779B1
-"""Keeps the seeds of runs with adjacent base seeds far apart."""
+"""A multiplier for the base seed, so that runs with base seeds such as 1 and 2 get distant batch seeds."""
 
 
 def batch_seed(seed: int, number: int) -> int:
@@ -20,7 +20,7 @@ def batch_seed(seed: int, number: int) -> int:
 
 
 def derived_seed(seed: int, *position: int) -> int:
-    """Return a seed that is independent of those for other positions, and of ``batch_seed``."""
+    """Return a seed for ``position``, independent of other positions' seeds and of ``batch_seed``."""
     return int(np.random.SeedSequence([seed, len(position), *position]).generate_state(1)[0])
 
 

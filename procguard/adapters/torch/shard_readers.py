@@ -24,11 +24,11 @@ from procguard.adapters.torch.stream_plan import Cursor
 
 PARENT_POLL_S = 1.0
 Key = tuple[int, int]
-"""An epoch, and a place in its shard order."""
+"""Identifies a shard by an epoch and an index into that epoch's shard order."""
 
 
 class ShardReaders:
-    """Reads samples at any cursor, and reopens a shard only if the cursor is not in the blocks at hand.
+    """Reads samples at any cursor. A shard is reopened only if the cursor is outside its buffered blocks.
 
     Each open shard belongs to one of the loader's ``num_workers`` processes, or to this process if
     ``num_workers`` is 0.
@@ -66,7 +66,7 @@ class ShardReaders:
             cursor = Cursor(cursor.shard, cursor.block + 1, 0, block.state)
 
     def keep_only(self, keys: Collection[Key]) -> None:
-        """Close all other shards."""
+        """Close all shards that are not in ``keys``."""
         for key in self._open.keys() - keys:
             self._close(key)
 
@@ -98,7 +98,7 @@ class ShardReaders:
 
     def _close(self, key: Key) -> None:
         if (number := self._open.pop(key).worker) is not None:
-            with suppress(BrokenExecutor):  # the next read from this worker reports it
+            with suppress(BrokenExecutor):  # the next read from this worker raises the error
                 self._workers[number].executor.submit(_close_in_worker, key)
 
 
@@ -164,7 +164,7 @@ def _start_worker(shards: Shards, number: int, worker_init_fn: Callable[[int], N
     ForkingPickler.register(torch.Tensor, _reduce_tensor)
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
     _worker.shards, _worker.streams = shards, {}
-    if worker_init_fn is not None:  # run it in the first read, so that its exceptions reach the trainer
+    if worker_init_fn is not None:  # deferred to the first read, so that its exceptions reach the trainer
         _worker.initialize = lambda: worker_init_fn(number)
 
 

@@ -18,7 +18,7 @@ from procguard.client.checkpoint.stream import decode, encode
 from procguard.errors import UnsupportedState, UsageError
 
 BLOCK_SAMPLES = 32
-"""Without shuffling, the dataset's state is saved after this many samples."""
+"""The number of samples per block without shuffling. The dataset's state is saved after each block."""
 PROBE_SAMPLES = 7
 PROBE_BLOCKS = 3
 
@@ -36,8 +36,8 @@ class Block(NamedTuple):
 class Shards:
     """The parts of a dataset that can be read independently.
 
-    These are the results of ``shard(num_shards, index)`` if the dataset has it, as in Hugging Face
-    ``datasets``, or the members of a ``ChainDataset``. Any other dataset is a single shard.
+    A dataset with a ``shard(num_shards, index)`` method, as in Hugging Face ``datasets``, is split with that
+    method. A ``ChainDataset`` is split into its members. Any other dataset is a single shard.
     """
 
     def __init__(self, dataset: Any, seed: int, shuffle_buffer: int) -> None:
@@ -54,7 +54,7 @@ class Shards:
         self.count = int(self._ends[-1])
 
     def index(self, epoch: int, shard: int) -> int:
-        """Return the dataset's index of the shard at this place in an epoch."""
+        """Convert an index into an epoch's shard order to the shard's index in the dataset."""
         if not self.shuffles:
             return shard
         return int(shuffled(self.count, self.seed, epoch)[shard])
@@ -71,7 +71,7 @@ class Shards:
         """Check that the first shard with samples resumes where it stopped, and return its first samples.
 
         Raises:
-            UsageError: it does not, or the dataset is empty.
+            UsageError: the shard does not resume correctly, or the dataset is empty.
         """
         for shard in range(self.count):
             stream = ShardStream(self, 0, shard, 0, b"")
@@ -137,7 +137,7 @@ class ShardStream:
         order = list(range(len(samples)))
         if self._shards.shuffles:
             np.random.RandomState(seed).shuffle(order)
-        # Many datasets reset their state when they end, so that state must never be resumed.
+        # Save no state at the end of a shard, because many datasets reset their state there.
         self._has_ended = len(samples) < size
         state = b"" if self._has_ended else self._state()
         return Block([samples[i] for i in order], [first + i for i in order], state)

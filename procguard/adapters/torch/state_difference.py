@@ -42,7 +42,7 @@ class Difference(NamedTuple):
 
 
 def tolerance(dtype: torch.dtype, steps: int) -> float:
-    """Return the relative distance that rounding explains after this many updates.
+    """Return the largest relative difference that rounding errors can explain after ``steps`` updates.
 
     All replicas apply the same gradients, so rounding errors add up as a random walk and are not amplified.
     """
@@ -92,7 +92,7 @@ def _is_finite(value: Any) -> bool:
 
 
 def _distance(one: Any, other: Any, steps: int) -> float:
-    """Return 0 for equal values, and at most 1 if rounding explains the difference."""
+    """Return the difference in units of the rounding tolerance, so that values up to 1 are harmless."""
     if isinstance(one, float) and isinstance(other, float):
         if one == other or (math.isnan(one) and math.isnan(other)):
             return 0.0

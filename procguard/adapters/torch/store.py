@@ -39,7 +39,7 @@ def await_ranks(ring: RingProcessGroup, place: Place, timeout: timedelta) -> Non
 def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected: Callable[[], bool]) -> None:
     """Copy new entries between the stores of all ranks, until all ranks are connected.
 
-    Raises ``CollectiveError`` when a rank leaves before that.
+    Raises ``CollectiveError`` if a rank leaves before all ranks are connected.
     """
     known: set[str] = set()
     pause_s = POLL_S_MIN
@@ -99,9 +99,10 @@ def missing(place: Place) -> str:
 
 
 def _answers(place: Place, rank: int) -> bool:
-    """Return whether a rank has reached this quorum, by greeting it with an invalid rank.
+    """Return whether a rank has reached this quorum, by sending it a deliberately invalid handshake.
 
-    A rank that has reached the quorum replies with a rejection. One that is behind does not reply.
+    A rank that has reached the quorum replies with a rejection. A rank that is still in an earlier quorum
+    does not reply.
     """
     try:
         with socket.create_connection(split_handle(place.handles[rank]), ANSWER_TIMEOUT_S) as sock:

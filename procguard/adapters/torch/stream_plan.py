@@ -1,9 +1,9 @@
 """Decides which shard of a stream supplies which samples of a step. Does no I/O.
 
-A few shards are read side by side, each in a slot called a *lane*. The samples of a step are numbered, and
-consecutive ranges of them come from consecutive lanes, so a rank keeps reading the same shards until
-membership changes. A plan depends only on the committed position and the size of the step, not on which rank
-reads.
+A few shards are read side by side, each in a slot called a *lane*. The samples of a step are numbered. The
+first range of numbers comes from the first lane, the next range from the second lane, and so on. A rank
+therefore keeps reading the same shards until the job's membership changes. A plan depends only on the
+committed position and the number of samples in the step.
 
 A step is filled in rounds. The ranks read their lanes and exchange reports. If a shard ran out, the next
 shard takes over its lane, and another round reads the missing samples.
@@ -32,9 +32,9 @@ class Position(NamedTuple):
 
     epoch: int = 0
     opened: int = 0
-    """Shards of this epoch that are open or finished."""
+    """The number of shards of this epoch that are open or finished."""
     cursors: tuple[Cursor, ...] = ()
-    """The open shards. Those beyond the number of lanes wait for a lane to become free."""
+    """The open shards. If there are more shards than lanes, the extra shards wait for a free lane."""
 
 
 class Report(NamedTuple):

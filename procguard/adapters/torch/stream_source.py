@@ -24,7 +24,7 @@ from procguard.adapters.torch.stream_plan import Cursor, Position, Report, StepP
 from procguard.errors import ProcGuardError, UsageError
 
 SHARD_STRIDE = 10**9
-"""Error reports identify a sample as its shard times this, plus its position in the shard."""
+"""In error reports, a sample's ID is ``shard * SHARD_STRIDE + position in the shard``."""
 
 _log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class StreamSchedule(BatchSchedule):
     """A schedule whose epochs follow the committed position of a stream."""
 
     _committed: tuple[int | None, Position] = (0, Position())
-    """A step and the position at which it starts. The step is None for whichever step comes next."""
+    """A step number and the stream position at which that step starts. None stands for the next step."""
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
@@ -180,7 +180,10 @@ class StreamSource:
         return [self._samples[number] for number in numbers if number in self._samples]
 
     def _numbers(self, place: Place) -> range:
-        """Number the samples of the step so that those of one rank are consecutive and need few shards."""
+        """Return the numbers of a batch's samples within the step.
+
+        Each rank gets consecutive numbers, so that it reads from few shards.
+        """
         order, shares = self.sampler.order, self.sampler.step_shares
         batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
         return range((batch + place.part) * order.batch_size, (batch + place.part + 1) * order.batch_size)
@@ -202,7 +205,7 @@ class StreamSource:
             except Exception as error:
                 self._readers.reset()
                 manager.report_error(ProcGuardError(f"reading the stream failed: {error!r}"))
-                # This replica's other ranks are waiting in this collective.
+                # Join the exchange before raising, because this replica's other ranks are waiting in it.
                 exchange(manager, order.group_world_size, lanes, {})
                 raise
             merged = exchange(manager, order.group_world_size, lanes, updates)
@@ -242,7 +245,8 @@ class StreamSource:
     def _read_round(self, plan: StepPlan, own: set[int], used: set[Key]) -> dict[int, Update]:
         """Read the lanes that supply samples to this rank.
 
-        Several ranks may read one lane. Only the rank that gets its first sample returns an update for it.
+        Several ranks may read one lane. Only the rank that receives the lane's first sample returns the
+        lane's update.
         """
         epoch, _, cursors = plan.position
         reads = {lane: numbers for lane, numbers in plan.reads.items() if not own.isdisjoint(numbers)}
@@ -271,7 +275,7 @@ def _report(before: Cursor, update: Update) -> Report:
 
 
 class Update(NamedTuple):
-    """What the reader of a lane publishes."""
+    """The result of reading one lane, which the reading rank sends to all other ranks."""
 
     samples: int
     is_short: bool
@@ -280,14 +284,14 @@ class Update(NamedTuple):
     block: int
     offset: int
     state: bytes
-    """Empty if the block has not changed."""
+    """The dataset's encoded state at the start of ``block``. Empty if the lane is still in the same block."""
 
 
 def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> dict[int, Update] | None:
     """Share one round's updates among all ranks of all replicas. Returns None if the step has failed.
 
     The number and sizes of the collectives follow from the exchanged values alone, so a rank that has not
-    healed yet can take part. The ranks of a replica always agree on a failure.
+    healed yet can take part. The ranks of a replica always agree on whether the step has failed.
     """
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in own.items():

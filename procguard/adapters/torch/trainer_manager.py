@@ -44,7 +44,7 @@ def join_for_trainer(
     may_differ: Collection[str] = (),
     **arguments: Any,
 ) -> TrainingManager:
-    """Join the job as a replica that heals before it fetches a batch, as a trainer's counters require.
+    """Join the job. The replica heals before it fetches a batch, so that the trainer's counters are current.
 
     Args:
         pg: the process group. Default: NCCL on a GPU and Gloo otherwise.
@@ -73,8 +73,9 @@ def process_group_for(device: torch.device) -> TorchProcessGroup:
 def resume(manager: Manager, saved: dict[str, int]) -> None:
     """Continue from a saved ``Manager.state_dict``.
 
-    A replica that is already training counts as ahead even at the same step, so this replica heals from it.
-    That replica's callbacks may have unfrozen layers, which a checkpoint does not record.
+    If another replica is already training, this replica heals from it, even if both are at the same step. The
+    other replica's callbacks may have unfrozen layers, and a checkpoint does not record which layers are
+    frozen.
     """
     manager.load_state_dict(saved | {"committed_in": min(saved.get("committed_in", 0), 0)})
 
@@ -105,9 +106,9 @@ def evaluation(manager: Manager, device: torch.device) -> Iterator[None]:
 class WriterElection:
     """Elects the replica that writes a step's output: the first quorum member that has not exited.
 
-    Create it when there is something to write. Until the next step commits, the writer may change but the
-    output does not. Only a reported exit counts, because a replica that is merely missing from the next
-    quorum may still be writing.
+    Create an election when there is output to write. The output stays the same until the next step commits,
+    so another replica can take over if the writer exits. A writer is replaced only after its exit has been
+    reported. A replica that is merely missing from the next quorum may still be writing.
 
     Args:
         is_written: whether the output is complete. A replica that left gracefully may not have written it.
@@ -123,11 +124,11 @@ class WriterElection:
 
     @property
     def rank(self) -> int:
-        """The number of replicas ahead of this one."""
+        """The number of replicas that precede this one in the quorum's member list."""
         return len(self._before)
 
     def must_write(self) -> bool:
-        """Return whether this replica must write, because all replicas ahead of it exited without writing."""
+        """Return whether this replica must write, because all preceding replicas exited without writing."""
         if not self._before:
             return True
         return all(self._has_exited(each) for each in self._before) and not self._is_written()
@@ -135,14 +136,15 @@ class WriterElection:
     def is_first_alive(self) -> bool:
         """Return whether this replica is responsible for logs and for files saved after training.
 
-        A replica that left gracefully keeps that responsibility, because it has saved them or is doing so.
+        A replica that left gracefully keeps that responsibility, because it has saved the files or is saving
+        them.
         """
         return self.has_written or all(self._has_exited(each, failures_only=True) for each in self._before)
 
     def await_writer(self, timeout: timedelta) -> None:
         """After the last step, wait until the output is written or this replica must write it.
 
-        Call this before leaving the job, because failure notifications stop arriving then.
+        Call this before leaving the job, because a replica that has left receives no failure notifications.
         """
         if self._manager.should_stop():
             timeout = min(timeout, timedelta(seconds=STOP_DEADLINE_S))
@@ -170,7 +172,7 @@ class CheckpointWriter:
 
     Args:
         is_written: whether a path holds a complete checkpoint of the current step.
-        on_rank: receives the number of replicas ahead of this one. The replica with rank 0 writes and logs.
+        on_rank: receives this replica's index in the quorum. The replica with index 0 writes and logs.
         all_ranks: whether writing is a collective. All ranks of the replica must then make the same calls.
     """
 
@@ -208,7 +210,7 @@ class CheckpointWriter:
         self._on_rank(WriterElection(self._manager).rank)
 
     def save(self, path: Any, write: Callable[[], None]) -> None:
-        """Call ``write`` now, later or never, depending on the replicas ahead of this one."""
+        """Call ``write`` if this replica is the elected writer, or else keep the call pending."""
         if self._election is None:
             self.pending = {}
             self._election = WriterElection(self._manager, lambda: all(map(self._is_written, self.pending)))
@@ -217,7 +219,7 @@ class CheckpointWriter:
         self.flush()
 
     def flush(self) -> None:
-        """Write the pending checkpoints if it is this replica's turn.
+        """Write the pending checkpoints if this replica is now the elected writer.
 
         Call before waiting for a quorum, and again before a commit, because a failure notification may arrive
         after the quorum that excludes the failed writer.
@@ -252,7 +254,7 @@ def exists_uncached(path: Path) -> bool:
 
 
 def warn_of_nothing_saved(where: Any) -> None:
-    """Warn that this replica skips a save. After training, it cannot detect that the writer has failed."""
+    """Warn that this replica leaves a save to another replica, whose failure it can no longer detect."""
     _log.warning(
         "This replica does not write %s: the first replica that finished training does. If "
         "that replica has failed since, use the last checkpoint",

@@ -1,4 +1,4 @@
-"""Sets up the ranks, model and data of a framework's replica with the parts of ``prepare``."""
+"""Sets up the ranks, model and data of a Lightning or Transformers replica, as ``prepare`` does."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class TrainerReplica:
             broadcast_unsharded(model)
 
     def wrap(self, manager: TrainingManager, model: nn.Module) -> DistributedDataParallel:
-        """Average the gradients of a synchronized model."""
+        """Wrap a model so that its gradients are averaged. Call ``synchronize`` first."""
         if self._is_prepared:
             return PreparedModel(manager, model, self.parallelism.local_group, None)
         return DistributedDataParallel(manager, model)
@@ -79,7 +79,7 @@ class TrainerReplica:
     def loader(
         self, manager: TrainingManager, loader: Any, seed: int | None, batches_per_step: int
     ) -> ElasticLoader:
-        """Divide the data among the replicas and the data-parallel ranks of an inspected model."""
+        """Divide the data among the replicas and their data-parallel ranks. Call ``inspect`` first."""
         options = {"seed": seed, "batches_per_step": batches_per_step} | self._loader
         return loader_for(manager, loader, self.parallelism, **options)
 
@@ -115,7 +115,7 @@ class TrainerReplica:
 
 
 def buffer_keys(model: nn.Module, prefix: str) -> list[str]:
-    """Return the keys of a model's buffers in the state, which each replica's own batches may change."""
+    """Return the state keys of a model's buffers, whose values may differ between replicas."""
     return [f"{prefix}.{name}" for name, _ in model.named_buffers(remove_duplicate=False)]
 
 

@@ -1,8 +1,8 @@
-"""``TrainingManager``: the ``Manager`` of ``prepare`` and the frameworks.
+"""``TrainingManager``: the ``Manager`` that ``prepare``, Lightning and Transformers use.
 
-It adds built-in checkpoints, and runs without a lighthouse if the job has one replica. The state is read for
-a snapshot where it is read for healing: at the start of the next step, after everything that a training loop
-does at the end of a step.
+It adds built-in checkpoints, and runs without a lighthouse if the job has one replica. Snapshots and healing
+both read the training state at the start of a step. The state therefore includes everything that the training
+loop did at the end of the previous step.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _log = logging.getLogger(__name__)
 
 
 class LoopState(Protocol):
-    """State that the training loop advances itself, and that has to follow the commits."""
+    """State that the training loop updates itself, and that must be rolled back if a step is discarded."""
 
     def before_step(self) -> None: ...
 
@@ -84,7 +84,7 @@ class TrainingManager(VerifyingManager):
         self._snapshots: Snapshotter | None = None
         self._saved: ManagerState | None = None
         self._is_current = True
-        """False from healing until the next commit, when the ranks may hold different steps."""
+        """False between healing and the next commit. Meanwhile, the ranks may be at different steps."""
         self._leads = True
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
@@ -130,8 +130,9 @@ class TrainingManager(VerifyingManager):
     def steps(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but yields the job's step, and yields it again after a discarded step.
 
-        Each iteration begins its step, so every replica heals and is saved at the top of the loop. It ends
-        early after a graceful stop, and compares the replicas' weights at its end.
+        Each step begins before its number is yielded, so healing and checkpointing happen at the top of the
+        loop. The loop ends early after a graceful stop. When the loop ends, the replicas compare their
+        weights.
         """
         repeats, self._loop.is_counted = 0, True
         while not self._has_reached(count):
@@ -144,7 +145,7 @@ class TrainingManager(VerifyingManager):
                 )
             if not self.is_in_step():
                 begin_step_for_batch(self)
-            if (step := self.current_step()) < count:  # it may have healed past the end
+            if (step := self.current_step()) < count:  # healing may have advanced the step to count or beyond
                 self._loop.is_in_iteration = True
                 try:
                     yield step
@@ -200,7 +201,8 @@ class TrainingManager(VerifyingManager):
         failed = {
             (each.replica_id, each.incarnation) for each in self.failures() if not each.left_in_good_order
         }
-        # A peer that has finished chose its main process from the last committed step's members.
+        # A peer that has finished training chose the main process among the members of the last committed
+        # step. Use the same members, so that both replicas choose the same process.
         last = self._last_committed if self.ends_with_peer else None
         members = self.members() if last is None else self._members_of(last)
         ahead = takewhile(lambda each: each.replica_id != self.replica_id(), members)
@@ -227,7 +229,7 @@ class TrainingManager(VerifyingManager):
         return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
 
     def may_have_counter(self, epoch: int) -> bool:
-        """Return whether the script's registered state may contain a counter for this epoch."""
+        """Return whether the script may have registered an epoch counter: an int within 1 of ``epoch``."""
         values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
         return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
 
@@ -245,7 +247,7 @@ class TrainingManager(VerifyingManager):
             with self._peer_finished:
                 self._peer_finished_at = notice.step
                 self._peer_finished.notify_all()
-            if self.ends_with_peer:  # ends a wait for a quorum that cannot form any more
+            if self.ends_with_peer:  # stop waiting for a quorum that can no longer form
                 self.request_stop(reason="another replica has finished")
 
     # --- checkpoints and steps ----------------------------------------------------------------------
@@ -287,7 +289,7 @@ class TrainingManager(VerifyingManager):
             self._watch_lighthouse(was_unreachable=False)
 
     def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
-        """Save when the lighthouse is lost, also while the training loop waits for a quorum."""
+        """Save if the lighthouse becomes unreachable, even while the training loop waits for a quorum."""
         if self._snapshots is not None and self._saved is not None:
             is_unreachable = self._membership.is_lighthouse_unreachable
             if is_unreachable and not was_unreachable and self._leads:
@@ -385,7 +387,7 @@ class TrainingManager(VerifyingManager):
 
         Args:
             wait: first let peers finish healing from this replica.
-            finished: see ``Manager.shutdown``. True also prevents the exit after a stop.
+            finished: see ``Manager.shutdown``. If True, a requested stop does not raise ``SystemExit``.
 
         Raises:
             SystemExit: with code 143, if there is a ``checkpoint_dir`` and a stop was requested.
@@ -401,7 +403,7 @@ class TrainingManager(VerifyingManager):
         try:
             self._end_training(is_complete=wait and reason is LeaveReason.FINISHED)
         except ProcGuardError:
-            self.shutdown(wait=False)  # it leaves as failed, because an exception is being handled
+            self.shutdown(wait=False)  # reports a failure, because an exception is being handled
             raise
         if self._snapshots is None:
             super().shutdown(wait, finished=finished)

@@ -1,4 +1,4 @@
-"""Makes the updates of several optimizers one step, which commits or is discarded as a whole.
+"""Combines the updates of several optimizers into one step, which commits or is discarded as a whole.
 
 A GAN's generator needs the updated discriminator before the step can commit. All updates but the last are
 therefore applied tentatively, and rolled back from a copy if the step fails.
@@ -50,7 +50,7 @@ class Updates:
     """Tracks which optimizers have stepped since the last commit.
 
     Attributes:
-        counts: their calls of ``step``, by index.
+        counts: the number of ``step`` calls since the last commit, by optimizer index.
     """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:

@@ -43,7 +43,8 @@ class VerifyingManager(Manager):
     ) -> None:
         """Compare the replicas after each heal or resume, and at the end. ``prepare`` calls this.
 
-        A healed replica that differs heals again. If that recurs, all replicas raise ``ReplicasDiverged``.
+        If a healed replica's state differs from its peer's, the replica heals again. If the difference
+        recurs, all replicas raise ``ReplicasDiverged``.
 
         Args:
             essential: dotted paths into the registered state. Differences elsewhere are only reported.
@@ -77,7 +78,7 @@ class VerifyingManager(Manager):
         ``loader.epochs``, ``steps`` and ``shutdown`` call this at their end.
 
         Raises:
-            ReplicasDiverged: they differ by more than rounding. All replicas raise it.
+            ReplicasDiverged: the parameters differ by more than rounding errors. Raised on all replicas.
         """
         final, step = self._final, self._committed_step()
         if self._recurrence:
@@ -133,7 +134,8 @@ class VerifyingManager(Manager):
     def _examine(self, current: Round, healed_at: int) -> None:
         """Compare this replica's state with the state fetched from a peer.
 
-        The peer's state is loaded only if essential values differ by more than rounding and are finite there.
+        The peer's state is loaded only if values under the ``essential`` paths differ by more than rounding
+        errors. It is not loaded if the peer has NaN or infinite values under those paths.
         """
         check, step = self._heal_check, self._committed_step()
         assert check is not None

@@ -129,7 +129,7 @@ class LighthouseBackend(RendezvousHandler):
         self._rendezvous.close("closed by an agent")
 
     def shutdown(self) -> bool:
-        """Leave the run. It ends for all nodes only if it is complete or has reached its restart limit."""
+        """Leave the run. The other nodes continue, unless the run is complete or has no restarts left."""
         error = sys.exc_info()[1]  # torch calls this while the fatal exception is propagating
         if isinstance(error, ChildFailedError):
             rank, failure = error.get_first_failure()
@@ -145,9 +145,9 @@ def share_restart_count(count: int) -> None:
     """Set the calling agent's restart count to the restart count of the whole job.
 
     Each agent counts only its own workers' failures. ``TORCHELASTIC_RESTART_COUNT`` would therefore differ
-    between nodes, and a ten-node job could fail ten times as often as ``--max-restarts`` allows. Ranks would
-    also disagree on names that ProcGuard's replica groups derive from that variable. torch has no API for
-    setting the count, so this sets a private attribute that the agent reads on each restart.
+    between nodes, and a ten-node job could fail ten times as often as ``--max-restarts`` allows. ProcGuard's
+    replica groups also derive names from that variable, so their ranks would disagree on those names. torch
+    has no API for setting the count, so this sets a private attribute that the agent reads on each restart.
 
     Does nothing if no compatible agent is on the call stack.
     """

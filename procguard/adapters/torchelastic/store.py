@@ -2,7 +2,7 @@
 
 It is backed by the round's store at the lighthouse. torch's agent exits on any error from the store, so if a
 node fails during the exchange, the survivors read placeholder values instead. They start their workers, see
-on the next poll that the round was canceled, and join the next one.
+on the next poll that the round was canceled, and join the next round.
 
 The lighthouse also implements the exit barrier, which passes only when every node has succeeded.
 """
@@ -25,9 +25,9 @@ _log = logging.getLogger(__name__)
 
 EXIT_BARRIER = "torchelastic/agent/terminal_state"
 ROLE = "torchelastic/role_info/"
-"""The prefix of the keys that hold each node's role and worker count. The node's group rank follows it."""
+"""Key prefix for a node's role and worker count. The full key ends with the node's group rank."""
 RANKS = "torchelastic/assigned_ranks/"
-"""The prefix of the keys that hold each node's assigned ranks. The node's group rank follows it.
+"""Key prefix for a node's assigned ranks. The full key ends with the node's group rank.
 
 A value lists the node's first global rank, the global world size, the node's first rank in its role, and the
 role's world size.
@@ -77,7 +77,8 @@ class RoundStore(Store):
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
             self._rendezvous.finished(for_good=True)
-            # Returning the node count would make this agent open the barrier, but the lighthouse does that.
+            # Return 0, because torch's agent releases the exit barrier if the result equals the number of
+            # nodes. Only the lighthouse may release the barrier.
             return 0
         try:
             return self._request(StoreOperation.ADD, [key], amount=amount)[1]

@@ -272,7 +272,8 @@ def _kill_subprocess(group: Any, error: Exception) -> None:
     """Kill a group's subprocess, since the group's ``abort`` does nothing. The next quorum starts another.
 
     The pipes to the subprocess are shut down too, because the kill may not close them. While the subprocess
-    starts, this process also holds their other ends, and any child forked at that time keeps those open.
+    is starting, this process holds both ends of each pipe. A child that is forked at that time inherits the
+    subprocess's ends and keeps them open.
     """
     with suppress(AttributeError):  # no subprocess yet
         group._p.kill()
@@ -289,7 +290,10 @@ def _kill_subprocess(group: Any, error: Exception) -> None:
 
 
 def _are_cpu_tensors(tensors: Any) -> bool:
-    """Return whether all are CPU tensors. On other devices, the final copy would need stream ordering."""
+    """Return whether all tensors are on the CPU.
+
+    On other devices, copying the results to the caller's tensors would require stream synchronization.
+    """
     return all(isinstance(leaf, torch.Tensor) and leaf.device.type == "cpu" for leaf in tree_leaves(tensors))
 
 
@@ -310,7 +314,7 @@ def _complete_task(
         result = wait()
         if is_claimed := quorum.claim(task):
             task.future.set_result(deliver(result))
-    except BaseException as error:  # noqa: BLE001  # raised to the caller that waits, if there still is one
+    except BaseException as error:  # noqa: BLE001  # passed to any caller that is still waiting
         if is_claimed or quorum.claim(task):
             task.future.set_exception(error)
 

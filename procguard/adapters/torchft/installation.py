@@ -1,8 +1,9 @@
 """``install()``: makes torchft's own Manager, and everything built on it, coordinate through ProcGuard.
 
 ProcGuard's classes replace those in torchft's compiled module, and in every torchft module that imported
-them. torchft's Manager is wrapped to pass on its rank, so that the process joins from its main thread, and
-its process group, so that a failure can abort it. ``create_store_client`` is made abortable too.
+them. torchft's Manager is wrapped for two reasons. The wrapper registers the rank with the lighthouse from
+the main thread. It also lets a peer's failure abort the Manager's process group. ``create_store_client`` is
+made abortable too.
 
 Call ``install()`` first: a script that has already imported torchft's classes by name keeps the originals.
 """

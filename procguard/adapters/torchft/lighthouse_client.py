@@ -1,9 +1,9 @@
-"""``LighthouseClient``: acts for replicas that are identified only by name, as in torchft.
+"""``LighthouseClient``: sends requests on behalf of replicas that are identified only by name, as in torchft.
 
 A ProcGuard member is normally one process with a unique token, and a second process with the same name is
-rejected. In torchft, any client in any process may act for a name. The token is therefore derived from the
-name, so the lighthouse sees all such clients as one member. That member has no monitor process. It stays
-alive as long as a client sends heartbeats or waits in ``quorum``.
+rejected. In torchft, any client in any process may send requests under any replica name. The token is
+therefore derived from the name, so the lighthouse sees all such clients as one member. That member has no
+monitor process. It stays alive as long as a client sends heartbeats or waits in ``quorum``.
 """
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ class _Member:
                 self._transport.stop_heartbeats()
 
     def beat(self, timeout_s: float) -> None:
-        """Renew the lease with a ``Hello``, which gets a reply, unlike a heartbeat.
+        """Renew the lease by sending ``Hello``, because the lighthouse does not reply to heartbeats.
 
         Does nothing while another call is in progress, because ``quorum`` sends its own heartbeats.
         """

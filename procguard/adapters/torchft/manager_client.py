@@ -1,11 +1,12 @@
-"""``ManagerClient``: a rank's connection to its own manager, or to that of the group it heals from.
+"""``ManagerClient``: connects a rank to its own group's ``ManagerServer``, or to a peer's for healing.
 
 As in torchft, it is created with only an address, and the caller passes its rank in each call. The first call
 for a rank registers that rank with the lighthouse. ``take_seat`` registers it earlier, from the main thread,
 so that a crash is detected sooner.
 
-For a manager that was in a recent quorum, the checkpoint address comes from that quorum. This saves a
-connection when healing, and works even if authentication prevents connecting to another group's server.
+If the server's group was in a recent quorum, its checkpoint address is read from that quorum instead of
+requested from the server. This saves a connection when healing, and works even if authentication prevents
+connecting to another group's server.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ class GroupDescription(NamedTuple):
 
 
 class CheckpointAddress(NamedTuple):
-    """The response to ``GetCheckpoint``: the address from the last quorum, or None if there was none."""
+    """The response to ``GetCheckpoint``: the rank's checkpoint address, or None before its first quorum."""
 
     metadata: Text | None
 

@@ -1,9 +1,11 @@
 """Computes one rank's role in a quorum by torchft's rules, without I/O.
 
 The rules differ from ``client.step.heal_plan``. Before the first commit, torchft counts every replica as up
-to date even though all but one load state from a peer, and training scripts tune their learning rate to that
-replica count. In both modules, up to date means the greatest ``(step, committed_in)``, because two replicas
-at the same step may have different weights.
+to date, even though all but one replica load state from a peer. This module does the same, because training
+scripts scale their learning rate by the number of up-to-date replicas.
+
+Otherwise, as in ``heal_plan``, the replicas with the greatest ``(step, committed_in)`` are up to date. The
+step alone is not enough, because two replicas at the same step may have different weights.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ Each rank is a full lighthouse member with its own process token, monitor proces
 crash is detected immediately and a notification unblocks each rank directly. As in every ProcGuard group, the
 ranks share one quorum request and one commit decision (see ``client.group``).
 
-torchft's callers do not track rounds or the quorum in which a step was committed, so both are derived from
-the calls. A process has one ``RankMember`` per rank, shared by all clients.
+torchft's callers do not track rounds or the quorum in which a step was committed, so this module derives both
+from the sequence of ``quorum`` and ``vote`` calls. A process has one ``RankMember`` per rank, shared by all
+clients.
 """
 
 from __future__ import annotations
@@ -201,7 +202,7 @@ class RankMember:
                 committed = membership.vote(self._rounds.for_vote(), commits, timeout_s)
             except VotesMissing as error:
                 group = self._group
-                raise TimeoutError(  # no rank has exited, so the late one may still vote
+                raise TimeoutError(  # no rank has exited, so the missing votes may still arrive
                     f"not all {group.world_size} ranks of replica {group.replica_id} voted on step {step} "
                     f"within {timeout_s:g} s"
                 ) from error
@@ -230,7 +231,7 @@ class RankMember:
 
 
 class RoundCounter:
-    """Numbers a rank's rounds, each with at most one quorum and one commit decision.
+    """Assigns numbers to a rank's rounds. A round has at most one quorum and one commit decision.
 
     Ranks that receive the same calls get the same numbers. A failed call does not consume a round, so it can
     be retried in the same round as the other ranks.
@@ -264,9 +265,9 @@ class RoundCounter:
 class StateOrigin:
     """Tracks the quorum that committed this rank's state, which torchft's callers do not report.
 
-    When a step commits, the current quorum is recorded. For state fetched from a peer, the peer's quorum is
-    recorded as soon as this rank votes to commit, or requests a quorum at the fetched step. State from
-    elsewhere, such as a checkpoint on disk, has no quorum.
+    When a step commits, the current quorum is recorded. State that was fetched from a peer keeps the quorum
+    in which the peer committed it. That quorum is recorded once this rank votes to commit or requests a
+    quorum at the peer's step. State from elsewhere, such as a checkpoint on disk, has no quorum.
     """
 
     def __init__(self) -> None:
@@ -331,4 +332,4 @@ def leave_ranks(run: str, *group_ranks: int) -> None:
         members = [_members.get((run, rank)) for rank in group_ranks]
     for member in members:
         if member is not None:
-            member.leave()  # it stays in the table, so that a later call fails instead of rejoining
+            member.leave()  # stays in _members, so that a later call fails instead of rejoining

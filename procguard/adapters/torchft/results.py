@@ -1,8 +1,8 @@
 """torchft's result types, built from the wire protocol's ``Quorum``.
 
 A ``Participant`` has no fields for torchft's ``store_address`` and data dict, so both are sent as JSON in its
-``data``. As in torchft, non-string keys become strings. Members that use another format get an empty store
-address and None as ``data``.
+``data``. As in torchft, non-string keys become strings. Members whose ``data`` is not in this JSON format get
+an empty store address and None as ``data``.
 """
 
 from __future__ import annotations
@@ -107,7 +107,10 @@ class QuorumResult:
 
 
 def packed(store_address: str, data: Mapping[Hashable, object] | None = None) -> bytes:
-    """Encode both values as JSON. Raises ``UsageError`` if they are not serializable or too large."""
+    """Encode a store address and a data dict as JSON.
+
+    Raises ``UsageError`` if they are not serializable or too large.
+    """
     try:
         text = json.dumps({"store_address": store_address, "data": data}).encode()
     except (TypeError, ValueError, RecursionError) as error:

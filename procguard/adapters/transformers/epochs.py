@@ -12,7 +12,10 @@ from transformers import TrainerCallback
 
 
 class SkipEpochEnd(Exception):
-    """Skips Trainer's final ``on_epoch_end``, which already ran or will run when training resumes."""
+    """Raised to skip Trainer's final ``on_epoch_end``.
+
+    The callbacks have either received that event already, or will receive it after training resumes.
+    """
 
 
 class Epochs(TrainerCallback):
@@ -42,7 +45,7 @@ class Epochs(TrainerCallback):
         return {"has_ended": self._has_ended}
 
     def healed(self, peer: dict[str, Any], step_before: int) -> bool:
-        """After a heal, call ``on_epoch_begin`` if the peer is in a new epoch. Return True if it ran."""
+        """After a heal, call ``on_epoch_begin`` if the peer is in a new epoch. Return True if so."""
         self.needs_step_hooks = True
         if not self.has_begun:  # Trainer is about to begin the epoch
             return False
@@ -76,7 +79,10 @@ class Epochs(TrainerCallback):
         return control
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Keep the other callbacks, which run after this one, from evaluating and saving a second time."""
+        """Raise ``SkipEpochEnd`` if the other callbacks must not receive this event.
+
+        They run after this callback, and would otherwise evaluate and save twice for the same epoch.
+        """
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
         is_interrupted = is_interrupted and state.global_step % self._steps != 0

@@ -89,8 +89,9 @@ class BaseTrainer(Trainer):
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         if self._manager is not None and self.state.global_step >= self.state.max_steps:
             return  # resumed from the final checkpoint
-        # Batches come from get_batch_samples, so Trainer gets an empty loader to fast-forward on resume.
-        # With its own generator, iterating over it leaves the global random state unchanged.
+        # On resume, Trainer iterates over its loader to skip batches. Give it an empty loader, because the
+        # real batches come from get_batch_samples. The separate generator keeps that iteration from changing
+        # the global random state.
         kwargs["train_dataloader"] = DataLoader([], generator=Generator())
         try:
             super()._run_epoch(*args, **kwargs)
@@ -136,7 +137,7 @@ class BaseTrainer(Trainer):
         return self._staging_dir or super()._get_output_dir(trial)
 
     def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
-        """Push only from the final directory, because the upload reads it in the background."""
+        """Never push from the staging directory, because the upload reads the files in the background."""
         if self._staging_dir is None:
             super()._push_from_checkpoint(checkpoint_folder)
 
@@ -161,7 +162,7 @@ class BaseTrainer(Trainer):
             self.args.save_total_limit = limit
 
     def _load_best_model(self) -> None:
-        """Load the best model unless it is the current one, whose checkpoint may be incomplete."""
+        """Load the best checkpoint, unless it is from the current step and so may still be incomplete."""
         if Path(self.state.best_model_checkpoint).name != f"checkpoint-{self.state.global_step}":
             super()._load_best_model()
 

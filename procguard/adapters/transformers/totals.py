@@ -27,7 +27,7 @@ class JobTotals:
         return {"operations": self.operations, "loss": loss + missed_loss, "steps": steps + missed_steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Call this after the ``TrainerState`` was loaded."""
+        """Restore the totals. Load the ``TrainerState`` first."""
         loss, steps = self._trainer.own_losses()
         self.operations, self._missed = state["operations"], (state["loss"] - loss, state["steps"] - steps)
 

@@ -1,8 +1,9 @@
 """``ProcGuardTrainer``: makes each step of Transformers' ``Trainer`` one committed step.
 
-On the last batch of a step, ``training_step`` returns only after the step has committed. Until then it
-retries the step. Each retry uses a new quorum, and the batches that this replica is assigned in that quorum.
-Everything that follows (clipping, the optimizer, the schedule, callbacks, ``global_step``) needs no change.
+On the last batch of a step, ``training_step`` returns only after the step has committed. Until then,
+``training_step`` retries the step. Each retry uses a new quorum, and the batches that this replica is
+assigned in that quorum. Everything that follows (clipping, the optimizer, the schedule, callbacks,
+``global_step``) needs no change.
 """
 
 from __future__ import annotations
@@ -309,7 +310,7 @@ class ProcGuardTrainer(BaseTrainer):
             return super().evaluate(*args, **kwargs)
 
     def log(self, *args: Any, **kwargs: Any) -> None:
-        """Log from the first live replica, so that logging continues as soon as the previous writer fails."""
+        """Log only on the first live replica. If that replica fails, the next one takes over immediately."""
         if self._manager is not None:
             self.state.is_world_process_zero = (
                 not self._replica.rank and WriterElection(self._manager).is_first_alive()

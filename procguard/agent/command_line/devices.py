@@ -55,7 +55,7 @@ def visible_gpus(environment: Mapping[str, str]) -> list[str]:
 
 
 def unverified_gpus(environment: Mapping[str, str]) -> list[str]:
-    """The entries of ``CUDA_VISIBLE_DEVICES`` if NVML cannot check them, as in a compute-only container."""
+    """Return the entries of ``CUDA_VISIBLE_DEVICES`` if NVML finds no GPU, as in a compute-only container."""
     return [] if _nvml_count() else _select(GPUS_MAX, environment.get("CUDA_VISIBLE_DEVICES", ""))
 
 

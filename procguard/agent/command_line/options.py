@@ -26,9 +26,9 @@ ABBREVIATIONS = {
     "--re": "--redirects",
     "--w": "--workers-stop-timeout",
 }
-"""Maps abbreviations to their options, where ``argparse`` would reject them as ambiguous.
+"""The full option name for each abbreviation that ``argparse`` would reject as ambiguous.
 
-They are unambiguous in torchrun or in an earlier release, which have fewer options.
+These abbreviations work in torchrun or in an earlier ProcGuard release, because those have fewer options.
 """
 DESCRIPTION = """\
 Launch distributed workers, restart them together after a failure, and report the first failure.

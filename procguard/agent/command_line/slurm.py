@@ -34,7 +34,7 @@ ASK_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
 FIRST_PORT, PORTS_PER_JOB, JOBS_COUNT = 15_000, 20, 700
-"""Gives each job its own ports, below the ephemeral range, so that jobs can share a machine."""
+"""Define a port range for each Slurm job, below the ephemeral ports, so that jobs can share a machine."""
 _SPAN = re.compile(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)")
 
 
@@ -124,8 +124,8 @@ def exit_with_step() -> None:
 def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = run_command) -> None:
     """Requeue the job if it loses its first node, where its batch script and ``srun`` run.
 
-    With ``--no-kill``, Slurm would leave such a job running indefinitely. Regardless of the job's size, only
-    two tasks poll Slurm: the first ones on nodes 1 and 2.
+    With ``--no-kill``, Slurm would leave such a job running indefinitely. Only two tasks poll Slurm: the
+    first task on the second node, and the first task on the third node.
     """
 
     def watch() -> None:
