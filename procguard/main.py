@@ -132,13 +132,14 @@ def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
 def _hold_standard_streams() -> None:
     """Open /dev/null on any closed standard descriptor.
 
-    Otherwise, after ``2>&-``, the next file opened would become stderr, and logs could corrupt the state.
+    Otherwise, after ``2>&-``, the next file opened would become stderr, and log output could corrupt that
+    file.
     """
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # takes the lowest free number, which is this one
+            os.open(os.devnull, os.O_RDWR)  # reuses the closed descriptor's number
 
 
 if __name__ == "__main__":

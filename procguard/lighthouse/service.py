@@ -3,26 +3,26 @@
 The loop knows nothing about members, leases or quorums. Each iteration is called a turn. Its timing rules
 are:
 
-- *Messages come before deadlines.* Deadlines are checked after all received messages were handled, and as of
-  the time of the last read. A member whose heartbeat is queued therefore never times out.
+- *Messages come before deadlines.* The loop first handles all received messages. It then compares the
+  deadlines with the time of the last read. A member whose heartbeat is queued therefore never times out.
 - *A message flood does not block timers.* The inbox is read for at most half a heartbeat interval before
-  deadlines are checked. Effects that need no deadline, especially failure notifications, are published after
-  each batch. A flood cannot make a member time out: transports read their connections in rotation, so a
-  heartbeat waits only until its connection is read, and a lease lasts at least three intervals.
+  deadlines are checked. Failure notifications and other effects are published after each batch of messages. A
+  flood cannot make a member time out: transports read their connections round-robin, so a heartbeat does not
+  queue behind the flood. In addition, a member's lease lasts at least three heartbeat intervals.
 - *A stall of the loop does not count against members.* If a turn starts more than a heartbeat interval late
   or lasts longer than that, this process was stopped, suspended or starved of CPU. The core learns of the
-  stall before it checks deadlines. A wait lasts at most half an interval, so every stall is detected before
-  it could expire a lease.
+  stall before it checks deadlines. The loop waits for messages for at most half an interval, so it detects
+  every stall that is long enough to expire a lease.
 - *Notifications come first.* The first frame of a turn is handled alone, and its effects are sent before more
   is read. The loop then sleeps for up to a few milliseconds, or until the next frame arrives, to leave the
   CPU to the notified members. Less urgent work, such as logging, follows.
-- *Heartbeats are batched.* Members send heartbeats together when the beacon arrives. After two heartbeats
-  within half a millisecond, the loop reads once per millisecond until the burst ends.
+- *Heartbeats are batched.* Members send heartbeats together when they receive the periodic ``Beacon``. After
+  two heartbeats within half a millisecond, the loop reads once per millisecond until the burst ends.
 
-No peer can terminate the loop. Invalid frames are dropped and counted. If a step raises because of a bug,
-such as a failed ``assert`` in the core, its event is lost. The error is logged with its traceback, counted
-and shown in each ``Snapshot``, and the loop continues. Exiting would affect all jobs, whereas the lost event
-at worst leaves one member's record incorrect until that member's next Hello. Errors that peers cannot cause,
+No peer can terminate the loop. Invalid frames are dropped and counted. If the core raises an exception
+because of a bug, the event that it was handling is lost. The error is logged with its traceback, counted and
+shown in each ``Snapshot``, and the loop continues. Exiting would affect all jobs, whereas the lost event at
+worst leaves one member's record incorrect until that member's next Hello. Errors that peers cannot cause,
 such as a broken transport, propagate.
 """
 
@@ -71,9 +71,9 @@ from procguard.wire.protocol import Message
 from procguard.wire.snapshot_messages import SnapshotRequest
 
 BATCH_COUNT_MAX = 250
-"""Frames per batch. This is about a millisecond of work, by which a notification may be delayed."""
+"""The maximum frames per batch. A full batch delays a notification by about a millisecond."""
 NOISY_BATCH_COUNT_MAX = 50
-"""Frames per batch after an invalid frame, which takes several times as long to handle as a heartbeat."""
+"""The smaller batch limit after an invalid frame. Invalid frames are slower to handle than heartbeats."""
 INTERVALS_PER_WAIT_MAX = 0.5
 INTERVALS_PER_READ_MAX = 0.5
 FAST_RATE_PER_S = 2_000
@@ -199,7 +199,7 @@ class Service:
     def _read_inbox(self, now: float) -> float:
         """Read the inbox until it is empty, for at most half a heartbeat interval.
 
-        Return the time of the last read, as of which deadlines are checked.
+        Return the time of the last read. The caller compares the deadlines with that time.
         """
         read_until = now + INTERVALS_PER_READ_MAX * self._interval_s
         while True:
@@ -232,7 +232,7 @@ class Service:
             return type(message) is Heartbeat
         elif type(inbound) is OneWayFrame:
             message = self._decoded(inbound.payload, now)
-            # Other messages need an answer, which a one-way connection cannot carry.
+            # Accept only heartbeats on a one-way connection, because other messages need an answer.
             if type(message) is Heartbeat:
                 self._step(MessageReceived(NO_PEER, message), now)
                 return True
@@ -315,8 +315,8 @@ class Service:
         try:
             self._persist_epoch(effect.epoch)
         except StateError as error:
-            # A full disk must not stop training. The wall clock and the members, which remember the epoch,
-            # still prevent the next start from using a lower one.
+            # A full disk must not stop training. The next lighthouse still avoids a lower epoch, because it
+            # also uses the wall clock and the epochs that members report.
             logger.error("Failed to save epoch %d: %s", effect.epoch, error)
 
     def _write_log(self) -> None:

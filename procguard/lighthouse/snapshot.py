@@ -1,7 +1,7 @@
 """Builds a ``Snapshot`` of the lighthouse's state for status commands, dashboards and scripts.
 
-It omits secrets: tokens, which allow acting on behalf of a process, and checkpoint addresses, which contain a
-password.
+A snapshot omits two kinds of secrets. Process tokens would let a reader impersonate a process, and checkpoint
+addresses contain a password.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from procguard.wire.messages import Settings
 RETURN_TIMEOUTS = 2
 """After a lighthouse restart, members have this many heartbeat timeouts to reconnect."""
 RETURNS_S_MAX = 60.0
-"""Each reconnect extends the wait for the remaining members, up to this long after the first reconnect."""
+"""The longest time that a restarted lighthouse waits for members, counted from the first reconnect."""
 
 
 def return_timeout_s(settings: Settings) -> float:
@@ -47,13 +47,13 @@ class Timer(IntEnum):
     NODES_AWAITED = auto()
     """A run has enough nodes for a round and waits for more."""
     RESTART_LIMIT = auto()
-    """A run's workers have exceeded the restart limit, unless a lost node turns out to be the cause."""
+    """A worker failure would exceed the restart limit. The run waits in case a lost node caused it."""
     NODES_RETURN = auto()
     """The nodes of a run's round from before a lighthouse restart may still reconnect."""
     SETTLE = auto()
     """The lighthouse has restarted, and members may still reconnect."""
     BEACON = auto()
-    """The next beacon is due."""
+    """The next ``Beacon``, a periodic broadcast to each job, is due."""
     BACKOFF = auto()
     """A job's next quorum is delayed because its steps keep failing."""
 
@@ -104,10 +104,10 @@ class Timers:
         self.others.prolong_all(now, stalled_s)
 
     def reconnected(self, now: float, timeout_s: float) -> None:
-        """Record a reconnect after a restart, and give the remaining processes at least ``timeout_s`` more.
+        """Record that a process has reconnected after a lighthouse restart, and extend the wait for others.
 
-        Thousands of simultaneous reconnects take many seconds. Refused clients retry with increasing backoff,
-        so the remaining ones get as much time as the reconnects have taken so far.
+        The lighthouse now waits for ``timeout_s`` or for the time since the first reconnect, whichever is
+        longer. Thousands of reconnects take many seconds, and clients back off further with each retry.
         """
         if now > self._last_return_at + self._return_wait_s:
             self._first_return_at = now

@@ -16,15 +16,16 @@ from procguard.system import proc
 _log = logging.getLogger(__name__)
 
 INTENT_WAIT_S = 0.5
+"""How long to search for a worker's process if its record has no PID yet."""
 INTENT_PAUSE_S = 0.02
 
 
 class Survivors:
-    """The process records written since the last reboot, and the live processes of ``workers``.
+    """Finds the processes of ``workers`` that are still running, by their records and start tokens.
 
     The constructor can block briefly. If the previous supervisor was killed between a worker's fork and exec,
-    the worker's record has no PID, and the constructor waits for the start token to appear in the new
-    process's environment.
+    the worker's record has no PID. The constructor then waits until it finds a process with the worker's
+    start token, a unique ID in the process's environment.
     """
 
     def __init__(self, book: RecordBook, workers: Mapping[str, Worker]) -> None:
@@ -58,7 +59,7 @@ class Survivors:
 
 
 def unregistered_workers(book: RecordBook, registered: Collection[str]) -> dict[str, WorkerConfig]:
-    """Return the stop settings of the workers that were recorded in this boot but are not registered."""
+    """Return the settings needed to stop each unregistered worker that has a record from this boot."""
     boot = proc.boot_id()
     return {
         worker_id: _stop_settings(record)

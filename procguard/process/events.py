@@ -70,7 +70,8 @@ class WorkerStarted:
 class WorkerEnded:
     """A worker's process exited, or a delayed start failed. ``at`` is in Unix seconds.
 
-    This is published immediately, before orphans are terminated. The next start waits for them to exit.
+    This event is published immediately, even if descendants of the process are still running. The worker's
+    next start waits for those descendants to exit.
     """
 
     worker_id: str

@@ -37,7 +37,7 @@ class WorkerState(str, Enum):
     UNREACHABLE = "unreachable"
     """The remote agent is not responding, so the worker may still be running."""
     EXHAUSTED = "exhausted"
-    """Reached its restart limit. Recovery decides this, so it appears only in the guard's snapshot."""
+    """Reached its restart limit. Only the guard reports this state; ``ProcessManager`` never does."""
 
 
 class StopReason(str, Enum):
@@ -45,8 +45,9 @@ class StopReason(str, Enum):
 
     OPERATOR = "operator"
     RECOVERY = "recovery"
-    """The worker will be restarted, unlike with ``GAVE_UP``."""
+    """The worker is stopped in order to be restarted."""
     GAVE_UP = "gave_up"
+    """Recovery has failed permanently, so the worker is stopped and not restarted."""
     WATCHDOG = "watchdog"
     SHUTDOWN = "shutdown"
     RELOAD = "reload"
@@ -92,7 +93,7 @@ class Stop:
 
 
 def killed_late(stop: Stop, timeout_s: float) -> Stop:
-    """Add to ``stop`` that the worker was killed because it did not exit within ``timeout_s``."""
+    """Return ``stop`` with a note that the worker was killed for not exiting within ``timeout_s``."""
     late = f"killed because it did not exit within {timeout_s:g} s (stop_timeout)"
     return replace(stop, because=f"{stop.because}; {late}" if stop.because else late)
 

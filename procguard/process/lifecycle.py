@@ -14,10 +14,10 @@ CLEANUP     perhaps orphans of the main process        none is left; the deadlin
 UNKILLABLE  a process that survived SIGKILL            its exit
 ==========  =========================================  ====================================================
 
-A stop signals only the main process, so that it can shut down its children without seeing them crash. When
-the main process has exited, its orphans get the same signal and deadline, because the main process may be
-just a shell wrapper. After a *crash*, orphans are killed immediately, because they may hold GPU memory or a
-port that the replacement needs. A start waits until all orphans have exited.
+A stop signals only the main process, so that it can shut down its children without seeing them crash.
+Descendants that outlive the main process are called orphans. They get the same stop signal and deadline,
+because the main process may be just a shell wrapper. After a *crash*, orphans are killed immediately, because
+they may hold GPU memory or a port that the replacement needs. A start waits until all orphans have exited.
 """
 
 from __future__ import annotations
@@ -131,7 +131,10 @@ class KillProcessGroup:
 
 @dataclass(frozen=True, slots=True)
 class EndOrphans:
-    """Find orphans, send them SIGKILL or (once) the stop signal, and answer with ``OrphansFound``."""
+    """Find the orphans, signal them, and answer with ``OrphansFound``.
+
+    With ``kill``, send SIGKILL. Otherwise, send the stop signal, at most once per orphan.
+    """
 
     kill: bool
 
@@ -316,7 +319,7 @@ class Lifecycle:
         self.last_exit = not_started(why)
         self._idle_state = WorkerState.FAILED
         command, self._spawning = self._spawning.command, None
-        # A delayed start has no caller to raise to, so it is published like any other failure.
+        # No caller waits for a delayed start, so publish the error as a failed exit instead of raising it.
         yield CommandDone(command, False, why) if command else PublishExit(self.last_exit)
 
     def _main_process_exited(self, event: MainProcessExited, now: float) -> Iterator[Effect]:

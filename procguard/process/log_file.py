@@ -1,11 +1,13 @@
 """A worker's log file, which is rotated in place by moving its oldest output to a backup.
 
 Rotation is lossless on file systems that can remove a range from the front of a file (ext4, XFS). Elsewhere
-the file is truncated, which loses the output of the microseconds between the last copy and the truncation.
+the file is truncated, which loses any output written in the few microseconds between the last copy and the
+truncation.
 
-Byte offsets stay valid across rotations and crashes. The content alone cannot show whether an interrupted
-rotation cut the file, because a log may repeat the same line. Before the cut, a unique mark is therefore
-written over the front of the file, which has already been copied. If the mark is gone, the cut has happened.
+Byte offsets stay valid across rotations and crashes. A rotation has three steps: copy the front of the file
+to a backup, overwrite the first bytes with a unique mark, and cut (remove) the front. After a crash, the mark
+shows whether the cut has happened. Comparing the file with the backup would not show that, because a log may
+repeat the same line.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ class LogFile:
         self._run_lock = threading.Lock()
         """Held only briefly, for example while the front of the file is removed."""
         self._run_start = 0
-        """File position of the current run's first byte. Negative if that many bytes are in the backup."""
+        """The file position where the current run's output starts. -N if N bytes are in the backup."""
         self._position: Position | None = None
         self._size_known = 0
         """The last observed size. A smaller size means that another program truncated the file."""
@@ -67,8 +69,8 @@ class LogFile:
         """Mark the start of a worker's run.
 
         Args:
-            descriptor: The file's descriptor for a new process, in which case the existing content belongs to
-                earlier runs. If None, the existing content belongs to this run.
+            descriptor: The descriptor that a newly started process will write to. If given, the file's
+                existing content belongs to earlier runs. If None, it belongs to this run.
             writer: The PID of an adopted worker, and its descriptor for this file.
         """
         self.end_run()
@@ -111,12 +113,12 @@ class LogFile:
             self._lock.release()
 
     def read(self, offset: int | None, bytes_max: int) -> LogPart:
-        """Read from ``offset`` or the next retained byte. None reads the last ``bytes_max`` bytes."""
+        """Read from ``offset``, skipping discarded bytes. With ``offset=None``, read the end of the log."""
         with self._lock:
             return read_part(self.path, self._settled(), offset, bytes_max)
 
     def advance(self, offset: int) -> None:
-        """If the log ends before ``offset``, it was recreated, so renumber it to start at ``offset``."""
+        """If the log ends before ``offset``, assume it was recreated, and make ``offset`` its start."""
         with self._lock:
             if self._settled().start + size_of(self.path) < offset:
                 self._save_position(Position(offset, offset))
@@ -222,7 +224,7 @@ class LogFile:
             self._cut_copied(source)
 
     def _mark(self, source: int, cut: int = 0) -> None:
-        """Write a unique mark over the front of the file, which must be already copied or disposable."""
+        """Overwrite the file's first bytes with a unique mark. Copy them first if they are still needed."""
         assert self._position is not None
         mark = f"[{secrets.token_hex(16)}]\n"
         marking = self._position._replace(stage=Stage.MARKING, mark=mark, cut=cut)

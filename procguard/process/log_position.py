@@ -1,9 +1,9 @@
 """Tracks the offset at which a rotated log file starts, counted from the first byte ever written.
 
 ``x.log`` holds the newest output, ``x.log.1`` the output before that, and so on. From the first rotation on,
-``.x.log.start`` stores the offset of the first byte of ``x.log``. A SIGKILL can arrive between cutting the
-file and recording the cut, so each step is recorded first, and the next process that opens the log finishes
-it.
+``.x.log.start`` stores the offset of the first byte of ``x.log``. A rotation cuts (removes) the front of
+``x.log``, and SIGKILL can interrupt it at any point. The stage of the rotation is therefore saved too, so
+that the next process that opens the log can finish the rotation.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from procguard.process.log_offsets import LogPart
 from procguard.system.files import opened
 
 _RECORD_BYTES = 256
-"""SIGKILL cannot tear a single write of this size to a file's first page."""
+"""The size of the position file. It is small enough that SIGKILL cannot leave it partly written."""
 
 
 class Stage(str, Enum):
@@ -39,12 +39,11 @@ class Position(NamedTuple):
     start: int = 0
     """The offset of the file's first byte."""
     kept_from: int = 0
-    """The offset from which the backups and the file have no gaps."""
+    """The lowest offset after which no output is missing from the backups and the file."""
     stage: Stage = Stage.IDLE
     mark: str = ""
     cut: int = 0
-    """The number of bytes to discard without a backup. If 0, the rotation instead removes the bytes that it
-    has copied to the unfinished backup."""
+    """The number of bytes that the current rotation discards. It is 0 if the rotation keeps a backup."""
 
     def after_cut(self, size: int, *, kept: bool) -> Position:
         """Return the position after ``size`` bytes were removed from the front."""

@@ -1,8 +1,9 @@
 """Log files for worker stdout and stderr, rotated by size.
 
-A worker appends directly to its file (O_APPEND) instead of writing to a pipe. That costs the guard nothing,
-never blocks on the guard, and keeps working if the guard is killed. It also means that rotation cannot rename
-the file. Instead, ``log_file`` copies the oldest part to ``x.log.1`` and removes it in place.
+A worker appends directly to its file (O_APPEND) instead of writing to a pipe. The guard therefore does no
+work per write, and cannot block the worker. Logging also continues if the guard is killed. However, rotation
+cannot rename the file, because the worker keeps it open. Instead, ``log_file`` copies the oldest part to
+``x.log.1`` and removes it in place.
 
 Rotation has its own thread, so that copying tens of megabytes does not delay failure detection. It checks
 sizes every second, or more often if a file grows quickly. On a full disk it logs an error, deletes old
@@ -119,11 +120,11 @@ class LogFiles:
         return self._file(path).tail(bytes_max, wait=wait)
 
     def read(self, path: Path, offset: int | None, bytes_max: int) -> LogPart:
-        """Read from ``offset`` or the next retained byte. None reads the last ``bytes_max`` bytes."""
+        """Read from ``offset``, skipping discarded bytes. With ``offset=None``, read the end of the log."""
         return self._file(path).read(offset, bytes_max)
 
     def advance(self, path: Path, offset: int) -> None:
-        """If the log ends before ``offset``, it was recreated, so renumber it to start at ``offset``."""
+        """If the log ends before ``offset``, assume it was recreated, and make ``offset`` its start."""
         self._file(path).advance(offset)
 
     def close(self) -> None:
@@ -203,7 +204,7 @@ class LogFiles:
 
 
 def next_check_s(size: int, grown: int, elapsed_s: float, bytes_max: int) -> float:
-    """Return when to check a file again so that, at its current growth rate, it stays within the limit."""
+    """Return the seconds until a file's next size check, based on how fast it approaches ``bytes_max``."""
     if grown <= 0 or elapsed_s <= 0:
         return CHECK_INTERVAL_S
     room_s = max(0, bytes_max - size) / (grown / elapsed_s)

@@ -71,8 +71,9 @@ LOGS = "logs"
 TAIL_BYTES = 64 << 10
 ORPHANS_INTERVAL_S = 5.0
 LISTENERS_WAIT_S = 1.0
-"""How long ``close`` waits for the trainers' listeners (monitor processes) to report the exits. The wait is
-limited because the lighthouse may be down."""
+"""How long ``close`` waits for the trainers' listeners (monitor processes) to report the trainers' exits to
+the lighthouse. The wait is limited because the lighthouse may be down.
+"""
 
 
 class ProcessManager:
@@ -221,7 +222,8 @@ class ProcessManager:
     def restart_healthy_workers(self, exclude_ids: Collection[str] = ()) -> dict[str, bool]:
         """Restart running workers, and start those stopped by :meth:`stop_all_workers`.
 
-        Skips ``exclude_ids`` and workers that failed, finished, were stopped individually, or are scheduled.
+        Skips ``exclude_ids``. Also skips workers that have failed, have finished, were stopped individually,
+        or are waiting for a delayed start.
         """
         with self._lock:
             healthy = [
@@ -282,7 +284,7 @@ class ProcessManager:
         return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
 
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
-        """If the log ends before ``offset``, it was recreated, so renumber it to start at ``offset``."""
+        """If the log ends before ``offset``, assume it was recreated, and make ``offset`` its start."""
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:

@@ -1,8 +1,8 @@
 """Determines whether the OOM killer or a user sent a SIGKILL.
 
-Only root can read the kernel log that names the victim. The kernel's kill counter is readable, either for the
-cgroup that workers share with the guard or for the whole machine. A SIGKILL is therefore attributed to the
-OOM killer if that counter has risen since the previous check.
+Only root can read the kernel log that names the victim. Any user can read the kernel's count of OOM kills,
+either for the guard's cgroup, which includes its workers, or for the whole machine. A SIGKILL is therefore
+attributed to the OOM killer if that counter has risen since the previous check.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ This process becomes a child *subreaper*, so any descendant that loses its paren
 after changing its group or session. The search covers these descendants, or all of /proc for an adopted
 worker. A process belongs to a worker if it:
 
-- has one of the worker's start tokens in its environment,
+- has one of the worker's start tokens (a unique ID per start) in its environment,
 - is in the session of the worker's main process, or
 - descends from such a process.
 
@@ -13,9 +13,12 @@ exit to the lighthouse and then exits on its own. ``torch_shm_manager`` is spare
 memory. A process that matches none of the rules is also spared, because it may belong to the host program.
 
 The host program needs its own children's exit statuses, so nothing here waits for "any child". A zombie is
-reaped only if it was seen alive as a worker's process, or if its session shows that it was reparented: a
-direct child either shares this process's session or leads its own. An orphan that leads its own session and
-exits between two scans therefore remains a zombie until this process exits.
+reaped in only two cases. Either an earlier scan identified it as a worker's process, or its session is
+neither this process's session nor one that the zombie leads. The second case proves that the zombie was
+reparented, because a direct child is always in one of those two sessions.
+
+An orphan that leads its own session and exits before any scan finds it matches neither case. It remains a
+zombie until this process exits.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ EXEC_ATTEMPTS_MAX = 6
 LISTINGS_MAX = 10
 """How many times one search may list processes. If a worker keeps forking, the next search finds the rest."""
 EXEC_PAUSE_S = 0.0005
-"""A process with an empty environment may be in exec, so it is rechecked for three milliseconds."""
+"""The pause between reads of an empty environment. A process's environment is briefly empty during exec."""
 WITHOUT_ENVIRONMENT_MAX = 10_000
 LISTENERS_PAUSE_S = 0.01
 
@@ -57,7 +60,7 @@ class OrphanSearch:
         key: The prefix that all of the worker's start tokens share, so that leftovers of earlier starts are
             found too.
         pid, start_ticks: The PID and start time of the main process.
-        adopted: The main process was not a child of this process, so neither are its orphans.
+        adopted: A previous guard started the worker, so its orphans are not reparented to this process.
     """
 
     key: str
@@ -244,8 +247,8 @@ class _Owners:
         """Processes with an empty environment that may be in exec."""
         self._without_environment = without_environment
         self._keys = {search.key for search in searches}
-        # A session ID is not reused while the session has members. If another process now has that PID, the
-        # session is empty.
+        # The session ID equals the main process's PID, which the kernel does not reuse while the session has
+        # members. If the PID now belongs to another process, the worker's session no longer exists.
         self._sessions = {
             search.pid: search.key
             for search in searches

@@ -1,7 +1,8 @@
 """Runs ``reaper_program``, which kills workers that must not outlive the guard.
 
-The reaper starts with the first such worker. If it exits, it is restarted with a warning and receives all
-tokens again. Until then, those workers would survive the guard.
+The reaper process starts with the first such worker. It identifies each worker by a token in the worker's
+environment. If the reaper exits, the guard logs a warning, restarts it and resends all tokens. If the guard
+dies before that restart, the workers keep running.
 """
 
 from __future__ import annotations

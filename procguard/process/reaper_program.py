@@ -1,7 +1,8 @@
 """``reaper_program.py PID START_TICKS``: kills workers that must not outlive their guard.
 
 The program waits on the guard's pidfd, which becomes readable however the guard exits. It then kills every
-process that carries a registered token, along with the process groups of those that lead a session.
+process that has a registered token in its environment. If such a process is a session leader, its whole
+process group is killed too.
 
 Tokens arrive on stdin, one per line, before their processes start. The line ``quit`` announces a graceful
 shutdown. End of file is not used as a signal, because a fork of the guard may hold the pipe open.
@@ -28,7 +29,7 @@ QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """The signals that a terminal or a scheduler sends to every process of a job. The reaper ignores them."""
 KEY_LENGTH = 16
-"""The first half of a token identifies the worker, so a worker's new token replaces its previous one."""
+"""The length of the token prefix that identifies the worker. Only each worker's latest token is kept."""
 POLL_INTERVAL_MS = 50
 """The polling interval without pidfds. This program cannot import psutil, so it reads /proc directly."""
 ROUND_PAUSE_S = 0.02
@@ -39,7 +40,7 @@ TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
 TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")
 """The command lines of processes that remove shared memory. See ``procguard.process.orphans``."""
 CLEANER_ROUNDS = 250
-"""The number of rounds (five seconds) for which those processes are spared."""
+"""The number of kill rounds (five seconds) that skip the processes that remove shared memory."""
 
 
 def main(guard: int, start_ticks: int) -> None:
@@ -108,7 +109,7 @@ def kill_all(tokens: set[str], groups: set[int], *, spares_cleaners: bool) -> bo
 
 
 def is_cleaner(pid: int) -> bool:
-    """Whether the process removes shared memory once the others have exited."""
+    """Whether the process is a helper that removes shared memory after a worker's other processes exit."""
     with open(f"/proc/{pid}/cmdline", "rb") as file:
         command = file.read()
     return bool(TRACKER.search(command) or TORCH_MANAGER.match(command))

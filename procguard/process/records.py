@@ -1,9 +1,10 @@
 """Process records, one file per worker, which let a restarted guard adopt running workers.
 
-A record is written twice: as an *intent* before the process starts, and then with its PID and start time. If
-the guard is killed in between, the process is found by the intent's token, a unique ID that the process has
-in its environment. The first half of a token depends only on the worker ID and the state directory, so the
-process is found even if the record was deleted or could not be written.
+A record is written twice. The first version, called an *intent*, is written before the process starts. The
+second version adds the PID and start time. If the guard is killed between the two writes, the next guard
+finds the process by its token, a unique ID that is in both the record and the process's environment. The
+first half of a token depends only on the worker ID and the state directory, so the process is found even if
+the record was deleted or could not be written.
 
 Files are replaced atomically without fsync, because a power failure also kills the processes and changes the
 boot ID. An invalid file is ignored. A full disk is logged and does not prevent a start.
@@ -31,7 +32,7 @@ FOLDER = "processes"
 KEY_LENGTH = 16
 """The length of each half of a token, in hexadecimal digits."""
 RECORD_BYTES_MAX = 4 << 20
-"""Large enough for a worker that depends on ten thousand others."""
+"""The size limit of a record file. It allows ten thousand worker IDs in ``depends_on``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """The JSON-over-HTTP messages between a launcher (``procguard-worker``) and the guard.
 
-A launcher registers at startup, and again when the guard no longer knows it (the ``epoch`` has changed). It
-then sends two kinds of heartbeats on separate connections: a long poll for commands (``wait_s``), and an
+A launcher registers at startup, and registers again after the guard restarts (which changes the ``epoch``).
+It then sends two kinds of heartbeats on separate connections: a long poll for commands (``wait_s``), and an
 immediate heartbeat for each worker event.
 
 Delivery is exactly once, even if either side crashes or retries. The launcher numbers events, the guard
@@ -73,7 +73,7 @@ class WorkerReport(_Message):
     """Starts after the first one."""
     next_start_in_s: Time | None = None
     stays_down: bool = False
-    """The worker finished or was stopped, so the launcher will not restart it even without the guard."""
+    """The worker finished or was stopped. The launcher will not restart it, even if the guard is down."""
     last_exit: ExitReport | None = None
     adopted: bool = False
     rss_bytes: Number | None = None
@@ -174,9 +174,9 @@ class Registered(_Message):
     heartbeat_interval_s: float
     """The maximum time between heartbeats."""
     heartbeat_timeout_s: float
-    """After this long without a message, the guard and the launcher each continue without the other."""
+    """How long the guard or the launcher waits for a message before it considers the other unreachable."""
     recovers: bool
-    """If True, the guard restarts a failed worker while connected. Otherwise, the launcher does."""
+    """Whether the guard, instead of the launcher, restarts a failed worker while the two are connected."""
     log_ends: dict[str, int]
     """By stream (``stdout``, ``stderr``): the offset of the first byte that the guard does not have."""
 

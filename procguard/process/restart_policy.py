@@ -6,8 +6,8 @@ grows with the number of consecutive failures. A worker is not restarted if it h
 ``max_restarts`` restarts within ``restart_window``. A worker that runs for a whole ``restart_window`` is
 stable, which resets the backoff.
 
-Uptime counts from when a start was due, not from the preceding failure, so that a long delay does not count
-as stability. Times are monotonic seconds, so wall clock jumps have no effect. The caller must discard the
+A worker's uptime is measured from the end of its restart delay, so that a long delay does not make the worker
+look stable. Times are monotonic seconds, so wall clock jumps have no effect. The caller must discard the
 stored times after a reboot.
 """
 
@@ -19,7 +19,7 @@ from typing import NamedTuple
 JITTER = 0.25
 """The largest fraction of a delay that is randomly subtracted."""
 TIMES_COUNT_MAX = 1000
-"""The number of restart times kept per worker. A larger ``max_restarts`` is effectively unlimited."""
+"""The number of restart times kept per worker. A ``max_restarts`` above this number is never reached."""
 DOUBLINGS_MAX = 64
 
 

@@ -1,8 +1,9 @@
 """Starts a worker's main process in its own session, or adopts it, and signals and reaps it.
 
-This avoids ``preexec_fn``, which runs Python between fork and exec, and PR_SET_PDEATHSIG, which fires when
-the parent *thread* exits. The child inherits only the standard streams. An exited main process is reaped only
-after its orphans are gone, so that its PID, group ID and session ID cannot be reused until then.
+This module does not use ``preexec_fn``, because running Python between fork and exec is unsafe. It does not
+use PR_SET_PDEATHSIG either, because that signal is sent when the parent *thread* exits. The child inherits
+only the standard streams. An exited main process is reaped only after its orphans are gone, so that its PID,
+group ID and session ID cannot be reused until then.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class MainProcess:
 
     @property
     def is_adopted(self) -> bool:
-        """Whether a previous guard started the process, which is then not a child of this one."""
+        """Whether a previous guard started the process, so that it is not the current guard's child."""
         return not self._is_child
 
     def has_ended(self) -> bool:
@@ -122,7 +123,8 @@ class MainProcess:
     def kill_group(self) -> None:
         """Send SIGKILL to the process, and to its process group if the group ID cannot have been reused.
 
-        A resource tracker in that group is spared, and is then handled as an orphan.
+        The resource tracker of ``multiprocessing`` is not killed, so that it can remove shared memory. It is
+        later handled like the worker's other orphans.
         """
         proc.send_signal(self.pidfd, signal.SIGKILL)
         if not self._is_child:

@@ -48,8 +48,8 @@ def stop_signals(
     for number in signal.valid_signals():
         is_ignored = signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_PYTHON
         if is_ignored and number not in although_ignored:
-            # Ignored, for example under nohup or a shell's "&". Workers would inherit SIG_IGN and miss their
-            # stop_signal, so use a no-op handler instead, which exec resets to the default.
+            # The signal is ignored, for example under nohup or a shell's "&". Workers would inherit SIG_IGN
+            # and miss their stop_signal. Install a no-op handler instead, because exec resets handlers.
             before[number] = signal.signal(number, lambda number, frame: None)
         elif number in numbers:
             before[number] = signal.signal(number, lambda number, frame: received.put(number))
@@ -65,9 +65,9 @@ def stop_signals(
 class Terminal:
     """Detects whether a SIGHUP means that the controlling terminal has closed.
 
-    The kernel detaches the terminal before it sends SIGHUP, so a terminal that was present recently and is
-    now missing indicates a hangup. If the shell exited earlier without a SIGHUP, the recent checks already
-    show no terminal.
+    The kernel detaches the terminal before it sends SIGHUP, so a SIGHUP counts as a hangup if the terminal
+    was present at a recent check and is now missing. If the terminal has been missing for longer, the SIGHUP
+    came from a user.
     """
 
     def __init__(self, is_there: Callable[[], bool] = lambda: _can_be_opened("/dev/tty")) -> None:

@@ -14,7 +14,10 @@ from procguard.system.files import replace_file
 TASKS_VARIABLE = "PROCGUARD_TASKS"
 TASKS_FILE_VARIABLE = "PROCGUARD_TASKS_FILE"
 TASKS_VARIABLE_BYTES_MAX = 100_000
-"""Linux limits one environment variable to 128 KiB. A longer list is passed only in the file."""
+"""The size limit of ``PROCGUARD_TASKS``. A longer task list is passed only in the file.
+
+Linux limits one environment variable to 128 KiB.
+"""
 
 _log = logging.getLogger(__name__)
 

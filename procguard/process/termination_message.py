@@ -3,12 +3,13 @@
 The exit code is often uninformative: torchrun exits with 1 regardless of how its ranks failed. This module
 recognizes:
 
-- torchrun's "Root Cause" block, with that rank's exception if it appears in or above the block
-- a Python traceback before exit code 1
+- torchrun's "Root Cause" block, with the failed rank's exception if it appears in or above the block
+- a Python traceback, if the process exited with code 1
 - the C++ runtime's message before an abort
 - a last line that is labeled as an error
 
-It does not guess. A traceback from a thread, or one followed by other work, is not treated as the reason.
+A traceback is not treated as the reason if it comes from a background thread, or if the output shows that the
+process kept running afterward.
 """
 
 from __future__ import annotations

@@ -49,7 +49,10 @@ _log = logging.getLogger(__name__)
 ORPHAN_SEARCH_INTERVAL_S = 0.05
 """The minimum interval between searches while known orphans are still running."""
 TRACKER_GRACE_S = 3.0
-"""How much later than other orphans a resource tracker is killed. Less than ``lifecycle.KILL_WAIT_S``."""
+"""The time that the resource tracker of ``multiprocessing`` gets to remove shared memory.
+
+The time counts from when the other orphans are killed. It must be less than ``lifecycle.KILL_WAIT_S``.
+"""
 TAIL_BYTES = 64 << 10
 """How much of the end of stderr is searched for the termination message."""
 NOWHERE = Path(os.devnull)
@@ -126,7 +129,7 @@ class Worker:
         self.config = config
         # Exclude defaults, so that a key added in a later version does not mark existing workers outdated.
         self._config_hash = config_hash(config.model_dump(exclude_defaults=True))
-        # Records written by versions without ``env_file`` hash the defaults too, so accept that hash as well.
+        # Releases that predate ``env_file`` include the defaults in the hash. Accept their records too.
         self._legacy_hash = config_hash(config.model_dump(exclude=None if config.env_file else {"env_file"}))
         self.lifecycle.stop_timeout_s = config.stop_timeout
         if not self.lifecycle.stoppable:
@@ -421,7 +424,7 @@ class Worker:
         except OSError:  # for example, out of descriptors; the exit is still certain
             status = None
         oom = status is not None and status & 0x7F == signals.SIGKILL and self._context.oom.has_risen()
-        # An adopted worker's log may end with output from an earlier process.
+        # Do not read an adopted worker's stderr, because it may end with output from an earlier process.
         message = ""
         if may_have_message(status) and not process.is_adopted:
             stderr = self._context.log_files.tail(self.error_file, TAIL_BYTES, wait=False)
@@ -453,8 +456,8 @@ class Worker:
     ) -> MainProcess | None:
         """Return the recorded main process if it is running.
 
-        Otherwise, look for a start whose PID was not recorded: take the oldest of its processes in
-        ``carriers``, and return that process if it is a session leader.
+        Otherwise, the previous guard may have started a new process without recording its PID. In that case,
+        return the oldest process of that start in ``carriers``, provided that it is a session leader.
         """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):

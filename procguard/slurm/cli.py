@@ -78,8 +78,8 @@ def run(
 ) -> None:
     """Submit SCRIPT once per replica, and resubmit it after a failure.
 
-    Exit code 0 marks training as complete. Exit codes 2 and 93 prevent resubmission. If this command is
-    restarted, it finds its jobs by name.
+    If SCRIPT exits with code 0, training is complete. If it exits with code 2 (usage error) or 93 (do not
+    retry), it is not resubmitted. If this command is restarted, it finds its jobs by name.
     """
     name = name or script.stem
     policy = RestartPolicy(max_restarts, restart_window, restart_delay, DELAY_MAX_S)

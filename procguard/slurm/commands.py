@@ -18,7 +18,10 @@ from procguard.slurm.core import UNKNOWN, Job
 TIMEOUT_S = 60.0
 COLUMNS = {"JobID": 20, "Name": 300, "State": 30, "exit_code": 12, "NodeList": 2000}
 INHERITED_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
-"""The ``SLURM_*`` variables to pass on. Others, from an enclosing job, would affect the submitted jobs."""
+"""The ``SLURM_*`` environment variables that Slurm commands inherit.
+
+All others are removed. If the runner is itself a Slurm job, they would affect the jobs that it submits.
+"""
 
 
 class SlurmError(ProcGuardError):

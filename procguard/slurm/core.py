@@ -3,9 +3,11 @@
 A replica has one job at a time. When that job ends, the outcome determines what happens next:
 
 - Success: training is complete, and no more jobs are submitted.
-- Exit code 2 or 93, or cancellation: the replica is never restarted.
-- Time limit, early stop (exit code 143), preemption or node loss: it restarts without counting a failure.
-- Anything else: it restarts with backoff, up to the policy's limit. Nodes that fail repeatedly are excluded.
+- Exit code 2 (usage error) or 93 (do not retry), or cancellation: the replica is never restarted.
+- Time limit, early stop (exit code 143), preemption or node loss: the replica restarts, and no failure is
+  counted.
+- Anything else: the replica restarts with backoff, up to the policy's limit. Nodes that fail repeatedly are
+  excluded.
 
 This module does no I/O and persists nothing. A restarted runner finds the jobs by name.
 """
@@ -22,13 +24,14 @@ from procguard.process.restart_policy import RestartHistory, RestartPolicy, deci
 SUBMIT_RETRY_S = 60.0
 """Retry delay after ``sbatch`` fails, for example because the Slurm controller is unreachable."""
 NO_FAILURE = frozenset({"TIMEOUT", "PREEMPTED", "NODE_FAIL"})
+"""The final job states that do not count as a failure of the replica."""
 STOPPED = SIGNAL_BASE + 15
 """The exit code of an unfinished replica that received SIGTERM or stopped ahead of its time limit."""
 STOPS = RestartPolicy(max_restarts=100, window_s=300.0, delay_s=10.0, delay_max_s=600.0)
 """The restart policy for early stops.
 
 A replica that ran for at least five minutes restarts immediately. Stops in quicker succession restart with
-backoff. The backoff keeps the count below ``max_restarts``.
+backoff. With these delays, a replica never reaches ``max_restarts``.
 """
 UNKNOWN = "UNKNOWN"
 """The state of a job that Slurm no longer has a record of."""
@@ -215,7 +218,7 @@ class RunnerCore:
                 if replica.due is not None:
                     yield Log(f"Replica {replica.index} is already running as job {job.id}")
                 replica.job, replica.due, self._has_submitted = job, None, True
-        # This is a separate pass, because _ended needs to know which replicas are still running.
+        # Handle ended jobs after all jobs are updated, because _ended checks which replicas still run.
         for replica, job in ended:
             yield from self._ended(replica, job, now, event.chance)
         yield from self._start(now)

@@ -1,7 +1,8 @@
 """Writes the files of ``torch.distributed.checkpoint`` (DCP) without PyTorch.
 
-A data file is a sequence of ``torch.save`` archives, and ``.metadata`` is a pickle that locates them. PyTorch
-keeps both formats readable. ProcGuard only writes pickles, and never loads one.
+A data file is a sequence of ``torch.save`` archives, and ``.metadata`` is a pickle that records where each
+archive is. New PyTorch releases can still read files that were written in these two formats. ProcGuard only
+writes pickles, and never loads one.
 """
 
 from __future__ import annotations
@@ -87,13 +88,13 @@ def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
 
 
 class _Appender:
-    """Shows ``zipfile`` a stream that begins at the current position of a file."""
+    """A write-only wrapper that makes ``zipfile`` treat a file's current position as offset 0."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.write = file.write
 
     def flush(self) -> None:
-        """The file's owner flushes it."""
+        """Do nothing. The code that opened the file flushes it."""
 
 
 def _archive(file: BinaryIO, pickled: bytes) -> zipfile.ZipFile:

@@ -1,7 +1,8 @@
 """A checkpoint directory: staging, atomic publication, verification and retention.
 
-Each rank's part is staged independently, by the rank or by its launcher. The writer that finds all parts
-staged publishes them with one rename. Writers therefore need no connection to each other.
+Each rank's part of a checkpoint is first written to a staging directory, by the rank or by its launcher. The
+writer that finds all parts there publishes the checkpoint by renaming that directory. Writers therefore need
+no connection to each other.
 """
 
 from __future__ import annotations
@@ -47,7 +48,11 @@ class _Manifest(msgspec.Struct):
 
 
 class _Sealed(msgspec.Struct):
-    """The manifest's envelope. It never changes, so that a newer format is not mistaken for damage."""
+    """The manifest with its checksum.
+
+    This outer format is the same in every release, so that a newer manifest is not mistaken for a corrupt
+    one.
+    """
 
     crc32: int
     checkpoint: msgspec.Raw
@@ -100,9 +105,9 @@ class CheckpointDirectory:
         return parts, manifest.time
 
     def set_aside(self, step: int) -> None:
-        """Rename a damaged checkpoint, so that it neither blocks its step nor counts toward retention."""
+        """Rename a damaged checkpoint, so that its step can be saved again and retention ignores it."""
         place = self.place(step)
-        with suppress(FileNotFoundError):  # another replica was faster
+        with suppress(FileNotFoundError):  # another replica has already renamed it
             place.rename(place.with_name(f"{place.name}.damaged-{uuid4().hex[:8]}"))
 
     def stage(self, part: Part, read: ReadChunk) -> None:
@@ -154,7 +159,7 @@ class CheckpointDirectory:
         return True
 
     def write(self, part: Part, read: ReadChunk, keep: int, ranks: Collection[int] | None = None) -> bool:
-        """Call ``stage`` and ``publish``, unless the directory has reached this step."""
+        """Call ``stage`` and ``publish``, unless this step or a later one is already published."""
         try:
             if not self.has_reached(part.step):
                 self.stage(part, read)
@@ -176,7 +181,7 @@ class CheckpointDirectory:
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
         """Delete the unpublished files of steps before ``before_step``.
 
-        Files are kept if their snapshot ID does not start with ``prefix``, unless they have not changed for
+        A file is deleted only if its snapshot ID starts with ``prefix``, or if it has not changed for
         ``ABANDONED_AFTER_S``.
         """
         for name in _names(self._staging):

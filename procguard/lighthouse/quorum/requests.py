@@ -47,9 +47,10 @@ from procguard.wire.protocol import KIND_OF
 from procguard.wire.snapshot_messages import MemberState
 
 RANKS_SENT_PER_S = 4_000_000
-"""The assumed rate at which rank entries are sent, counting each recipient of a quorum separately.
+"""The assumed send rate, in rank entries per second, for estimating a quorum's delivery time.
 
-An entry takes about 100 bytes. A 10 Gbit/s network carries at least twice this rate.
+A quorum message has one entry of about 100 bytes per rank, and each recipient gets its own copy. A 10 Gbit/s
+network carries at least twice this rate.
 """
 
 
@@ -134,9 +135,10 @@ class QuorumRequests:
             job.incidents.requested(request.participant, last, now)
 
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
-        """Drop a withdrawn request and acknowledge that, so that the sender can leave."""
+        """Drop a withdrawn quorum request, and acknowledge the withdrawal so that the sender can leave."""
         participant = request.participant
-        # An operator may have requested a stop of the whole job, so keep the larger scope.
+        # An operator may have requested a stop of the whole job, so a request to stop only this member must
+        # not replace it.
         if participant.stops:
             stops, reason = max(
                 (member.stops, member.stop_reason), (participant.stops, participant.stop_reason)
@@ -169,7 +171,10 @@ class QuorumRequests:
     # --- the standing quorum
 
     def watch_standing(self, job: Job, now: float) -> None:
-        """Record a standing quorum's step, and schedule a decision if a request or a stop is pending."""
+        """Record the current step of a standing quorum (a quorum that is reused for every step).
+
+        Schedule a call of ``decide`` if a quorum request is pending or a member must stop.
+        """
         standing = job.standing
         if standing is None:
             return
@@ -270,8 +275,8 @@ class QuorumRequests:
     def invalidate_claimed(self, job: Job) -> None:
         """Invalidate a quorum that reached only some of its members before the lighthouse restarted.
 
-        The members that received it block in a collective, while the others wait for them in a quorum
-        request. A member that is only between two steps loses no work from the invalidation.
+        The members that received the quorum block in a collective, while the other members block in a quorum
+        request. Invalidation is harmless if a member is not blocked but is between two steps.
         """
         assert job.previous is not None
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
@@ -292,8 +297,8 @@ class QuorumRequests:
         join_timeout_s = self._settings.join_timeout_s
         was_in = frozenset(job.previous.members) if job.previous else frozenset()
         if any(m.request and (m.replica_id, m.incarnation) in was_in for m in live):
-            # A member of the previous quorum has requested the next one, so the last step with the stopping
-            # members is over. Do not wait for them.
+            # A member of the previous quorum has requested the next one, so the members that are leaving have
+            # run their last step. Do not wait for them.
             live = [member for member in live if not member.is_leaving]
         for member in live:
             member.note_step(now)
@@ -369,7 +374,7 @@ class QuorumRequests:
             self._note_divergence(job, divergence, now)
 
     def _note_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
-        """Log and count a divergence of replica states. The caller skips repeats from a retried step."""
+        """Log and count a divergence of replica states. The caller skips one that is already logged."""
         job.divergence, job.diverged_at = divergence, now
         self._outbox.counters["times that replicas had diverged"] += 1
         self._outbox.log(
@@ -413,7 +418,7 @@ def _pending_requests(job: Job) -> list[Participant]:
 
 
 def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
-    """Return whether a member is to be quarantined, or has not been told of a scheduled stop yet."""
+    """Return whether a member is about to be quarantined, or must still be told to stop."""
     return any(
         member.unsent_stop is not StopScope.NONE or member.health.eviction is not None
         for member in job.members.values()
@@ -422,7 +427,7 @@ def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
 
 
 def _with_stops(job: Job, requests: Sequence[Participant]) -> tuple[Participant, ...]:
-    """Return the requests with the stops that an operator has scheduled merged in.
+    """Return the quorum requests, with ``stops`` set for each member that an operator wants to stop.
 
     A member that keeps training after being told to stop does not support stopping, and is not told again.
     """

@@ -26,9 +26,9 @@ class MemberStatus(Struct, frozen=True):
     suspect: bool
     request: Participant | None
     counted: bool
-    """Whether it has requested a quorum before and is not overdue.
+    """Whether the member has ever requested a quorum, and has not been idle for too long since then.
 
-    A quorum needs more than half of the members for which this is True.
+    A quorum needs more than half of the members that have ``counted`` set.
     """
 
 
@@ -37,11 +37,11 @@ class Conditions(Struct, frozen=True):
 
     min_replicas: int
     settling: bool
-    """The lighthouse has just restarted, so members of an unknown quorum may still reconnect."""
+    """The lighthouse has just restarted, so members of a quorum from before the restart may reconnect."""
     claimed: bool
-    """The previous quorum was learned from members' claims after a lighthouse restart."""
+    """The lighthouse has restarted, and knows the previous quorum only from what members reported."""
     join_timeout_expired: bool
-    """Enough requests have been pending for the whole ``join_timeout``."""
+    """The job has had enough requests for a quorum for at least ``join_timeout``."""
     quorum_stands: bool = False
     """The previous quorum's members may still be training in it, and none has requested a new one."""
 
@@ -119,7 +119,8 @@ def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions
     This is a fast path for ``decide``, which gives the same result but visits each member several times.
 
     Args:
-        requests: one per live member, sorted by ``replica_id``. None if it has no request or is suspect.
+        requests: one per live member, sorted by ``replica_id``. An entry is None if that member has no
+            request or is suspect.
     """
     if conditions.settling or conditions.claimed or conditions.quorum_stands:
         return None

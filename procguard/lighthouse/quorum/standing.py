@@ -1,9 +1,9 @@
 """The standing quorum, which its members reuse for every step until it is invalidated. Pure.
 
 A step's collectives need all members of the quorum, so no step can complete once a member requests another
-quorum or has definitely exited. Until the lighthouse knows of either, all members may be training, even if
-they are silent. In that case, the lighthouse forms no other quorum until the lease expires. A member that has
-had no contact with the lighthouse for that long stops using the quorum.
+quorum or has definitely exited. Until one of these two events is reported, the lighthouse assumes that all
+members are training, even if they send no heartbeats. It then forms no other quorum until the quorum's lease
+expires. A member stops using the quorum after one lease period without contact with the lighthouse.
 
 A new replica joins at a step far enough ahead that all members are notified before they reach it.
 """
@@ -21,12 +21,17 @@ OBSERVED_S_MIN = 0.4
 NOTIFY_INTERVALS = 5
 """The number of heartbeat intervals that it takes to notify every member of a ``Regroup``.
 
-They are counted from the heartbeat that reported the last step.
+A ``Regroup`` tells the members at which step to request a new quorum. The intervals are counted from the
+heartbeat that reported the last step.
 """
 OBSERVATION_DELAY_S = 0.6
-"""The maximum delay before a new step is observed: the next heartbeat, plus the beacon after it."""
+"""The longest time that the lighthouse takes to observe that the members have reached a new step.
+
+The next heartbeat reports the step, and the lighthouse checks the reported steps once per ``Beacon`` (its
+periodic broadcast).
+"""
 LATE_S = 0.3
-"""How long the other members get to reach the step in a ``Regroup`` after the first request at that step."""
+"""After one member reaches the step that a ``Regroup`` announced, how long the others get to reach it."""
 DEFINITE_ENDS = frozenset(
     {
         CauseKind.LEFT,
@@ -38,14 +43,15 @@ DEFINITE_ENDS = frozenset(
 )
 """The causes that prove that a member has stopped training.
 
-Missing heartbeats prove nothing, because a partitioned member keeps training. A connection that was closed
-and not replaced implies a working network and an exited process, although a firewall reset looks the same. A
-new process is started under a member's replica ID only when the old one is known to be gone.
+Missing heartbeats prove nothing, because a partitioned member keeps training. If a connection closes and the
+member does not reconnect, its process is assumed to have exited, although a firewall reset looks the same. A
+new process with the member's replica ID also counts as proof, because it is started only after the old
+process has exited.
 """
 
 
 class StandingQuorum:
-    """One formation of a standing quorum.
+    """The state of one standing quorum, from when it forms until the next quorum forms.
 
     Attributes:
         is_over: no step can complete, because a member requested another quorum or has definitely exited.
@@ -75,7 +81,10 @@ class StandingQuorum:
         return self.members.get(replica_id) == incarnation
 
     def ended(self, replica_id: str, incarnation: Incarnation, kind: CauseKind) -> None:
-        """Record that a member has ended. This is called again if its process exits after it timed out."""
+        """Record that a member has failed or left.
+
+        This is called twice for a member that first times out and later exits.
+        """
         if self.has(replica_id, incarnation):
             self.is_end_published = True
             self.is_over = self.is_over or kind in DEFINITE_ENDS
@@ -87,7 +96,7 @@ class StandingQuorum:
     # --- the lease
 
     def renew(self, now: float) -> None:
-        """Renew the lease, because a member has just received everything published so far.
+        """Renew the lease, because a member has received all notifications published so far.
 
         The lease is not renewed if those notifications invalidate the quorum.
         """
@@ -101,7 +110,7 @@ class StandingQuorum:
     # --- invalidation
 
     def on_member_request(self, step: int, now: float) -> Regroup | None:
-        """Record a member's quorum request at ``step``, which no member can now complete.
+        """Record that a member has requested a new quorum at ``step``, so that step cannot complete.
 
         Return the ``Regroup`` to publish. Return None if the member has just reached the step that an earlier
         ``Regroup`` announced, since the other members are about to send their requests too.
@@ -143,9 +152,9 @@ class StandingQuorum:
     def _steps_until_notified(self, now: float) -> int:
         """Estimate how many steps complete before all members receive what is published now."""
         (first_at, first), (last_at, last) = self._steps[0], self._steps[-1]
-        if last == first:  # the step time is unknown, so this step may end at any moment
+        if last == first:  # the step time is unknown, so assume that the step is about to end
             return int(self._notify_s / (now - first_at)) + 1
-        # A heartbeat may report many steps just after the previous observation.
+        # Two observations can be almost simultaneous, so use at least one heartbeat interval.
         step_s = max(last_at - first_at, self._heartbeat_s) / (last - first)
         since_last_s = now - last_at + OBSERVATION_DELAY_S
         # Cap the estimate, since the members may have paused after their last step, for example to evaluate.

@@ -3,11 +3,11 @@
 1. A round needs at least ``min_nodes`` nodes.
 2. The round waits for the live nodes of the previous round, which must first stop their workers. A node that
    takes longer than ``STOP_S`` joins later as a new node.
-3. Once all survivors of the previous round have arrived, the round forms immediately and includes any waiting
-   nodes. A first round with fewer than ``max_nodes`` nodes waits ``last_call_s`` for more nodes.
+3. Once all live nodes of the previous round have requested to join, the round forms immediately and includes
+   any waiting nodes. A first round with fewer than ``max_nodes`` nodes waits ``last_call_s`` for more nodes.
 
-Nodes of the previous round take priority, so a spare never displaces one. A node gets its requested rank, or
-else its previous rank. The remaining nodes fill the gaps.
+Nodes of the previous round take priority, so a new node never displaces them. A node gets its requested rank,
+or else its previous rank. The remaining nodes get the unused ranks.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def decide(
     Args:
         candidates: in order of arrival.
         absent: live nodes of the last round that have not requested to join yet.
-        wait_expired: the ``wait_timeout_s`` timeout of the previous result has expired.
+        wait_expired: the previous call returned ``RoundWaiting``, and that wait has timed out.
     """
     ready = [candidate for candidate in candidates if not candidate.suspect]
     missing = (*absent, *(candidate.name for candidate in candidates if candidate.suspect))
@@ -88,5 +88,5 @@ def _or_last(rank: int | None) -> float:
 
 
 def should_grow(joining: int, nodes: int, limits: RunLimits) -> bool:
-    """Return whether to cancel a running round to admit new nodes. A round with ``max_nodes`` is kept."""
+    """Return whether to cancel a running round to admit new nodes. A full round is never canceled."""
     return joining > 0 and nodes < limits.max_nodes

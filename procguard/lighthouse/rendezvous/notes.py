@@ -1,7 +1,7 @@
 """Notes that the nodes of a run leave for each other, such as the states of their workers. Pure.
 
-Unlike the round's store, notes remain readable after a round is canceled, and after a lighthouse restart,
-they are missing only until the nodes write them again. They are sent as store requests with a reserved key
+Unlike the round's key-value store, notes remain readable after a round is canceled. A lighthouse restart
+loses the notes, but the nodes then write them again. Notes are sent as store requests with a reserved key
 prefix.
 """
 
@@ -12,7 +12,7 @@ from procguard.wire.rendezvous_messages import NOTES_PREFIX, StoreAnswer, StoreR
 
 TOPICS_MAX = 4
 BYTES_MAX = FRAME_BYTES_MAX * 3 // 4
-"""The limit per topic, so that all of its notes fit into one answer."""
+"""The size limit for all notes on one topic, so that they fit into one answer."""
 
 
 class Notes:

@@ -1,7 +1,7 @@
 """Handles the messages of elastic agents. The run's state and decisions are in ``run``.
 
-When a run's job has changed, the run is evaluated once at the end of the batch: which nodes are gone, whether
-a round forms, and which nodes to notify.
+The lighthouse handles messages in batches. After each batch, this module checks every run whose job has
+changed: which nodes are gone, whether a round forms, and which nodes to notify.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ from procguard.wire.snapshot_messages import MemberState, RunView
 JOB_PREFIX = "rdzv/"
 """The prefix of the jobs whose members are agents. The run ID follows it."""
 OUTAGE_S = 600.0
-"""How long an eviction may be postponed, unless the run's replica has a longer quorum timeout."""
+"""How long the eviction of a node that sends no heartbeats may be postponed.
+
+If the node's workers belong to a replica with a longer quorum timeout, that timeout applies instead.
+"""
 
 INITIAL_STATUS = Run("").status(0)
 
@@ -127,16 +130,16 @@ class RendezvousRequests:
         self._members.changed(run.job_id)
 
     def confirm_failure(self, run: Run) -> None:
-        """Count a worker failure as the workers' own fault, because no lost node was detected since."""
+        """Record that a worker failure was not caused by a lost node, since none was detected in time."""
         run.is_failure_confirmed = True
         self._members.changed(run.job_id)
 
     def postpones_eviction(self, slot: Slot, now: float) -> bool:
         """Return whether to postpone a silent node's eviction, which would restart all workers of the run.
 
-        It is postponed while all other nodes are silent too, which indicates a lighthouse outage. It is also
-        postponed while the run's workers hold the only up-to-date state of a job, or have finished training
-        and not exited yet.
+        The eviction is postponed while no other node sends heartbeats either, which indicates a lighthouse
+        outage. It is also postponed while the run's workers hold the only up-to-date state of a job, or have
+        finished training and not exited yet.
         """
         member = slot.member
         run = self.runs.get(member.job_id)
@@ -213,9 +216,10 @@ class RendezvousRequests:
         self._answer_reports(run)
 
     def _tolerate_stalls(self, job: Job, run: Run, now: float) -> None:
-        """Raise the nodes' timeouts to the run's keep-alive timeout, since an eviction restarts every worker.
+        """Raise the nodes' failure detection timeouts to the run's keep-alive timeout.
 
-        Between rounds there is no restart to avoid, so a closed connection gets only the usual grace period.
+        Evicting a node restarts every worker, so a short stall should not cause an eviction. Between rounds
+        the workers restart anyway, so a node whose connection closes gets only the usual grace period.
         """
         is_running = run.round is not None and not run.called_off and run.end is RunEnd.OPEN
         grace_s = run.keep_alive_s if is_running else 0.0
@@ -247,7 +251,7 @@ class RendezvousRequests:
             self._outbox.log(text, run.job_id)
 
     def _answer_reports(self, run: Run) -> None:
-        """Answer new reports once their consequences are known, including whether a failure ends the run."""
+        """Answer new node reports. Wait if it is not yet known whether a worker failure ends the run."""
         if run.exceeds_restart_limit:
             return
         for name, serial in run.unanswered.items():
@@ -279,7 +283,7 @@ def _change_messages(run: Run, before: RunStatus) -> list[str]:
 
 
 def _ended(job: Job, present: RoundAssignment | None) -> dict[str, Cause]:
-    """Return the known causes for the nodes of a round that have failed or left."""
+    """Return why each node of a round has failed or left, for the nodes whose cause is known."""
     return {
         node.name: job.cause_of_end(node.name, node.incarnation)
         for node in (present.nodes if present else ())

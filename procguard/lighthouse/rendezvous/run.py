@@ -70,7 +70,7 @@ class Run:
         """The longest keep-alive timeout that any node has requested."""
         self.round: RoundAssignment | None = None
         self.claimed_at = -inf
-        """When a node last claimed a round from before the lighthouse restarted."""
+        """The last time that a node reported being in a round that formed before the lighthouse restart."""
         self.called_off = ""
         """Why ``round`` was canceled, or empty while it is running."""
         self.finished: dict[str, Finish] = {}
@@ -78,8 +78,8 @@ class Run:
         self.failure = ""
         """The worker failure in ``round``.
 
-        It counts as a restart only when the next round forms, because its cause may turn out to be a lost
-        node, which is detected slightly later.
+        The failure counts toward the restart limit only when the next round forms. The delay is needed
+        because the real cause may be a lost node, which takes slightly longer to detect.
         """
         self.is_failure_confirmed = False
         """Whether enough time has passed since the failure to detect any lost node."""
@@ -90,7 +90,7 @@ class Run:
         self.wait_expired = False
         """Whether the wait for more nodes has timed out. Applies to the next decision only."""
         self.unanswered: dict[str, int] = {}
-        """The serial of each node's report that has not been answered yet."""
+        """The serial number of each node's unanswered report, by node name."""
         self.last_status: RunStatus | None = None
         """The last status that was broadcast."""
         self.store = Store(0)
@@ -98,7 +98,7 @@ class Run:
         self._last_number = 0
         """The highest round number known to any node.
 
-        It keeps increasing if all nodes are evicted and rejoin.
+        Round numbers continue from this value even if all nodes are evicted and rejoin.
         """
         self._ranks: dict[tuple[str, Incarnation], int] = {}
         """The group ranks of the nodes in ``round``."""
@@ -106,7 +106,7 @@ class Run:
     # --- node reports
 
     def report(self, peer: bytes, name: str, report: NodeReport) -> Rejected | None:
-        """Apply a node's report, unless it is stale. Return a rejection if its offer is not acceptable."""
+        """Apply a node's report, unless it is stale. Return a rejection if its join request is invalid."""
         node = self.nodes.get(name)
         if node is None or node.incarnation != report.incarnation:
             node = Node(report.incarnation)
@@ -123,14 +123,14 @@ class Run:
         self.nodes[name] = node
         if is_new:
             self._change(name, node, report)
-        # Check repeated reports too: after a lighthouse restart, a node adds its claim of the round to a
-        # report that it has already sent.
+        # Check repeated reports too: after a lighthouse restart, a node resends its last report and adds the
+        # round that it is in.
         if report.finish and self._is_about_round(name, node, report):
             self.finished[name] = report.finish
         return None
 
     def _other_offers(self, name: str) -> dict[str, NodeOffer]:
-        """Return the last offers of all other live nodes."""
+        """Return the latest join request (``NodeOffer``) of each live node other than ``name``."""
         nodes = self.round.nodes if self.round else ()
         offers = {node.name: node.offer for node in nodes if node.name in self.nodes}
         offers.update({n: node.offer for n, node in self.nodes.items() if node.offer is not None})
@@ -159,7 +159,7 @@ class Run:
         return is_in_round and self.round is not None and report.round == self.round.id.number
 
     def _learn(self, claim: RoundAssignment) -> None:
-        """Restore the current round from a node's claim after a lighthouse restart."""
+        """After a lighthouse restart, restore the current round from the copy that a node has sent."""
         if self.round is None or claim.id > self.round.id:
             self._begin(claim)
             self.store.is_over = True  # its contents are lost
@@ -199,7 +199,7 @@ class Run:
         """Cancel the round or end the run if the set of live nodes requires it.
 
         Args:
-            ended: the known causes for the nodes of the current round that are gone.
+            ended: why each node of the current round has failed or left, if the cause is known.
             settling: the lighthouse has restarted, and unknown nodes may still reconnect.
         """
         for name in [n for n, node in self.nodes.items() if not _is_alive(node, live.get(n))]:

@@ -3,8 +3,8 @@
 It holds the data that agents exchange at the start of a round, and its size is limited. It closes when the
 round ends and notifies waiting nodes, so that they do not wait for a node that is gone.
 
-A request may be repeated because its answer was lost. Each node has one request in flight, and its last write
-is remembered, so that no addition is applied twice.
+A request may be repeated because its answer was lost. Each node has at most one request in flight. The store
+remembers the answer to each node's last write, so a repeated ``add`` does not increment a counter twice.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """State for a worker's two active checks, idle detection and the health URL. Performs no I/O.
 
-Sampling a whole process tree and its output costs seven times as much as sampling its root. The root is
-therefore sampled regularly, and the tree only at the start and end of the root's idle period. The tree check
-keeps a shell that is waiting for its trainer from looking hung.
+Sampling a whole process tree and its output costs seven times as much as sampling its root. Only the root
+process is therefore sampled regularly. The whole tree is sampled when the root becomes idle, and again when
+the idle timeout expires. Otherwise, a shell that waits for a busy trainer would look hung.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class UrlCheck:
         return self.number
 
     def skip(self, now: float) -> None:
-        """If a request is due, schedule the following one instead."""
+        """If a request is due, skip it and schedule the next request."""
         if self._next_at <= now:
             self._next_at = max(self._next_at, now - self.rule.interval_s / 2) + self.rule.interval_s
 

@@ -103,7 +103,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Reported:
-    """A progress report. It resets the heartbeat timeout, which applies only after the first heartbeat."""
+    """A progress report. It resets the heartbeat timer, but only a heartbeat can start that timer."""
 
     pid: int
     report: Report

@@ -4,8 +4,8 @@ A recovery that takes minutes therefore never blocks monitoring. Failures from o
 loop are delivered in one call, and those that occur during a call are batched into the next.
 
 Stacks and stderr are collected before the callback runs, because the callback kills hung workers and restarts
-failed ones. Reports are written shortly after the callback starts, so that the 1.5 ms write does not delay a
-restart.
+failed ones. Reports are written shortly after the callback starts, so that writing a report (about 1.5 ms)
+does not delay a restart.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class FailureDelivery:
     Args:
         reports: Where to store the reports.
         stderr_tail: Returns the given number of bytes from the end of a worker's stderr, as text.
-        still_failed: Checked just before the callback. If an earlier recovery has already restarted the
-            worker, the report is written but the callback does not receive the failure.
+        still_failed: Returns False if the worker has been restarted since the failure. Such a failure still
+            gets a report, but is not passed to the callback.
     """
 
     def __init__(

@@ -1,8 +1,9 @@
 """``ProcessMonitor``: watches workers and reports their failures in batches.
 
-One thread wakes for ``NOTIFY_SOCKET`` datagrams, process exits, health URL results, and rule deadlines, and
-also a few times per timeout. ``monitored_workers`` holds the state and applies the rules. Exits arrive
-immediately from the process manager. Without one, the monitor opens its own pidfds.
+One thread wakes for ``NOTIFY_SOCKET`` datagrams, process exits, health URL results, and the deadlines of the
+health rules. It also wakes a few times per heartbeat timeout. ``monitored_workers`` holds the state and
+applies the rules. The process manager reports exits immediately. If there is no process manager, the monitor
+opens its own pidfds.
 
 A stall of the monitor never causes a worker to be marked as failed. If the monitor wakes much later than
 planned, because the guard or the machine was suspended or overloaded, it processes pending messages first and
@@ -50,7 +51,7 @@ _log = logging.getLogger(__name__)
 
 STALL_S_MIN = 0.5
 STALL_PART_OF_TIMEOUT = 0.25
-"""Waking later than this fraction of the heartbeat timeout counts as a stall."""
+"""A fraction of the heartbeat timeout. If the monitor wakes up late by more than that, it has stalled."""
 PAUSE_AFTER_BUG_S = 1.0
 
 FailureCallback: TypeAlias = Callable[[list[str]], object]
@@ -149,8 +150,11 @@ class ProcessMonitor:
         self._next_turn_at = math.inf
         """The planned wake-up time. Waking much later indicates a stall."""
         self._poll_at = -math.inf
-        """When to check next for a monitor stall, a deleted socket file, and processes that sent progress
-        reports and have since exited or been suspended."""
+        """The time of the next periodic check.
+
+        The check detects a monitor stall and a deleted socket file. It also detects whether a process that
+        sends progress reports has exited or been suspended.
+        """
         self._starting = threading.Lock()
         self._subscribed = False
         if isinstance(worker_configs, Mapping):
@@ -211,8 +215,8 @@ class ProcessMonitor:
     def environment(self, worker_id: str) -> dict[str, str]:
         """Return the environment variables that a worker needs to send ``sd_notify`` messages.
 
-        Set them at every start, and do not pass on the guard's own ``WATCHDOG_PID``. Without a
-        ``state_dir``, the result is empty until :meth:`start` is called.
+        Set these variables each time the worker starts. The worker must not inherit the guard's own
+        ``WATCHDOG_PID``. Without a ``state_dir``, the result is empty until :meth:`start` is called.
         """
         running = self._running
         if running is None and self._state_dir is None:
@@ -276,7 +280,8 @@ class ProcessMonitor:
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
         """Measure the CPU and memory usage of a worker's process tree. Returns None if unavailable.
 
-        CPU usage is averaged since the worker started or since a call at least one second earlier.
+        CPU usage is averaged over the time since an earlier call that is at least one second old. If there is
+        no such call, it is averaged since the worker started.
         """
         return self._workers.usage(worker_id)
 

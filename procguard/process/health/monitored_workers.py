@@ -74,7 +74,10 @@ class Inbox:
             self._heartbeats[worker_id] = self._clock()
 
     def drain(self) -> list[tuple[float, str, Message]]:
-        """Return messages in arrival order, so that a process's heartbeat never counts for its successor."""
+        """Remove and return all messages in arrival order.
+
+        The order ensures that a heartbeat from before a restart is not attributed to the new process.
+        """
         with self._lock:
             messages, self._messages = self._messages, []
             messages += [(at, worker_id, Heartbeat()) for worker_id, at in self._heartbeats.items()]
@@ -111,7 +114,7 @@ class MonitoredWorkers:
         """The last start or exit of each unregistered worker."""
         self._unclaimed = UnclaimedDatagrams()
         self._reporters: dict[int, str] = {}
-        """The worker of each process that has sent a progress report."""
+        """The worker ID by PID, for the processes that have sent a progress report."""
         self._failed: list[FailureDetails] = []
         self._changed: dict[str, HealthStatus] = {}
         self.has_deadline: set[str] = set()

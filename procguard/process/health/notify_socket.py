@@ -3,13 +3,13 @@
 The socket also receives progress reports, both in a guard and in ``procguard-run``. See ``man 3 sd_notify``
 for the protocol.
 
-All workers share one datagram socket. It is a file instead of an abstract name, because a file is visible
-from other network namespaces and its mode keeps other users out. The path is stable across guard restarts, so
-adopted workers can still reach it. The kernel identifies each sender (``SCM_CREDENTIALS``), and the monitor
-maps the sender to a worker or drops the datagram.
+All workers share one datagram socket. It is bound to a file, not to an abstract socket address. A file is
+visible from other network namespaces, and its permissions exclude other users. The path is stable across
+guard restarts, so adopted workers can still reach it. The kernel identifies each sender
+(``SCM_CREDENTIALS``), and the monitor maps the sender to a worker or drops the datagram.
 
-Descriptors attached to a datagram are closed immediately, which is also what a ``BARRIER=1`` sender waits
-for. Receiving must never block, or raise because of what a peer sent.
+File descriptors attached to a datagram are closed immediately. This also unblocks a sender of ``BARRIER=1``,
+which waits until its descriptor is closed. Receiving must never block, or raise because of what a peer sent.
 """
 
 from __future__ import annotations
@@ -118,10 +118,10 @@ def _event(name: str, value: str) -> Event | None:
 
 
 def socket_path(state_dir: Path) -> Path:
-    """Return the socket path, which is inside the state directory if that is short enough.
+    """Return the socket path, which is inside the state directory unless that path would be too long.
 
-    Otherwise it is in a per-user directory, under a name derived from the state directory, so that a
-    restarted guard uses the same path.
+    The fallback is a per-user directory. The socket's name is then derived from the state directory, so that
+    a restarted guard uses the same path.
     """
     path = state_dir.absolute() / SOCKET_NAME
     if len(os.fsencode(path)) <= PATH_BYTES_MAX:

@@ -1,7 +1,7 @@
 """Converts process starts and exits to health events, and decides whether an exit is a failure.
 
-The source is the process manager's events or, for a process known only by PID, the kernel. This module never
-reaps a process, which is left to its parent.
+Starts and exits normally come from the process manager. For a process that was registered by PID, this module
+reads the exit status from the kernel. It never reaps a process.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from procguard.process.health.events import Ended
 from procguard.system import proc
 
 OWN_FAULTS = FAILURES - {ExitKind.WATCHDOG}
-"""The exit kinds that are a new failure. A watchdog kill was already reported when the worker hung."""
+"""The exit kinds to report as a failure. A watchdog kill is excluded: the hang was already reported."""
 
 
 @dataclass(frozen=True, slots=True)

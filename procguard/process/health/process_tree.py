@@ -52,7 +52,7 @@ class ProcessTree:
             return None
 
     def usage(self) -> Usage | None:
-        """Return the total usage and the output state of the root and its live descendants."""
+        """Return the combined usage of the root and its live descendants."""
         root = self.root_usage()
         if root is None:
             return None
@@ -106,8 +106,9 @@ def ancestors(pid: int) -> tuple[int, ...]:
 def _output(root: int, children: list[int]) -> tuple[int, ...]:
     """Return numbers that change when a process of the tree writes output.
 
-    The numbers include each output file's modification time, because rotation can restore an earlier size. If
-    the root writes to a pipe or device, they also include the total number of bytes that it has written.
+    The numbers include each output file's modification time, because a file may have the same size again
+    after log rotation. If the root process writes to a pipe or device, its total count of written bytes is
+    included too.
     """
     root_files = _output_files(root)
     files = {*root_files, *(file for pid in children for file in _output_files(pid))}

@@ -1,7 +1,7 @@
 """Stores failure reports, as one JSON file per failure.
 
-Files are replaced atomically, and the oldest are deleted beyond a fixed count. There is no fsync, because
-nothing depends on a report. A full disk is logged and never blocks recovery.
+Files are replaced atomically, and only a fixed number of the newest files are kept. There is no fsync,
+because nothing depends on a report. A full disk is logged and never blocks recovery.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ Observation                             Result
 ======================================  ============================================================
 The process failed                      DEAD immediately, or ZOMBIE until it is reaped
 It exited cleanly or was stopped        STOPPED, which is not a failure
-Heartbeats stopped                      UNRESPONSIVE after ``heartbeat_timeout_s``, excluding pauses
+Heartbeats stopped                      UNRESPONSIVE after ``heartbeat_timeout_s``
 ``WATCHDOG=trigger``                    UNRESPONSIVE immediately
 Consecutive health URL failures         UNHEALTHY; in the start period, failures count only after
                                         the first success
@@ -19,8 +19,9 @@ Not ready when the start period ends    UNRESPONSIVE, if the worker must send ``
 Still running after ``STOPPING=1``      UNRESPONSIVE after ``stop_timeout_s``
 ======================================  ============================================================
 
-A process is reported as failed only once, unless it recovers in between. A worker that has never sent a
-heartbeat does not fail for missing one. ``MonitorStalled`` resets every deadline instead of failing workers.
+A process is reported as failed only once, unless it recovers in between. The heartbeat timeout applies only
+after a worker's first heartbeat, and does not run while the worker reports that it is paused.
+``MonitorStalled`` resets every deadline instead of failing workers.
 """
 
 from __future__ import annotations
@@ -279,7 +280,7 @@ class WorkerHealth:
         return max(self._start_until, self._extended_until)
 
     def _start_due(self) -> float | None:
-        """Return the end of the start period, if that can change the worker's status."""
+        """Return when the start period ends, or None if its end cannot change the worker's status."""
         if self._start_period_handled or not (
             self.rules.ready_expected or self._notifies or self._url is not None
         ):
@@ -356,7 +357,8 @@ class WorkerHealth:
 class HealthTable:
     """The health of all workers by ID, with their deadlines.
 
-    A heartbeat only postpones a deadline, which needs no heap operation. See ``system.deadlines``.
+    Heartbeats are cheap, because postponing a deadline does not reorder the heap of deadlines. See
+    ``system.deadlines``.
     """
 
     def __init__(self) -> None:

@@ -1,8 +1,8 @@
 """Collects the Python stacks of another process, for the guard and for ``procguard-run``.
 
 ``py-spy`` needs no cooperation from the process. If it is unavailable, a signal makes the process's
-``faulthandler`` dump its stacks, even while a thread holds the GIL. A process that does not catch the signal
-is never sent it.
+``faulthandler`` dump its stacks, even while a thread holds the GIL. The signal is sent only to processes that
+have a handler for it.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def _by_py_spy(tool: str, pid: int) -> str:
 
 
 def _output_of(command: list[str], timeout_s: float) -> str:
-    """Return a command's output, or "" if it fails. Uses ``Popen``, to hold ``fork_lock`` only briefly."""
+    """Return a command's output, or "" if it fails. ``fork_lock`` is held only while the command starts."""
     null = subprocess.DEVNULL
     with fork_lock:
         process = subprocess.Popen(command, stdin=null, stdout=subprocess.PIPE, stderr=null)

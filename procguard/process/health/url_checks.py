@@ -3,9 +3,10 @@
 Only the status line matters. As in Kubernetes, 200 to 399 is healthy. Redirects and proxy settings are
 ignored, because the check must reach the worker itself.
 
-``urllib`` applies its timeout per read, so a server that trickles bytes could hold a thread for hours. Here
-each step gets the remaining time. DNS lookups cannot be bounded, so the threads are daemons, their number is
-limited, and ``rules`` enforces the final deadline.
+``urllib`` applies its timeout per read, so a server that trickles bytes could hold a thread for hours. This
+module instead limits each socket operation to the time that remains until the request's deadline. A DNS
+lookup has no timeout and can block a thread. The pool therefore uses a limited number of daemon threads, and
+``rules`` counts an overdue request as failed.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from procguard.process.health.process_tree import ProcessTree
 HISTORY_COUNT_MAX = 20
 """The number of recent processes that a failure report lists."""
 STACK_SIGNALS_MAX = 16
-"""The maximum number of processes per worker that may register a stack signal."""
+"""The maximum number of processes per worker that may register a signal for dumping their stacks."""
 CPU_WINDOW_S_MIN = 1.0
 """The minimum window for measuring CPU usage, regardless of how often it is queried."""
 
@@ -96,7 +96,8 @@ class WatchedWorker:
     def usage(self, now: float) -> WorkerUsage | None:
         """Return the memory and CPU usage.
 
-        CPU usage is averaged since the latest measurement that is at least ``CPU_WINDOW_S_MIN`` old.
+        CPU usage is averaged over the time since an earlier measurement, which must be at least
+        ``CPU_WINDOW_S_MIN`` old.
         """
         usage = self.sample(whole_tree=True)
         if usage is None:
@@ -113,7 +114,10 @@ class WatchedWorker:
         return WorkerUsage(cpu_s * 100.0 / (now - before.at), usage.memory_bytes)
 
     def notified(self, datagram: Datagram) -> bool:
-        """Store a datagram's status and stack signal. Return whether it has a new unsupported field."""
+        """Store a datagram's status text and stack dump signal.
+
+        Return True if the datagram has an unsupported field that this worker has not sent before.
+        """
         if datagram.status is not None:
             self.status_text = datagram.status
         if datagram.stack_signal is not None and len(self._stack_signals) < STACK_SIGNALS_MAX:

@@ -1,7 +1,7 @@
 """``LogFollower``: polls a growing log and returns each byte once, in whole lines if required.
 
-``procguard logs``, the agent's console, the guard's ``Forwarder`` and the launcher's uploads all use it. They
-differ only in the function that reads the log, and in where they write the result.
+``procguard logs``, the agent's console, the guard's ``Forwarder`` and the log uploads of ``procguard-worker``
+all use it. They differ only in the function that reads the log, and in where they write the result.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ class LogFollower:
     Args:
         name: Identifies the log in warnings.
         chunk_bytes: The size of each read. A longer line may be returned in pieces.
-        hold_s: How long an unterminated line is held back, so that several logs do not mix within a line.
+        hold_s: How long to wait for the rest of an incomplete line. Waiting keeps the output of several logs
+            from being mixed within one line.
         renew_hold: Restart the ``hold_s`` timer whenever the line grows.
         line_ends: The bytes that each terminate a line.
     """

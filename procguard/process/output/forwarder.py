@@ -25,7 +25,7 @@ CHUNK_BYTES = 64 << 10
 PARTIAL_LINE_S = 1.0
 """How long an unfinished line is held back, so that lines from different workers do not interleave."""
 STALL_S = 1.0
-"""On close, a reader that accepts nothing for this long is abandoned."""
+"""How long ``close`` keeps trying to write to a destination that accepts no data."""
 CLOSE_TIMEOUT_S = 10.0
 
 ReadLog = Callable[[int | None, int], LogPart]
@@ -38,7 +38,7 @@ class _Source:
         self.path = path
         self.read = read
         self.end: int | None = None
-        """Where forwarding stops, once the log has been removed from the forwarder."""
+        """The offset at which forwarding stops. Set when the log is removed from the forwarder."""
         self.offset_file = path.with_name(f".{path.name}.forwarded")
         self.follower = LogFollower(path, self._read_up_to_end, CHUNK_BYTES, hold_s=PARTIAL_LINE_S)
         self.unwritten = b""

@@ -1,7 +1,8 @@
 """The file that a running worker writes to, tracked by descriptor because its path can change.
 
-A worker cannot be made to reopen its output. After ``rm`` or ``logrotate`` it keeps writing to the detached
-file, so new output is moved from there to the configured path.
+A worker cannot be made to reopen its output. After ``rm`` or ``logrotate`` it keeps writing to the deleted or
+renamed file, which is called *detached* here. This module moves new output from the detached file to the
+configured path.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ class OpenLog:
         self._fd = os.open(source, os.O_RDWR | os.O_NONBLOCK)
         status = os.fstat(self._fd)
         self.delivered = status.st_size if status.st_nlink else 0
-        """How many leading bytes were written while the file was attached, or were copied since."""
+        """The position up to which the file's content has reached the configured path."""
         self._archived: int | None = None
-        """How many leading bytes stay in a renamed file. None while the file is attached."""
+        """The file's size when it was detached, or None. A renamed file is never shrunk below this size."""
         own(self)
 
     @classmethod
@@ -67,8 +68,8 @@ class OpenLog:
         """Append new output to the configured path, and shrink the detached file.
 
         Args:
-            slack_bytes: How much new output may accumulate in the detached file before it is shrunk. This
-                matters where the file can be shrunk only by truncating it.
+            slack_bytes: How much new output may accumulate in the detached file before it is shrunk. Some
+                file systems can shrink a file only by truncating it, which may lose output.
         """
         status = os.fstat(self._fd)
         if self._archived is None:
