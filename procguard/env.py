@@ -1,8 +1,9 @@
 """Declares and parses ProcGuard's ``PROCGUARD_*`` and ``TORCHFT_*`` environment variables.
 
-The fields of ``TrainerSettings`` and ``WorkerSettings`` map each variable to a setting and a parser. For all
-of them, whitespace is stripped, empty counts as unset, and ``TORCHFT_X`` is the fallback for ``PROCGUARD_X``.
-Invalid values raise one ``ConfigError`` that lists each variable, its value, and the accepted form.
+The fields of ``TrainerSettings`` and ``WorkerSettings`` map each variable to a setting and a parser. For
+every variable, whitespace is stripped, an empty value counts as unset, and ``TORCHFT_X`` is the fallback for
+``PROCGUARD_X``. Invalid values raise one ``ConfigError`` that lists each variable, its value, and the
+accepted form.
 
 An unset variable gives None. Callers decide the defaults, and whether an argument takes precedence. The
 ``parse_*`` functions are public so that arguments can follow the same rules.
@@ -170,7 +171,7 @@ def integer_parser(minimum: int, maximum: int | None = None) -> Callable[[str], 
 
 
 def parse_port(text: str) -> int | None:
-    """Parse a TCP port. Return None for the URL that Kubernetes puts in a service's ``NAME_PORT``."""
+    """Parse a TCP port. Return None for a ``tcp://`` URL, which Kubernetes sets in ``<SERVICE>_PORT``."""
     return None if text.startswith(SERVICE_PREFIX) else integer_parser(0, PORT_MAX)(text)
 
 
@@ -228,8 +229,8 @@ RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
 def guard_folders(environ: Mapping[str, str] = os.environ, uid: int | None = None) -> tuple[Path, ...]:
     """Return this user's registry directories. A guard registers in the first usable one.
 
-    Clients search all of them, because a guard that runs as a system service has no ``XDG_RUNTIME_DIR`` but
-    its clients often do.
+    Clients search all of these directories, because a guard that runs as a system service has no
+    ``XDG_RUNTIME_DIR`` but its clients often do.
     """
     named = RUNTIME_DIR.read(environ)
     if isinstance(named, Path):
@@ -258,7 +259,7 @@ class TrainerSettings:
     quorum_retries: int | None = _variable("PROCGUARD_QUORUM_RETRIES", integer_parser(0))
     check_state_every: int | None = _variable("PROCGUARD_CHECK_STATE_EVERY", integer_parser(0))
     stop_at: int | None = _variable("PROCGUARD_STOP_AT", integer_parser(0))
-    """Unix seconds."""
+    """The time at which to stop training, in Unix seconds."""
     keys: Path | None = _variable("PROCGUARD_KEYS", parse_path)
     manager_port: int | None = _variable("PROCGUARD_MANAGER_PORT", parse_port)
 
@@ -266,7 +267,8 @@ class TrainerSettings:
     replica_group_id: int | None = _variable("REPLICA_GROUP_ID", integer_parser(0))
     num_replica_groups: int | None = _variable("NUM_REPLICA_GROUPS", integer_parser(1))
 
-    # Set by torchrun, which runs one replica group, so RANK is the rank within the group.
+    # torchrun sets the following variables. Each torchrun job is one replica group, so RANK is the rank
+    # within the group.
     group_rank: int | None = _variable("RANK", integer_parser(0))
     group_world_size: int | None = _variable("WORLD_SIZE", integer_parser(1))
     master_addr: str | None = _variable("MASTER_ADDR", str)

@@ -49,7 +49,7 @@ class QuorumTimeout(LighthouseError, TimeoutError):
 
 
 class QuorumForgone(LighthouseError):
-    """The replica stopped waiting for a quorum because a stop was requested.
+    """The replica was asked to stop training, so it canceled its wait for a quorum.
 
     Attributes:
         stops: The requested ``StopScope``.
@@ -176,7 +176,7 @@ class UnsupportedState(CheckpointError, TypeError):
 
 
 class ReplicasDiverged(ProcGuardError):
-    """Replicas hold different weights, and healing does not resolve it. The message names the keys."""
+    """Replicas have different weights even after healing. The message lists the keys that differ."""
 
 
 class ReplicaGroupLost(ProcGuardError):
@@ -184,7 +184,7 @@ class ReplicaGroupLost(ProcGuardError):
 
 
 class Origin(Exception):
-    """Holds a stored exception's traceback as text, and serves as its ``__cause__``."""
+    """The text of another exception's traceback. ``without_frames`` attaches it as the ``__cause__``."""
 
     def __str__(self) -> str:
         return f"\n{self.args[0]}"

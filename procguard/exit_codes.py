@@ -1,8 +1,8 @@
 """The exit codes of ProcGuard programs, for users, schedulers, and manifests.
 
-As with Kubeflow's ``restartPolicy: ExitCode``, codes below 128 are permanent failures, and codes from 128 are
-retryable. As in a shell, 128 + N means signal N, so 143 is a SIGTERM such as a preemption. Linux has 64
-signals, which leaves the codes above 192 for other retryable failures.
+As with Kubeflow's ``restartPolicy: ExitCode``, codes below 128 are permanent failures, and codes of 128 or
+higher are retryable. As in a shell, 128 + N means signal N, so 143 is a SIGTERM such as a preemption. Linux
+has 64 signals, which leaves the codes above 192 for other retryable failures.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ UNFIT_NODE = 94
 SIGNAL_BASE = 128
 """128 + N means termination by signal N."""
 STOPPED = SIGNAL_BASE + 15
-"""The job stopped on request before it finished. The same code as after SIGTERM."""
+"""The job stopped on request before it finished. A process terminated by SIGTERM has the same code."""
 LOST_PEERS = 200
-"""The lighthouse, other nodes, or another rank of the group were unreachable or failed. Retry."""
+"""The lighthouse, another node, or another rank of the replica group failed or was unreachable. Retryable."""
 
 _PEERS_LOST = (LighthouseUnreachable, QuorumTimeout, RendezvousTimeout, ReplicaGroupLost)
 

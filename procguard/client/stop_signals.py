@@ -16,7 +16,7 @@ from procguard.system.signal_relay import SignalRelay
 from procguard.system.signals import signal_name, signal_number
 
 HANDLER_GRACE_S = 0.2
-"""If the Python handler has not run within this time, a background thread reports the signal instead."""
+"""How long to wait for the Python signal handler before a background thread handles the signal instead."""
 _UNCATCHABLE = frozenset({signal.SIGKILL, signal.SIGSTOP})
 _FATAL_IN_CHILDREN = frozenset({signal.SIGTERM, signal.SIGINT})
 """``multiprocessing.Process.terminate`` needs SIGTERM to end a child, and Ctrl-C needs SIGINT."""
@@ -25,9 +25,9 @@ _FATAL_IN_CHILDREN = frozenset({signal.SIGTERM, signal.SIGINT})
 class StopSignals:
     """Calls a function when one of the given signals arrives, between ``install`` and ``close``.
 
-    A scheduler may signal every process of a job. Children forked in the meantime, such as data loader
-    workers, ignore these signals so that they can deliver the last batches. SIGTERM and SIGINT still
-    terminate them.
+    A scheduler may signal every process of a job. Child processes forked after ``install``, such as data
+    loader workers, ignore the stop signals so that they can deliver the last batches. SIGTERM and SIGINT
+    still terminate these child processes.
 
     Raises:
         UsageError: a signal is invalid or cannot be caught, or this is not the main thread.
@@ -56,7 +56,7 @@ class StopSignals:
             if number not in _previous_handlers:
                 _previous_handlers[number] = signal.signal(number, _received)
         if self._numbers:
-            # Recreate the relay, because other code may have replaced its signal wakeup descriptor.
+            # Recreate the ``SignalRelay``, because other code may have called ``signal.set_wakeup_fd``.
             _close_relay()
             _relays.append(SignalRelay(_relayed))
         _installed.append(self)
@@ -65,8 +65,8 @@ class StopSignals:
         """Restore the previous handlers, unless another Manager in this process still needs the signals."""
         if self in _installed:
             _installed.remove(self)
-            # Only the main thread can restore handlers. On other threads, a handler is restored when its
-            # signal next arrives.
+            # Only the main thread can restore handlers. If another thread calls ``close``, each handler is
+            # restored when its signal next arrives.
             with suppress(ValueError):
                 for number in self._numbers:
                     _restore(number)

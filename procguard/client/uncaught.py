@@ -3,8 +3,8 @@
 Python exits with 1 for any exception. Schedulers treat that as a bug in the script, but a replica that has
 lost its peers should be restarted.
 
-Python also waits for non-daemon threads before it exits. Peers would wait for this replica meanwhile, and its
-launcher would never restart it.
+Python also waits for non-daemon threads before it exits. While such a thread keeps the process alive, peers
+wait for the failed replica, and the launcher does not restart it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from procguard.exit_codes import FAILED, code_for
 _log = logging.getLogger(__name__)
 
 REPORT_AFTER_S = 1.0
-"""If the process is still running this long after the exception, its failure is reported before it exits."""
+"""The delay after an uncaught exception before a process that has not yet exited reports its failure."""
 EXIT_AFTER_S = 30.0
 """How long other threads get to finish, such as one that uploads a checkpoint."""
 
@@ -52,7 +52,8 @@ def _print_and_exit(kind: type[BaseException], error: BaseException, traceback: 
     if hasattr(sys, "ps1"):  # an interactive session continues
         return
     code = code_for(error)
-    # The interpreter sets last_value. A program that calls the hook directly does not, and keeps running.
+    # The interpreter sets sys.last_value for an uncaught exception. If a program calls this hook directly,
+    # sys.last_value is not set, and the program must keep running.
     if getattr(sys, "last_value", None) is error and not sys.flags.inspect:
         with suppress(RuntimeError):  # no thread can be started
             _watch_exit(error, code)

@@ -33,7 +33,7 @@ _ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
 def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
     """Return the file's environment variables and its errors. The last duplicate of a name wins.
 
-    Each error gives the problem, the line, and the fix, and is worded to follow the file's path in a message.
+    Each error gives the problem, the line, and the fix. The caller puts the file's path in front of it.
     """
     try:
         if not path.is_file():
@@ -111,7 +111,7 @@ def _character(escape: re.Match[str]) -> str:
 
 
 def env_file_paths(entry: Mapping[str, Any]) -> list[str]:
-    """Return the paths in a worker's ``env_file``, skipping invalid entries, which the model reports."""
+    """Return the paths in a worker's ``env_file``. Skips invalid entries, which ``WorkerConfig`` reports."""
     named = entry.get("env_file")
     listed: Collection[Any] = named if isinstance(named, (list, tuple)) else [named]
     return [path for path in listed if isinstance(path, str) and path]

@@ -2,8 +2,8 @@
 
 Each YAML section is a model whose field names are its keys. Durations are in seconds, except
 ``communication.adapter_config.timeout``, which is in milliseconds. Rules that relate several keys or workers
-are in ``broken_rules`` instead of the models, so that they are reported even if another part of the file is
-invalid. This module must not inspect the machine; ``worker_requirements`` does that.
+are checked in ``broken_rules`` instead of the models, so that violations are reported even if another part of
+the file is invalid. This module must not inspect the machine; ``worker_requirements`` does that.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WORKERS_COUNT_MAX = 10_000
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR")
 BUILT_IN_ADAPTERS = ("mock", "zmq", "lighthouse")
 ADAPTER_KEYS: Mapping[str, tuple[str, ...]] = {
-    "mock": ("host", "port_base", "timeout"),  # unused, but keeps mock and zmq interchangeable
+    "mock": ("host", "port_base", "timeout"),  # ignored; accepted so that zmq settings stay valid
     "zmq": ("host", "port_base", "timeout"),
     "lighthouse": ("host", "port_base", "timeout", "job_id", "keys"),
 }
@@ -228,7 +228,7 @@ class Broken(NamedTuple):
     """The key that the user should most likely change."""
     value: object
     phrase: str
-    """The problem and its fix, worded to follow ``key = value``."""
+    """The problem and its fix. The error message is ``key = value`` followed by this phrase."""
 
 
 def broken_rules(
@@ -347,7 +347,7 @@ def _duplicates(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]
 
 
 def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
-    """Yield different ``log_file`` values that collide through the stderr files derived from them."""
+    """Yield conflicts in which another worker also writes to a stderr file (``x.err`` for ``x.log``)."""
     owner: dict[Path, tuple[str, str]] = {}
     for index, worker in workers:
         if worker.log_file is None:
@@ -380,7 +380,7 @@ def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: li
 
 
 def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int]) -> Iterator[Broken]:
-    """Yield each dependency cycle once, without blaming workers that merely depend on a cycle."""
+    """Yield each dependency cycle once. Workers that only depend on a cycle are not reported."""
     waits_for = {worker.worker_id: set(worker.depends_on) for _, worker in workers}
     while True:
         try:

@@ -176,7 +176,7 @@ def load_lighthouse_config(
     problems = list(_fill_in_paths(file, path.absolute().parent, environ)) if path else []
     for source in (file, _from_variables(environ), _from_flags(overrides or {})):
         problems += _move_port_out_of_bind(source)
-        problems += _value_errors(source)  # per source, so that overridden values are validated too
+        problems += _value_errors(source)  # validate each source, even if a later one overrides it
         settings.update(source)
     if problems:
         more = [f"and {len(problems) - PROBLEMS_MAX} more errors"] * (len(problems) > PROBLEMS_MAX)
@@ -233,7 +233,8 @@ def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[
             yield f"{setting.place}: {key} = {shown(setting.value)} {error}"
             del file[key]
             continue
-        # For backward compatibility, fall back to a path that is relative to the working directory.
+        # For backward compatibility, look in the working directory if the path does not exist relative to the
+        # configuration file.
         if not os.path.exists(path) and os.path.isdir(setting.value):
             expected, path = path, os.path.abspath(setting.value)
             _log.warning(
@@ -252,7 +253,7 @@ def _from_variables(environ: Mapping[str, str]) -> dict[str, _Setting]:
 
 
 def _typed(key: str, text: str) -> object:
-    """Convert text to the key's type. Invalid text is returned unchanged for the model to reject."""
+    """Convert text to the key's type. Invalid text is returned unchanged and fails validation later."""
     kind = LighthouseConfig.model_fields[key].annotation
     try:
         return int(text) if kind is int else parse_flag(text) if kind is bool else text

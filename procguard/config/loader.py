@@ -50,7 +50,8 @@ _WORKER_PATHS = ("working_dir", "pid_file", "log_file")
 _PREREQUISITE_KEYS = {"working_dir", "env", "env_file", "restart_delay", "restart_delay_max"}
 """Worker keys that other checks depend on.
 
-If one is invalid, the worker is not validated again without it, because that could report false errors.
+The loader normally drops a worker's invalid keys and validates the rest. It does not do so if one of these
+keys is invalid, because the other checks could then report false errors.
 """
 _EXTENSION_PREFIX = "x-"
 """Top-level keys with this prefix are ignored and can hold YAML anchors, as in Docker Compose files."""
@@ -68,7 +69,8 @@ class ConfigLoader:
         environ: Environment variables used to expand ``${VAR}``.
         look_at_machine: Check that executables and directories exist. Pass False to validate a file that is
             meant for another machine.
-        replaces: The running configuration, for a reload. A file that looks truncated is then an error.
+        replaces: The running configuration, if the file is being reloaded. A reload rejects a file that is
+            empty or has lost its ``workers`` list.
 
     Attributes:
         warnings: Settings that are valid but probably unintended, from the last ``load`` or ``check``.

@@ -4,7 +4,8 @@ Pydantic's errors are reworded consistently for the lighthouse, the guard, and w
 A message names a key such as ``workers[1].command`` and never includes a traceback, class name, or link. A
 model's ``title`` (such as "a worker") appears in unknown-key errors.
 
-This module must not read files or environment variables. Callers identify sources through ``place``.
+This module must not read files or environment variables. Callers pass a ``place`` function that returns where
+a key was set.
 """
 
 from __future__ import annotations

@@ -3,11 +3,12 @@
 A ``command`` is split into words by shell rules and executed directly, so ``|`` or ``> out.log`` would reach
 the program as arguments, which is almost never intended.
 
-The same applies to ``$NAME`` and ``*.txt``, but some programs expect those literally. ``Outer$Inner``,
-torchrun's ``${local_rank}``, and option values as in ``find . -name *.txt`` are therefore accepted.
+``$NAME`` and ``*.txt`` would also reach the program unexpanded, but some programs expect such arguments.
+``Outer$Inner``, torchrun's ``${local_rank}``, and option values as in ``find . -name *.txt`` are therefore
+accepted.
 
-A trailing backslash continues a line, as in a shell. If YAML has already folded the lines, the result is a
-backslash followed by a space, which is reported.
+A trailing backslash continues a line, as in a shell. If YAML has already joined the lines, the command
+contains a backslash followed by a space, which is reported as an error.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ def shell_syntax_problem(command: str, which: Callable[[str], str | None] = shut
 
 
 def _second_command(command: str, which: Callable[[str], str | None]) -> str:
-    """Return a program name that starts a later, unindented line, or an empty string."""
+    """Return the program name that starts an unindented line after the first line, or an empty string."""
     for before, word in pairwise(_WORD.finditer(command)):
         if command[before.end() : word.start()].endswith("\n") and which(word[0]):
             return word[0]

@@ -154,7 +154,7 @@ class WorkerConfig(BaseModel):
     env_file: Annotated[
         tuple[PathText, ...], BeforeValidator(_listed), Field(max_length=ENV_FILES_COUNT_MAX)
     ] = ()
-    """The loader has already merged these files' variables into ``env``."""
+    """Paths of ``.env`` files. ``ConfigLoader`` merges their variables into ``env``."""
     pid_file: PathText | None = None
     worker_type: str = "process"
     """A free-form label. Only ``notify`` has an effect: the worker must send READY=1 to NOTIFY_SOCKET."""

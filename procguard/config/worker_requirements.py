@@ -23,7 +23,7 @@ class Missing(NamedTuple):
     key: str
     value: object
     phrase: str
-    """The problem and its fix, worded to follow ``key = value``."""
+    """The problem and its fix. The error message is ``key = value`` followed by this phrase."""
 
 
 def unmet_requirements(worker: WorkerConfig) -> Iterator[Missing]:
@@ -43,7 +43,10 @@ def unmet_requirements(worker: WorkerConfig) -> Iterator[Missing]:
 
 
 def _permission_problem(path: Path) -> str:
-    """Describe a permission error, if any. Call this before ``exists`` or ``is_dir``, which may raise it."""
+    """Describe why access to ``path`` is denied, or return an empty string.
+
+    Call this function before ``exists`` or ``is_dir``, which may raise ``PermissionError``.
+    """
     try:
         path.stat()
     except PermissionError:
@@ -66,7 +69,10 @@ def _directory_problem(directory: Path) -> str:
 
 
 def _executable_problem(worker: WorkerConfig, directory: Path) -> str:
-    """Check the executable: relative to the worker's directory if it has a slash, otherwise in its PATH."""
+    """Describe why the worker's executable cannot be run, or return an empty string.
+
+    A name with a slash is resolved against ``directory``. Other names are looked up in the worker's PATH.
+    """
     program = worker.command[0]
     if "/" not in program:
         search = worker.env.get("PATH") or os.environ.get("PATH") or os.defpath
@@ -90,7 +96,7 @@ def _executable_problem(worker: WorkerConfig, directory: Path) -> str:
 
 
 def not_writable(path: Path, *, creates_directories: bool) -> str:
-    """Return why the file cannot be written, worded to follow ``key = value``, or an empty string.
+    """Return why the file cannot be written, as a ``Missing.phrase``, or an empty string.
 
     Args:
         creates_directories: Whether the writer creates missing parent directories. If so, the nearest

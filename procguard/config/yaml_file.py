@@ -22,7 +22,7 @@ FILE_BYTES_MAX = 1 << 20
 PYTHON_PARSER_CHARACTERS_MAX = 32 << 10
 """Longer files are parsed with libyaml, which is much faster but has less specific error messages."""
 ITEMS_COUNT_MAX = 20_000
-"""The limit on entries per list or mapping, twice as many as any setting accepts."""
+"""The maximum number of entries per list or mapping. It is twice the largest limit of any setting."""
 MERGED_COUNT_MAX = 100_000
 """The limit on keys added through merge keys (``<<``), which prevents memory exhaustion."""
 _MERGE = "tag:yaml.org,2002:merge"
@@ -57,7 +57,7 @@ class YamlFile(NamedTuple):
         return str(self.path) if line is None else f"{self.path}, line {line + 1}"
 
     def written(self, path: KeyPath) -> str:
-        """Return the source text of the scalar at ``path``, which preserves ``0123`` and ``0.10``."""
+        """Return the source text of the scalar at ``path``, such as ``0.10`` instead of ``0.1``."""
         node = self.root
         for part in path:
             found = _within(node, part)
@@ -68,7 +68,7 @@ class YamlFile(NamedTuple):
 
 
 _key_indexes: WeakKeyDictionary[yaml.Node, dict[str | int, int]] = WeakKeyDictionary()
-"""The position of each key, by mapping node. Without it, locating an error per key takes quadratic time."""
+"""A cache of each key's position, by mapping node. It avoids quadratic time if many keys have errors."""
 
 
 def _within(node: yaml.Node | None, part: str | int) -> tuple[yaml.Mark, yaml.Node] | None:

@@ -1,7 +1,8 @@
-"""Checks the lighthouse's incidents against the survivors' journals, without I/O.
+"""Checks that the failures recorded by the lighthouse match the journals of the surviving replicas.
 
-Both use the same clock, but the lighthouse learns of a step slightly later. Times are therefore compared by
-order, which also holds on a slow machine, and lost steps by count.
+The lighthouse and the replicas use the same clock, but the lighthouse learns of each step slightly later. The
+checks therefore compare only the order of events and the number of lost steps, so they also pass on a slow
+machine. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ from procguard.demo.timeline import Incident, RunHistory
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
 SLACK_S = 0.1
-"""The lighthouse reads its clock once per batch of messages, possibly just before some of them arrive."""
+"""The tolerance for the times that the lighthouse reports.
+
+The lighthouse reads its clock once per batch of messages, so a timestamp can be slightly early.
+"""
 
 
 class FinalSnapshot(NamedTuple):
@@ -49,7 +53,10 @@ def disagreements(history: RunHistory, final_snapshot: FinalSnapshot) -> list[st
 
 
 def _steps(expected: Incident, reported: IncidentView) -> list[str]:
-    """Check the lost steps against a range, because survivors may have discarded different steps."""
+    """Check the number of lost steps that the lighthouse reports.
+
+    A range of values is accepted, because different survivors may have discarded different steps.
+    """
     least, most = expected.steps_lost, expected.lost.total()
     if least <= reported.steps_lost <= most:
         return []

@@ -25,7 +25,11 @@ RANKS_MAX = 8
 SEEDS = 10_000
 OUTAGE_S = 10.0
 OUTAGE_S_MAX = 35.0
-"""Stays below the 45 s quorum lease, whose last renewal may be several seconds old."""
+"""The longest lighthouse outage that the demo accepts.
+
+Replicas can train without the lighthouse until their 45 s quorum lease expires. The margin is needed because
+the lease may have been renewed several seconds before the outage.
+"""
 NEEDED = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
 """The modules that the ``demo`` extra provides, with their distribution names."""
 

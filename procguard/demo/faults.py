@@ -39,8 +39,8 @@ class Fault(NamedTuple):
 def draw(random: Random, replica_ids: Sequence[str], kills: int, ranks: int = 1) -> tuple[Fault, ...]:
     """Draw ``kills`` kills and then one suspension, never targeting the same replica twice in a row.
 
-    With multiple ranks, kills alternate between a nonzero rank and rank 0. There is then no suspension,
-    because an evicted group is always restarted as a whole.
+    With multiple ranks, kills alternate between a nonzero rank and rank 0. In that case no process is
+    suspended, because an evicted replica group is always restarted and never resumed.
     """
     faults: list[Fault] = []
     kinds = [Kind.KILL] * kills + [Kind.STOP] * (ranks == 1)

@@ -19,7 +19,7 @@ class Stepped(NamedTuple):
     committed: bool
     """False if the step must be repeated."""
     quorum: int
-    """The packed id of the quorum in which ``step`` was committed."""
+    """The packed ID of the quorum in which ``step`` was committed."""
 
 
 class Notified(NamedTuple):

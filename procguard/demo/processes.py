@@ -1,7 +1,8 @@
 """Starts and cleans up a demo run's lighthouse and replicas, and reads their logs and journals.
 
-Each is a ``HelperProcess``, so it exits even if the demo is killed. The replicas' listeners then exit within
-seconds. ``close`` does not wait for that: it finds them by a marker in their environment and kills them.
+Each process is a ``HelperProcess``, so it exits even if the demo is killed. A replica's listener process
+exits a few seconds after the replica. To avoid that delay, ``close`` finds the listeners by a marker
+environment variable and kills them.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from procguard.system.helper_process import HelperProcess, describe_exit
 STEP_TIME_MS = 20
 COLLECTIVE_TIMEOUT_S = 5
 STEPS_MAX = 1_000_000
-"""Never reached, because the demo stops the replicas much earlier."""
+"""The replicas' step limit. The demo stops them long before they reach it."""
 MARK = "PROCGUARD_DEMO_RUN"
 """The marker environment variable. Its value is the run's unique directory."""
 KILL_TIMEOUT_S = 5.0
@@ -62,7 +63,7 @@ class ReplicaProcess:
         self.process = process
         self.log = log
         self.is_exit_expected = False
-        """Whether the demo killed a rank of its group, in which case any exit code is expected."""
+        """Whether the demo killed a rank of this replica. If so, the process may exit with any code."""
         self._journal = journal.open("rb")
         self._unread = b""
 
@@ -117,7 +118,7 @@ class Processes:
         return at
 
     def lighthouse_address(self) -> str | None:
-        """Return the lighthouse's address, or None until its latest start is listening."""
+        """Return the lighthouse's address, or None if the current lighthouse process is not listening yet."""
         *lines, _ = self._lighthouse_log.read_text().split("\n")
         records = [json.loads(line) for line in lines if line.startswith("{")]
         addresses = [str(each["address"]) for each in records if "address" in each]
@@ -248,7 +249,7 @@ def marked_processes(mark: str) -> list[psutil.Process]:
 
 
 def free_port() -> int:
-    """Return a free port whose successor, which a lighthouse uses for notifications, is also free."""
+    """Return a port N such that N and N + 1 are free. A lighthouse sends notifications on port N + 1."""
     while True:
         with socket.socket() as one, socket.socket() as other, suppress(OSError):
             one.bind(("127.0.0.1", 0))

@@ -11,9 +11,9 @@ from procguard.demo.timeline import Incident, Milestone, Outage, RunHistory, Sta
 
 ACCURACY_MIN = 0.9
 STEP_WITHOUT_LIGHTHOUSE_S_MAX = 2.0
-"""A step normally takes about 25 ms. The rest is a margin for a busy machine."""
+"""The time limit for a step during a lighthouse outage. A step takes about 25 ms on an idle machine."""
 SURVIVORS_LISTED_MAX = 4
-"""Above this count, survivors are listed on one line."""
+"""The maximum number of survivors that the report lists on separate lines."""
 
 
 class Result(NamedTuple):
@@ -41,7 +41,7 @@ class Result(NamedTuple):
 
     @property
     def weights_equal(self) -> bool:
-        """Whether all ranks finished with the same weights as the same rank of every other replica."""
+        """Whether all replicas finished with identical weights, compared rank by rank."""
         return len(self.weights) == 1 and len(self.history.ends) == len(self.history.names)
 
     @property

@@ -29,7 +29,7 @@ from procguard.errors import LighthouseError
 
 TICK_S = 0.01
 WAIT_TIMEOUT_S = 60.0
-"""The timeout for each wait. On an idle machine, a wait takes a few seconds."""
+"""The timeout for each condition that the scenario waits for. Most are met within a few seconds."""
 
 
 class DemoOptions(NamedTuple):
@@ -163,7 +163,7 @@ class _Run:
         self.wait(Until("all replicas have reconnected to the lighthouse", lambda: outage.is_over))
 
     def _restore_replica(self, fault: Fault) -> None:
-        """Resume a suspended replica, or restart a killed one after all its ranks exit, as an agent does."""
+        """Resume a suspended replica, or restart a killed replica after all of its ranks have exited."""
         victim = fault.replica_id
         if fault.kind is Kind.KILL:
             self.wait(

@@ -16,7 +16,10 @@ from procguard.demo.timeline import Incident, RunHistory
 STEPS_WITHOUT_VICTIM = {Kind.KILL: 3, Kind.STOP: 40}
 """How many steps the survivors train before the failed replica returns."""
 STEPS_BEFORE_OUTAGE = 20
-"""Steps to train before the outage. The step after a heal needs the lighthouse for a new quorum."""
+"""How many steps to train before the lighthouse outage.
+
+The outage cannot start right after a heal, because the next step needs a new quorum from the lighthouse.
+"""
 LAST_STEPS = 60
 """How many steps all replicas train together at the end."""
 END_EVERY_STEPS = 50
@@ -77,9 +80,9 @@ def scenario(faults: Sequence[Fault], history: RunHistory, outage_s: float = 0.0
 
 
 def _can_request_finish(history: RunHistory) -> bool:
-    """Whether all ranks will receive a finish request before the same stopping point.
+    """Whether a finish request sent now would stop all ranks at the same step.
 
-    Ranks receive it at different times, and each stops at the next multiple of ``END_EVERY_STEPS``.
+    Ranks receive the request at different times, and each stops at the next multiple of ``END_EVERY_STEPS``.
     """
     return history.ranks == 1 or history.step % END_EVERY_STEPS < END_EVERY_STEPS // 4
 

@@ -1,7 +1,7 @@
 """Builds a run's timeline from the injected faults and the replicas' journals, without I/O.
 
-Entries from different replicas arrive in almost any order, so their timestamps decide. Faults do not overlap,
-so at most one incident is open.
+Journal entries from different replicas may be read out of order, so the timeline relies on their timestamps.
+An incident is one fault and its effects. Faults do not overlap, so at most one incident is in progress.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ class Incident:
     victims: tuple[str, ...]
     """The processes of the targeted replica."""
     step: int
-    """The step in which it happened."""
+    """The step in which the fault was injected."""
     quorum: int
-    """The quorum in which it happened."""
+    """The ID of the quorum in which the fault was injected."""
     notified: dict[str, float] = field(default_factory=dict)
     resumed: dict[str, float] = field(default_factory=dict)
     """When the first step without the victim was committed."""
@@ -43,7 +43,7 @@ class Incident:
     returned_at: float | None = None
     """When the replica was restarted or resumed."""
     return_step: int = 0
-    """The survivors' step at that time."""
+    """The highest step that a survivor had committed at ``returned_at``."""
     healed: set[str] = field(default_factory=set)
     """The victims that have rejoined training."""
     healed_at: float | None = None
@@ -100,7 +100,7 @@ class Outage:
 
     @property
     def is_over(self) -> bool:
-        """Whether every process has taken a step well after the lighthouse returned."""
+        """Whether every process has run a step more than ``RETURN_S / 2`` after the lighthouse returned."""
         return (
             self.back_at is not None and min(self._last.values(), default=0.0) > self.back_at + RETURN_S / 2
         )
@@ -112,7 +112,9 @@ class Stage(Enum):
     FAULT_INJECTED = auto()
     NOTIFIED = auto()
     RESUMED = auto()
+    """Every survivor has committed a step without the victim."""
     RETURNED = auto()
+    """The victim was restarted, or received SIGCONT."""
     HEALED = auto()
     LIGHTHOUSE_KILLED = auto()
     LIGHTHOUSE_BACK = auto()
@@ -159,7 +161,7 @@ class RunHistory:
 
     @property
     def step(self) -> int:
-        """The lowest step of any process, excluding the victims of the open incident."""
+        """The lowest step of any process, excluding the victims of the incident in progress."""
         away = self._open.victims if self._open else ()
         return min(step for name, step in self.steps.items() if name not in away)
 
@@ -252,7 +254,7 @@ class RunHistory:
                 incident.step = entry.step + 1
 
     def _survived(self, incident: Incident, entry: Stepped) -> None:
-        """Record a survivor's step after the fault, which committed with or without the victim, or failed."""
+        """Record a step that a survivor finished after the fault, whether or not the step committed."""
         name = entry.name
         if entry.committed and entry.quorum == incident.quorum:
             return
@@ -271,7 +273,7 @@ class RunHistory:
 
     @staticmethod
     def _has_healed(incident: Incident, entry: Stepped) -> bool:
-        """Whether the victim has caught up, and not just finished the step in which it was suspended."""
+        """Whether the victim has returned and committed a step later than ``incident.return_step``."""
         back = incident.returned_at is not None and entry.at > incident.returned_at
         return back and entry.committed and entry.step > incident.return_step
 

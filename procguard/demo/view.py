@@ -1,4 +1,4 @@
-"""Displays a demo run: live on a terminal, as plain lines elsewhere, and not at all for ``--json``."""
+"""Displays a demo run: live on a terminal, or as plain lines in a file or pipe. ``--json`` disables both."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ REDRAW_S = 0.15
 LINES_AROUND_TIMELINE = 9
 """The lines that the display needs in addition to the member rows and the timeline."""
 LINES_MIN = 5
+"""The minimum number of timeline lines to show."""
 MEMBER_COLUMNS = {
     "Replica": 7,
     "State": 7,
@@ -44,7 +45,7 @@ CAUSE_WIDTH_MIN = 17
 BORDER_WIDTH = 3
 """The border width per column. The table adds one more character on the left."""
 ROWS_WIDTH_MIN = 70
-"""Below this width, the report shows one value per line."""
+"""The minimum terminal width for one table row per fault. Narrower terminals get one value per line."""
 HEADING_WIDTH_MAX = 14
 STYLES = {
     MemberState.ALIVE: "green",
@@ -86,7 +87,7 @@ class LineView(View):
 
 
 class LiveView(LineView):
-    """Shows the lighthouse's members and quorum, and the timeline. Only the timeline remains afterward."""
+    """Shows the job's members, quorum and timeline. Only the timeline stays on screen after the run."""
 
     def __init__(self, console: Console) -> None:
         super().__init__(console)
@@ -106,7 +107,7 @@ class LiveView(LineView):
         if now < self._redraw_at:
             return
         self._redraw_at = now + REDRAW_S
-        if self._lighthouse:  # never blocks: it shows the response to the previous request
+        if self._lighthouse:  # use the response to the previous request, to avoid blocking
             for snapshot in self._lighthouse.receive(read_snapshot):
                 self._job = snapshot.jobs[0] if snapshot.jobs else None
             self._lighthouse.send(SnapshotRequest(""))

@@ -1,7 +1,8 @@
 """``AllWorkers``: one interface for recovering, controlling and inspecting local and remote workers.
 
 Local workers belong to a ``ProcessManager`` and a ``ProcessMonitor``. For remote workers, ``RemoteWorkers``
-provides both interfaces. If a name exists in both places, the local worker takes precedence.
+provides the methods of both classes. If a local and a remote worker have the same ID, the local worker takes
+precedence.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ class AllWorkers:
     def environment(self, worker_id: str) -> dict[str, str]:
         """Return the environment variables that a local worker needs to reach its monitor.
 
-        For a remote worker, the launcher sets these variables.
+        For a remote worker, the ``procguard-worker`` launcher on its machine sets these variables.
         """
         return self._monitor.environment(worker_id) if self.is_local(worker_id) else {}
 

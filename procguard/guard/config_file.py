@@ -40,7 +40,7 @@ def checked(
 
     Args:
         elsewhere: the file is for another machine, so do not check that programs and directories exist.
-        replaces: the running configuration, for a reload.
+        replaces: the running configuration, if the file is being reloaded.
         warn: receives each setting that is valid but probably unintended.
     """
     loader = ConfigLoader(file, look_at_machine=not elsewhere, replaces=replaces)

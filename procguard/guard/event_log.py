@@ -64,7 +64,7 @@ class EventLog:
                 self._add("unkillable", UNKILLABLE_TEXT, event.worker_id, event.at)
 
     def add_health(self, worker_id: str, status: HealthStatus, reasons: Sequence[str]) -> None:
-        """Record a health change. Once the worker has exited, ignore statuses that imply a live process."""
+        """Record a health change. After a worker exits, late statuses such as ``HEALTHY`` are ignored."""
         why = f": {'; '.join(reasons)}" if reasons else ""
         with self._lock:
             if worker_id not in self._ended or status not in _LIVING:

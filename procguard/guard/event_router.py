@@ -70,7 +70,10 @@ class EventRouter:
         self._adapter_is_open = True
 
     def worker_event(self, event: WorkerEvent) -> None:
-        """Handle a process start or exit. Runs on the process loop or the launchers' thread."""
+        """Handle the start or exit of a worker's process.
+
+        Runs on the process manager's thread or, for a remote worker, on the thread that tracks launchers.
+        """
         worker_id = event.worker_id
         self._event_log.add_event(event)
         if isinstance(event, WorkerStarted):
@@ -104,7 +107,7 @@ class EventRouter:
         self._recover({failure.worker_id: failure.pid}, hung)
 
     def _ended_for_restart(self, failure: FailureDetails) -> bool:
-        """Return whether the previous guard stopped the worker for a restart but did not observe the exit."""
+        """Return whether the worker exited only because the previous guard was restarting it."""
         unseen = failure.pid is None and failure.exit is not None and failure.exit.kind is ExitKind.UNKNOWN
         return unseen and self._recovery.is_start_due(failure.worker_id)
 

@@ -61,21 +61,26 @@ _log = logging.getLogger(__name__)
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 NAMES_TOLD_MAX = 5
+"""The maximum number of workers that the shutdown log message lists."""
 LOOK_INTERVAL_S = 5.0
+"""The interval between the main loop's checks of the state file lock, the disk space and the terminal."""
 REMOTE_DIRECTORY = "remote"
 JOBS_CLOSE_S = 10.0
-"""How long shutdown waits for a background job. It exceeds an adapter's default timeout."""
+"""How long shutdown waits for a background job. Longer than the communication adapter's default timeout."""
 OPEN_FILES_WANTED = 1 << 16
-"""Each worker uses four descriptors, so the usual limit of 1,024 would allow only 250 workers."""
+"""The limit on open files that the guard requests.
+
+Each worker uses four file descriptors, so the usual limit of 1,024 would allow only about 250 workers.
+"""
 
 
 class ProcGuard:
     """Supervises the worker processes defined in a configuration file.
 
-    Call :meth:`run` to perform all steps, or first call :meth:`load_config`, :meth:`setup_logging`,
-    :meth:`initialize_components`, and :meth:`start_workers` in that order. After initialization, the
-    components are available as ``state_manager``, ``process_manager``, ``process_monitor``,
-    ``failure_handler``, and ``communication_adapter``.
+    Calling :meth:`run` is enough. To control each startup step, first call :meth:`load_config`,
+    :meth:`setup_logging`, :meth:`initialize_components`, and :meth:`start_workers` in that order. After
+    initialization, the components are available as ``state_manager``, ``process_manager``,
+    ``process_monitor``, ``failure_handler``, and ``communication_adapter``.
 
     Args:
         config_path: Path of the YAML configuration file.
@@ -222,7 +227,8 @@ class ProcGuard:
         Later calls have no effect.
 
         Returns:
-            True unless recovery failed or was interrupted, or a start failed with recovery disabled.
+            False if a recovery failed or was interrupted, or if a worker failed to start while automatic
+            recovery is disabled. True otherwise.
 
         Raises:
             StateError: Another guard is using the control socket.
@@ -400,7 +406,7 @@ class ProcGuard:
         self._stack.callback(self.web_server.close)
 
     def _adopt_workers(self, desired: DesiredState) -> None:
-        """Adopt running workers before any slow step, so that the guard knows which are alive."""
+        """Adopt the workers that an earlier guard left running. Runs before any slow part of startup."""
         adopted = self.process_manager.adopt()
         for worker_id in adopted:
             if self.process_manager.get_worker_status(worker_id).outdated:
@@ -413,7 +419,8 @@ class ProcGuard:
             _log.info("Adopted from an earlier guard: %s", ", ".join(adopted))
         desired.finish_end()  # before opening the adapter, which may block on a lighthouse
         self._events.open_adapter(self._loaded().communication.adapter_type, self._worker_configs)
-        # Report readiness before all workers have started, because a recovery may take a long time.
+        # Report the guard as ready without waiting for all workers to start, because a recovery may take a
+        # long time.
         self._has_adopted.set()
         self._service.ready(f"guarding {len(self._worker_configs)} workers")
         self._reload.resume(desired)
@@ -473,7 +480,8 @@ class ProcGuard:
                 self._jobs.call(self._reload_by_signal)
             return
         if number == signal.SIGHUP and (self._outlives_terminal or self._stop_requested.is_set()):
-            # The exiting shell and the kernel both send SIGHUP, so a repeat must not kill the workers.
+            # When a terminal closes, both the shell and the kernel send SIGHUP. The second SIGHUP must not
+            # count as a second stop request, which would kill the workers.
             return
         if not self._stop_requested.is_set():
             self._reason = f"received {signal.Signals(number).name}"

@@ -37,13 +37,16 @@ class ProcessGroup(ABC):
     """
 
     given_host: str | None = None
-    """The address to advertise in place of the one that the Manager detects."""
+    """The host address to advertise to peers. If None, the Manager detects the address."""
     device_type = "cpu"
     """The ``torch.device.type`` of the tensors that this group reduces."""
     accepts_probes = False
     """Whether peers may open and close TCP connections to ``handle()`` to test the network."""
     checks_steps = False
-    """Whether ``allreduce`` takes ``step=N``, and fails with ``CollectiveMismatch`` if the steps differ."""
+    """Whether ``allreduce`` takes ``step=N``, and checks that all replicas pass the same N.
+
+    If they do not, the collective fails with ``CollectiveMismatch``.
+    """
     confirms_steps = False
     """Whether the Manager calls ``confirm`` before each commit. Must be the same on all replicas."""
 
@@ -75,9 +78,9 @@ class ProcessGroup(ABC):
 
     @abstractmethod
     def abort(self, quorum_id: int) -> None:
-        """Fail current and future ``configure`` calls and collectives of one quorum, without blocking.
+        """Make one quorum's current and future collectives and ``configure`` calls fail. Does not block.
 
-        Any thread may call this. Other quorums are unaffected, so a late abort cannot break the next one.
+        Thread-safe. Other quorums are unaffected, so a late abort cannot break the next quorum.
         """
 
     @abstractmethod
@@ -91,7 +94,7 @@ class ProcessGroup(ABC):
     def confirm(self, step: int) -> Work | None:
         """Start a barrier that must succeed before ``step`` commits, or return None to skip it.
 
-        It is only called if the groups of all replicas have ``checks_steps``.
+        The Manager calls this method only if ``checks_steps`` is True on every replica.
         """
         return None
 
@@ -104,15 +107,15 @@ class ProcessGroup(ABC):
         return type(self).authenticate is not ProcessGroup.authenticate
 
     def foreign_future(self, future: Future[Any], value: Any) -> Any:
-        """Convert a future to the type that the Manager's works return. ``value`` is an example result."""
+        """Convert ``future`` to this backend's future type. ``value`` is an example of its result."""
         return future
 
     def track_waits(self, waiting: Callable[[], AbstractContextManager[None]]) -> None:  # noqa: B027
-        """Receive the context manager to enter while a rank waits for peers outside ``Work.wait``."""
+        """Set the context manager that the group enters while it waits for peers outside ``Work.wait``."""
 
 
 def as_process_group(pg: Any) -> ProcessGroup:
-    """Return ``pg``, or an adapter if it has the required methods without inheriting ``ProcessGroup``."""
+    """Return ``pg`` as a ``ProcessGroup``. An object that only has the same methods is wrapped."""
     if isinstance(pg, (ProcessGroup, _DuckTypedGroup)):
         return cast(ProcessGroup, pg)
     if not callable(getattr(pg, "advertise", None)):
@@ -144,7 +147,7 @@ class _DuckTypedGroup:
 
 
 def _rejects_in_place(allreduce: Callable[..., Any]) -> bool:
-    """Return whether ``allreduce`` has the signature of the first release, which lacked ``in_place``."""
+    """Return whether ``allreduce`` does not accept the ``in_place`` argument."""
     try:
         inspect.signature(allreduce).bind_partial(in_place=True)
     except (TypeError, ValueError):  # ValueError: a built-in function without a signature

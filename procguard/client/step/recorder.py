@@ -1,4 +1,7 @@
-"""Records what the lighthouse needs to attribute failed and slow steps. Pure: times are passed in."""
+"""Records step errors and timings, from which the lighthouse finds the cause of failed and slow steps.
+
+This module does no I/O and reads no clock.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ COMPUTE_SAMPLES_MIN, COMPUTE_SAMPLES_MAX = 8, 15
 ERROR_LENGTH_MAX = 300
 SAMPLES_SHOWN_MAX = 64
 SILENT_PEERS_MAX = 8
+"""The maximum number of unresponsive peers that a step report lists."""
 
 
 def failure_of(error: Exception, *, is_reported: bool) -> Failure:
@@ -37,7 +41,8 @@ class StepRecorder:
 
     Attributes:
         report: describes the last step that ended.
-        nonfinite_steps: consecutive steps in which this rank's gradients were excluded.
+        nonfinite_steps: the number of consecutive steps in which this rank had NaN or infinite gradients that
+            were excluded from the all-reduce.
     """
 
     def __init__(self, timeout_s: float, now: float, *, accepts_probes: bool) -> None:
@@ -65,9 +70,11 @@ class StepRecorder:
         self._phase, self._since = phase, now
 
     def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
-        """Record an error, from any thread. Of the errors of the most specific kind, the first is kept.
+        """Record an error of the current step. Thread-safe.
 
-        The error of a failed state transfer is never replaced: later errors result from the missing state.
+        Only one error per step is kept. A new error replaces it if the new ``Failure`` value is higher, which
+        means more specific. A ``Failure.HEAL`` error is never replaced, because later errors result from the
+        missing state.
         """
         with self._lock:
             if failure > self._failure and self._failure is not Failure.HEAL:
@@ -91,8 +98,8 @@ class StepRecorder:
         Args:
             quorum: the step's packed quorum ID.
             batch: this rank's batch number if the step did not commit.
-            counts: include the step in the compute time and the non-finite count. True if this rank
-                contributed to a commit, or ran a trial step.
+            counts: whether the step updates ``compute_us`` and ``nonfinite_steps``. True if this rank
+                contributed gradients to a committed step, or ran a trial step in quarantine.
         """
         compute_s, waited_s, self._compute_s, self._waited_s = self._compute_s, self._waited_s, 0.0, 0.0
         if has_healed:
@@ -118,7 +125,7 @@ class StepRecorder:
 
     @property
     def compute_us(self) -> int:
-        """The median compute time of the recent steps in microseconds, or 0 if there are too few."""
+        """The median compute time of recent steps in microseconds, or 0 until enough steps are recorded."""
         count = len(self._recent_s)
         return int(sorted(self._recent_s)[(count - 1) // 2] * 1e6) if count >= COMPUTE_SAMPLES_MIN else 0
 

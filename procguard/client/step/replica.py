@@ -1,6 +1,6 @@
 """What a training loop does within a step: collectives, queries and state registration.
 
-``driver`` starts and ends the steps. ``Manager`` connects both to the lighthouse.
+The base class ``StepDriver`` starts and ends the steps. ``Manager`` adds the connection to the lighthouse.
 """
 
 from __future__ import annotations
@@ -46,16 +46,16 @@ class Replica(StepDriver):
     def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Callable[[], None] | None = None) -> Work:
         """Reduce arrays, tensors or DTensors in place across replicas. Thread-safe.
 
-        Spares and healing replicas contribute zeros. The returned work never raises: after a failure or
-        timeout the buffers are unchanged and ``should_commit`` returns False.
+        Spare (standby) replicas and healing replicas contribute zeros. The returned work never raises: after
+        a failure or timeout the buffers are unchanged and ``should_commit`` returns False.
 
         Args:
             buffers: one array or tensor, or a sequence of them. Each rank reduces its shard of a DTensor.
             op: "sum", "avg", "max", "min", or the matching ``ReduceOp``. "avg" divides by
-                ``num_participants()``, less the replicas that ``on_nonfinite`` excludes from this call.
-            on_lost: avoids copying the buffers. A failed operation may then keep writing to them, so this
-                callback must replace them. It runs on the thread that waits for the work or calls
-                ``should_commit``.
+                the number of participants, not counting those that ``on_nonfinite`` excludes.
+            on_lost: a callback that runs after a failure. If it is given, the buffers are reduced without a
+                copy, and a failed operation may keep writing to them. The callback must therefore allocate
+                new buffers. It runs on the thread that waits for the work or calls ``should_commit``.
 
         Raises:
             UsageError: the buffers or ``op`` are unsupported. The step does not commit.
@@ -111,9 +111,9 @@ class Replica(StepDriver):
     def reduce_between_steps(self, buffer: Any, op: str, timeout: timedelta | None = None) -> bool:
         """Reduce in place among the replicas of the last step, and return whether that succeeded.
 
-        This begins no step and never raises. Inside a step, that step's quorum is used. All replicas must
-        make the call at the same point of the loop. A replica that has joined since the last step does not
-        participate.
+        This method does not start a step and never raises. If called inside a step, it uses that step's
+        quorum. All replicas must make the call at the same point of the loop. A replica that has joined since
+        the last step does not participate.
         """
         current, limit = self._round, timeout or self._options.timeout
         if (
@@ -126,8 +126,8 @@ class Replica(StepDriver):
             return False
         if current.formed.exception() is not None or current.quorum is None:
             return False
-        # This replica did not commit and cannot participate. Abort, so that peers that did commit do not
-        # wait.
+        # A replica that did not commit the last step cannot participate. Abort the quorum's collectives, so
+        # that peers that did commit do not wait for this replica.
         if current.concluded and not current.has_committed:
             self._abort.end(current.quorum.quorum_id, "this replica has no part in an exchange between steps")
         if self._abort.has_ended(current.quorum.quorum_id.packed):
@@ -144,21 +144,30 @@ class Replica(StepDriver):
         return True
 
     def heal_again(self, reason: str) -> None:
-        """Discard this step, and heal again in the next one. This does not count toward quarantine."""
+        """Discard the current step, and heal again in the next step.
+
+        The discarded step does not count as a failure that could put this replica in quarantine.
+        """
         self._fail(self._current_round("heal_again"), ProcGuardError(reason))
         self.distrust_state()
 
     def distrust_state(self) -> None:
-        """Load a peer's state when the next step starts, even if this replica is at the same step."""
+        """Load a peer's state when the next step starts, even if both replicas are at the same step."""
         self._state.progress = self._state.progress._replace(committed_in=0)
         self._machine.state_replaced()
 
     def abandon_step(self) -> None:
-        """Let the next ``start_quorum`` discard a step begun by accident. It is not counted as a fault."""
+        """Abandon a step that was started by accident. The next ``start_quorum`` discards the step.
+
+        The step is not reported as a failure of this replica.
+        """
         self._current_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
     def sit_out(self) -> None:
-        """Make the next step a rehearsal (see ``catch_up``). Peers wait for this replica's following step."""
+        """Make the next step a rehearsal: a local warm-up step that does not commit (see ``catch_up``).
+
+        Peers wait until this replica starts the step after the rehearsal.
+        """
         quorum = self._last_round("sit_out").quorum
         if quorum is not None and len(quorum.participants) > 1:
             self._rehearses_for = quorum
@@ -166,8 +175,8 @@ class Replica(StepDriver):
     def _screen(self, buffers: Sequence[Any]) -> Any:
         """Apply ``on_nonfinite`` to the buffers.
 
-        With "exclude", return a counter to reduce along with them. Its sum is the number of included
-        replicas.
+        If the policy is "exclude", return a counter to all-reduce together with the buffers. The reduced
+        counter is the number of replicas whose values were finite.
         """
         checked = floating(buffers)
         is_included = all(map(is_finite, checked))
@@ -197,26 +206,27 @@ class Replica(StepDriver):
     def report_nonfinite(self) -> None:
         """Report that this replica's gradients were excluded from this step as non-finite. Thread-safe.
 
-        A replica that does so in several steps in a row is quarantined, unless the others do too.
+        A replica that reports non-finite gradients in several consecutive steps is quarantined, unless the
+        other replicas report them too.
         """
         self._recorder.mark_nonfinite()
 
     def report_samples(self, indices: Sequence[int]) -> None:
-        """Name samples that this step uses. The data must be selected by ``batch_number``.
+        """Record the indices of this step's samples. The batch must be selected by ``batch_number``.
 
-        If the step then fails with ``report_error``, another replica retries the batch. That shows whether
-        the replica or the data is at fault. See ``bad_batches``.
+        If the step then fails with ``report_error``, another replica retries the batch. The retry shows
+        whether the first replica or the data caused the error. See ``bad_batches``.
         """
         self._recorder.add_samples(indices)
 
     def bad_batches(self, suspected: bool = False) -> dict[int, str]:
-        """Describe this step's batches that fail on any replica, by batch number. Waits for the quorum.
+        """Return descriptions of this step's bad batches, by batch number. Waits for the quorum.
 
-        All replicas get the same result.
+        A batch is bad if it fails regardless of which replica runs it. All replicas get the same result.
 
         Args:
-            suspected: include batches that keep failing while no replica succeeds, so that the cause may be
-                something other than the data.
+            suspected: also include batches that keep failing while no replica completes a step. Such failures
+                may have a cause other than the data.
         """
         self.wait_quorum()
         quorum = self._last_round("bad_batches").quorum
@@ -235,7 +245,8 @@ class Replica(StepDriver):
             future: a ``concurrent.futures`` future or, with a torch process group, a ``torch.futures`` one.
                 The result has the same type.
             default: the value after an error.
-            timeout: exceeding it is also an error. Default: the Manager's ``timeout``.
+            timeout: how long to wait for ``future`` before the step fails. Default: the Manager's
+                ``timeout``.
         """
         current = self._round
         wrapped = WrappedFuture(
@@ -267,9 +278,9 @@ class Replica(StepDriver):
     def batch_number(self) -> int | None:
         """Return the job-wide index of this replica's batch in this step. Waits for the quorum.
 
-        Selecting data by this index neither skips nor repeats samples. Returns None for a spare, or a replica
-        that heals during the step. If an index is returned although ``is_participating`` is False, healing
-        has failed.
+        Selecting data by this index neither skips nor repeats samples. Returns None for a spare replica, and
+        for a replica that heals during the step. If an index is returned although ``is_participating`` is
+        False, healing has failed.
         """
         self.wait_quorum()
         index = self._machine.batch_index(self._last_round("batch_number"))
@@ -292,7 +303,7 @@ class Replica(StepDriver):
         return None if current.behind or me not in contributors else contributors.index(me)
 
     def members(self) -> tuple[Participant, ...]:
-        """Return the replicas that will have this step's state. Waits for the quorum.
+        """Return the replicas that will be up to date after this step. Waits for the quorum.
 
         They are ordered by rank, with replicas that heal in this step last. Empty before the first step.
         """
@@ -310,7 +321,7 @@ class Replica(StepDriver):
     def quorum_id(self) -> int:
         """Return the ID of this step's quorum. Waits for the quorum.
 
-        It changes when the members do, and after any member has failed to commit a step.
+        The ID changes when the quorum's membership changes, and after any member has failed to commit a step.
         """
         self.wait_quorum()
         quorum = self._last_round("quorum_id").quorum
@@ -345,7 +356,10 @@ class Replica(StepDriver):
         return self._replica_id
 
     def listening_pids(self) -> list[int]:
-        """Return the PIDs of this rank's listeners: typically one, or none without proactive recovery."""
+        """Return the PIDs of this rank's listener processes, which receive failure notifications.
+
+        There is typically one listener. There is none if proactive recovery is off.
+        """
         return self._membership.listening_pids
 
     def errored(self) -> Exception | None:
@@ -363,7 +377,8 @@ class Replica(StepDriver):
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
         """Call ``callback`` on a background thread whenever a peer fails or leaves.
 
-        It must return quickly, because collectives are aborted afterward. Exceptions are logged.
+        The callback must return quickly, because pending collectives are aborted only after it returns.
+        Exceptions are logged.
         """
         self._abort.on_failure(callback)
 
@@ -374,7 +389,7 @@ class Replica(StepDriver):
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
         """Call ``callback`` on a background thread when replicas have diverged.
 
-        It is called on every replica of the quorum. Exceptions are logged.
+        The callback runs on every replica of the quorum. Exceptions are logged.
         """
         self._state_check.on_divergence(callback)
 
@@ -392,7 +407,7 @@ class Replica(StepDriver):
 
     @property
     def order_seed(self) -> int | None:
-        """The seed of the sample order, if a loader took it from a generator. It is part of the state."""
+        """The shuffle seed, if a data loader drew it from a random generator. Healing copies the seed."""
         return self._state.order_seed
 
     @order_seed.setter
@@ -400,11 +415,17 @@ class Replica(StepDriver):
         self._state.order_seed = seed
 
     def exclude_from_state_check(self, keys: Sequence[str]) -> None:
-        """Exclude keys from ``check_state_every``. Unlike ``may_differ``, healing still copies them."""
+        """Exclude state dict keys from the comparison that ``check_state_every`` enables.
+
+        Healing still copies these keys, unlike the keys in ``may_differ``.
+        """
         self._state_check.exclude(keys)
 
     def check_before_commit(self, check: Callable[[], None]) -> None:
-        """Call ``check`` in every ``should_commit``. A ``UsageError`` fails the step and propagates."""
+        """Call ``check`` in every ``should_commit``.
+
+        If ``check`` raises ``UsageError``, the step fails and ``should_commit`` raises that error.
+        """
         self._commit_checks.append(check)
 
     def disallow_state_dict_read(self) -> None:
@@ -430,8 +451,9 @@ class Replica(StepDriver):
     def require_alike(self, description: str) -> Callable[[], None]:
         """Require all replicas to pass the same ``description``, such as a model's shapes.
 
-        Call it in the same order on all replicas. One that differs from the up-to-date replicas raises
-        ``UsageError``, and the others continue. Returns a function that removes the requirement.
+        All replicas must add their descriptions in the same order. A replica whose description differs from
+        that of the up-to-date replicas raises ``UsageError``, and the other replicas continue. Returns a
+        function that removes the requirement.
         """
         line = description.replace("\n", " ")
         self._alike.append(line)
@@ -453,7 +475,7 @@ class Replica(StepDriver):
 
     @property
     def confirms_steps(self) -> bool:
-        """Whether no replica can commit the current step unless this one also reaches ``should_commit``."""
+        """Whether peers can commit the current step only after this replica reaches ``should_commit``."""
         return self._pg.confirms_steps and self._formation.checks_steps
 
     def _contributors(self) -> tuple[int, ...]:

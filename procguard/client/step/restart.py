@@ -1,4 +1,4 @@
-"""Acts on the lighthouse's directive that a quorum starts from an earlier step than its job had reached."""
+"""Handles a job that restarts from an earlier step than it had reached, as reported by the lighthouse."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _log = logging.getLogger(__name__)
 
 
 def check_restart(quorum: Quorum) -> None:
-    """Log a warning if the job loses steps, or raise ``JobFinished`` if it has already ended."""
+    """Log a warning if the job must repeat steps. Raise ``JobFinished`` if the job has already ended."""
     directive = quorum.directive
     if directive is None or not (directive.lost_step or directive.is_late):
         return

@@ -4,7 +4,8 @@ The checksum is computed on the training thread at the start of a step, when the
 all updates of the last step (weights, moments, schedule). The result is reported on the quorum thread, and
 ``heal_plan`` decides which replicas heal.
 
-A retried step is checksummed again, so that a replica that has healed meanwhile is compared too.
+The checksum is computed again when a step is retried, so that a replica that healed during the failed attempt
+is compared too.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class StateCheck:
         every: the number of committed steps between checks. 0 disables them.
         heals: heal from a peer if this replica differs from the majority.
         left_out: keys that may differ, in addition to batch norm statistics. See ``state_checksum``.
-        device_sums: checksums tensors that are not in host memory.
+        device_sums: a function that computes the checksums of tensors on a device, such as a GPU.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class StateCheck:
         self._left_out = (*self._left_out, *names)
 
     def is_due(self, step: int) -> bool:
-        """Return whether the replicas compare their states after this many committed steps."""
+        """Return whether the replicas compare their states after ``step`` committed steps."""
         return bool(self._every and step and step % self._every == 0)
 
     def sum_at(self, step: int, state: Callable[[], Any]) -> StateSum | None:
@@ -72,11 +73,11 @@ class StateCheck:
         return StateSum(self._heals, (self.digest(state()),))
 
     def digest(self, state: Any) -> int:
-        """Return the checksum of the compared keys of a state."""
+        """Return the checksum of ``state``, leaving out the excluded keys."""
         return state_sum(state, self._left_out, self._device_sums)
 
     def compares(self, path: str) -> bool:
-        """Return whether the value at a path of ``state_tree`` is compared."""
+        """Return whether the checksum includes the value at ``path``, a key path from ``state_tree``."""
         return not is_under(path, self._left_out)
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
@@ -92,7 +93,8 @@ class StateCheck:
         is_known = (
             self._reported and self._reported[-1].odd == divergence.odd and not self.is_due(divergence.step)
         )
-        # Warn only once about the same replicas, because verifying a heal compares them in several steps.
+        # After a heal, states are compared again in several steps. If those extra checks find the same
+        # replicas diverged, do not repeat the warning.
         level = logging.INFO if is_known else logging.WARNING
         _log.log(level, "Replicas have diverged: %s%s", divergence, "" if self._reported else HINT)
         self._reported.append(divergence)

@@ -1,8 +1,8 @@
-"""Makes ranks stop after the same step, because a rank that exits alone would block the others. Pure.
+"""Makes ranks stop after the same step, because a rank that exits alone would block the others.
 
-A stop request reaches the lighthouse with a heartbeat, and is distributed with a step's quorum. All members
-read the same request there, and those it applies to stop after that step. The next quorum forms without them,
-however long their final checkpoint takes.
+A rank sends its stop request to the lighthouse in a heartbeat. The lighthouse includes the request in the
+quorum of a step, so all members see it in the same step. The replicas that are asked to stop do so after that
+step. The next quorum does not wait for them to write their final checkpoint. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ class StopAgreement:
 
     Attributes:
         is_agreed: the step that just ended was the final one.
-        scope: what stops after it.
+        scope: whether this replica group or the whole job stops.
         reason: the reason given with the request, if any.
     """
 
     def __init__(self, replica_id: str) -> None:
         self._replica_id = replica_id
         self._requests = {_NO_REQUEST}
-        """The requests and their reasons. The set only grows, and adding to it is signal-safe."""
+        """The (scope, reason) pairs of all requests. A signal handler can safely add to this set."""
         self._quorum: Quorum | None = None
         self._announced = _NO_REQUEST
         """The stop request in ``_quorum``. Cached, because many steps reuse one quorum."""
@@ -58,7 +58,7 @@ class StopAgreement:
         return _NO_REQUEST if self.is_agreed else max(self._requests)
 
     def step_over(self, quorum: Quorum, is_alone: bool) -> bool:
-        """End a step in this quorum, committed or not. Returns True the first time a stop is agreed.
+        """Record the end of a step, committed or not. Returns True the first time a stop is agreed.
 
         Args:
             is_alone: the lighthouse is unreachable and this replica has one rank, so it needs no agreement.
@@ -74,7 +74,10 @@ class StopAgreement:
         return True
 
     def _announced_in(self, quorum: Quorum) -> tuple[StopScope, str]:
-        """Return the widest stop request in the quorum that applies to this replica, with its reason."""
+        """Return the scope and reason of the quorum's stop request for this replica.
+
+        A request to stop the job takes precedence over a request to stop the group.
+        """
         requests = [
             (participant.stops, participant.stop_reason)
             for participant in quorum.participants

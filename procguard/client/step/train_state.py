@@ -55,9 +55,9 @@ class TrainState:
         self._is_disallowed = False
         self._parts: dict[str, StateFns] = {}
         self.order_seed: int | None = None
-        """The seed of the sample order, if it came from a generator and so is part of the job's state."""
+        """The shuffle seed, if a data loader drew it from a random generator. Healing copies the seed."""
         self._kept: dict[str, Any] | None = None
-        """A peer's state that was loaded ahead of the step, with which ``reload`` undoes later changes."""
+        """A peer's state that was loaded before the step. ``reload`` loads it again to undo changes."""
         self._unloaded: set[str] = set()
 
     def register(self, key: str, load: Callable[[Any], None], save: Callable[[], Any]) -> None:
@@ -73,7 +73,7 @@ class TrainState:
         return self._parts
 
     def commit(self, quorum_id: int, batches: int) -> None:
-        """Record a step that was committed in this quorum with this many batches."""
+        """Record a committed step. ``batches`` is the number of batches that all replicas used in it."""
         old = self.progress
         self.progress = Progress(old.step + 1, quorum_id, old.batches + batches)
 
@@ -94,8 +94,9 @@ class TrainState:
     def export_progress(self) -> dict[str, int]:
         """Like ``save_progress``, but always with the same keys, as ``torch.distributed.checkpoint`` needs.
 
-        If there is an order seed, it is stored under the key ``committed_in``, whose own value is dropped.
-        The only cost is that a resumed replica heals from any peer that is still running at the same step.
+        To avoid an extra key, ``order_seed`` (if set) is stored in place of the quorum ID in
+        ``committed_in``. A replica that resumes without the quorum ID cannot show that its state matches a
+        running peer's. It therefore heals from that peer, even if both are at the same step.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
@@ -114,7 +115,7 @@ class TrainState:
         self.progress, self.order_seed = Progress(step, committed_in, batches), seed
 
     def parts(self) -> dict[str, Any]:
-        """Call the ``state_dict`` functions and return their packed results by key."""
+        """Call the registered ``state_dict`` functions and return the results by key."""
         parts: dict[str, Any] = transform(self._read(), pack)
         return parts
 
@@ -127,7 +128,7 @@ class TrainState:
         return self._is_disallowed
 
     def snapshot(self) -> Snapshot:
-        """Read the state in case a peer needs it in this step."""
+        """Read the state now, in case a peer heals from this replica during the step."""
         try:
             return self.parts()
         except Exception as error:  # noqa: BLE001  # the user's code; save() raises it if the state is needed
@@ -147,7 +148,8 @@ class TrainState:
         """Return everything that a peer needs to heal from this replica.
 
         Raises:
-            CheckpointError: reads were disallowed for ``timeout_s``. A negative timeout waits indefinitely.
+            CheckpointError: ``disallow_read`` blocked the read for longer than ``timeout_s``. A negative
+                timeout waits indefinitely.
         """
         if isinstance(snapshot, Exception):
             raise snapshot
@@ -180,7 +182,7 @@ class TrainState:
             raise CheckpointError(f"the fetched state could not be loaded: {error!r}") from error
 
     def keep(self, state: dict[str, Any] | None) -> None:
-        """Keep a peer's state for ``reload``, or drop the one that was kept."""
+        """Keep a peer's state for ``reload``. Pass None to drop the kept state."""
         self._kept, self._unloaded = _copied(state), set()
 
     def load_early(self, state: dict[str, Any]) -> None:
@@ -202,7 +204,7 @@ class TrainState:
                 _log.info("The state %r will be loaded before the first step: %r", key, error)
 
     def reload(self) -> bool:
-        """Load the kept state again, and return whether there is one. Raises the errors of ``load``."""
+        """Load the state saved by ``keep``, or return False if there is none. Raises like ``load``."""
         if self._kept is not None:
             self._unloaded = set()
             self.load(_copied(self._kept))
@@ -238,7 +240,7 @@ class TrainState:
 
 
 def _copied(state: Any) -> Any:
-    """Copy the containers, which a load function may keep and modify, but not the arrays."""
+    """Copy a state's containers, because a load function may modify them. Arrays are not copied."""
     return transform(state, lambda path, value: value)
 
 
@@ -247,7 +249,7 @@ class Phases:
 
     Several phases can be active concurrently: one thread may wait in a collective while another heals or
     writes a checkpoint. Only time spent solely in ``COMPUTE`` counts against ``progress_timeout``, so the
-    greatest active phase is reported.
+    active phase with the highest ``Phase`` value is reported.
 
     Args:
         update_status: called with the phase and the counter on every change.

@@ -1,4 +1,4 @@
-"""Work handles for the training loop, whose waits are bounded and never raise.
+"""Work handles for the training loop. Their ``wait`` methods have a timeout and never raise.
 
 Errors within a step go to the Manager, and ``should_commit`` returns False. The training loop therefore needs
 no error handling around each collective. A failed operation leaves the buffers unchanged.
@@ -53,8 +53,9 @@ class CompletedWork:
 class AwaitedFuture(Future[Any], ABC):
     """A future that never fails, has bounded waits, and reports when a thread waits for it.
 
-    It is both the work and its future. Separate objects would form a reference cycle that keeps the buffers
-    alive until the garbage collector runs, which depends on object counts and not on memory use.
+    One object serves as both the work handle and its future. Two objects would form a reference cycle, which
+    keeps the buffers alive until the garbage collector runs. Large buffers do not make the collector run
+    sooner, because it counts objects and not bytes.
 
     Args:
         timeout: the default for ``wait``.
@@ -93,7 +94,7 @@ class AwaitedFuture(Future[Any], ABC):
         return not self.done()
 
     def _await_own_device(self, limit: timedelta) -> timedelta:
-        """Wait for this rank's own device work, and return what is left of ``limit``.
+        """Wait for the kernels queued on this rank's own GPU, and return what is left of ``limit``.
 
         Unlike the wait for peers, this time counts as computation.
         """
@@ -101,7 +102,7 @@ class AwaitedFuture(Future[Any], ABC):
 
     @abstractmethod
     def _await(self, limit: timedelta) -> None:
-        """Block until the future is resolved, and resolve it if ``limit`` expires first."""
+        """Block until the future is resolved. If ``limit`` expires, fail the step and resolve the future."""
 
     def _settle(self, value: Any) -> None:
         """Set the result unless it is already set, because completion can race with the timeout."""
@@ -162,8 +163,8 @@ class ManagedWork(AwaitedFuture):
         timeout: the default for ``wait``.
         finish: runs after success, before the result is visible, for example to divide an average.
         on_error: called with the error.
-        on_lost: for a collective that works on the buffers without a copy. Called once after a failure, on
-            the waiting thread, before ``wait`` returns.
+        on_lost: replaces the buffers of a collective that ran without copying them. Called once after a
+            failure, on the waiting thread, before ``wait`` returns.
         waiting: a context manager that each thread enters while it waits.
         convert: converts the future that ``get_future`` returns.
     """
@@ -324,7 +325,7 @@ def is_finite(buffer: Any) -> bool:
 
 
 def counter_like(buffer: Any, value: int) -> Any:
-    """Return a one-element float32 buffer of the same library, on the same device."""
+    """Return ``value`` as a one-element float32 array or tensor, like ``buffer`` and on its device."""
     if hasattr(buffer, "new_full"):
         return buffer.new_full((1,), value).float()
     return buffer.flat[:0].astype("float32").sum(keepdims=True, initial=value)

@@ -1,15 +1,16 @@
 """Sends a worker's heartbeats to the guard that started it, and receives the guard's commands.
 
-``progress`` sends heartbeats for ``report_progress()``, which shows that a loop is not hung. ``Heart`` also
-receives commands, and can send heartbeats from a thread, which shows only that the interpreter is running.
+A worker can send heartbeats in two ways. Calling ``report_progress()`` or ``Heart.beat()`` in a loop shows
+that the loop is not hung. Heartbeats from the background thread of a ``Heart`` show only that the interpreter
+is running.
 
 The guard sets ``PROCGUARD_GUARD`` and ``PROCGUARD_WORKER_ID`` for each worker. Without them this module does
 nothing, so the same program also runs standalone. No call blocks or fails if the guard is unreachable, and
 the worker reconnects to a restarted guard.
 
-Commands run inside ``Heart.beat()``, on the caller's thread and at a point that the program chose. With a
-heartbeat thread they run one at a time on a separate thread, so that a slow command does not look like a
-hang.
+Commands run inside ``Heart.beat()``, on the caller's thread and at a point that the program chose. If a
+background thread sends the heartbeats, commands instead run one at a time on another thread, so that a slow
+command does not look like a hang.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from procguard.wire.messages import DATA_BYTES_MAX, Heartbeat, Hello, HelloWante
 CommandFunction = Callable[[str, Mapping[str, Any]], Any]
 
 EXCHANGE_INTERVAL_S = 0.05
-"""``beat()`` calls within this interval return immediately, so that they are cheap in a tight loop."""
+"""The minimum time between socket operations in ``beat()``, which keeps it cheap in a tight loop."""
 HELLO_INTERVAL_S, HELLOS_BEFORE_PROBE = 0.5, 3
 RECEIVE_MAX = 100
 COMMANDS_WAITING_MAX = 16
@@ -56,7 +57,7 @@ _hearts: list[Heart] = []
 
 
 def keep_alive(*, may_begin: bool) -> bool:
-    """Send a heartbeat, leaving commands for ``Heart.beat``. Returns whether there is a guard.
+    """Send a heartbeat, and return whether there is a guard. Command callbacks run later, in ``beat``.
 
     Args:
         may_begin: send the heartbeat even if it is this process's first. After the first one, the guard
@@ -130,7 +131,10 @@ class Heart:
         return self._transport is not None and self._welcome is not None
 
     def beat(self) -> bool:
-        """Send a heartbeat and run pending commands. After ``start``, return whether the thread is alive."""
+        """Send a heartbeat and run pending commands.
+
+        After ``start``, this method only returns whether the heartbeat thread is alive.
+        """
         return self._beat(defers=False)
 
     def _beat(self, *, defers: bool) -> bool:
@@ -142,7 +146,7 @@ class Heart:
         if now < self._exchange_at and (defers or not self._deferred):
             return True
         if not self._lock.acquire(blocking=False):
-            return True  # held by another thread, or by the code that a signal interrupted
+            return True  # another thread, or code that a signal interrupted, holds the lock
         try:
             if self._transport is None or self._thread is not None:  # closed or started meanwhile
                 return self._transport is not None
@@ -210,7 +214,8 @@ class Heart:
                 _log.warning("A frame from the guard at %s was dropped: %s", self._address, error)
                 continue
             if isinstance(reply, HelloWanted) and not self._guard_has_replied:
-                # The guard answered the version probe but no Hello, so its protocol version differs.
+                # The guard replied to the version probe but ignored every Hello message, so it uses a
+                # different protocol version.
                 _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
             self._guard_has_replied = True
             if isinstance(reply, Command):

@@ -1,8 +1,9 @@
 """The API of a running guard: its commands (verbs), their arguments and their results.
 
 ``GuardApi`` is the interface, and ``perform`` dispatches a JSON request to it. The client may be another
-ProcGuard version or a person using ``socat``, so every argument is validated here. An unknown worker is
-rejected, with suggestions, *before* any other worker is affected. This module does no I/O.
+ProcGuard version or a person using ``socat``, so every argument is validated here. A request that names an
+unknown worker is rejected before it affects any worker, and the error suggests similar names. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ class GuardApi(Protocol):
     def events(self, after_seq: int | None, count: int) -> Sequence[Mapping[str, Any]]:
         """Return the events after ``after_seq``, or the latest events if it is None, oldest first.
 
-        ``{"seq", "at", "worker_id" or null, "kind", "text"}``; ``seq`` grows with each event of this guard.
+        Each event has the keys ``seq``, ``at``, ``worker_id`` (which may be null), ``kind`` and ``text``. The
+        sequence number ``seq`` increases with each event.
         """
         ...
 
@@ -69,7 +71,11 @@ class GuardApi(Protocol):
         ...
 
     def failure(self, failure_id: str) -> Mapping[str, Any]:
-        """Return a full report, which adds ``exit stderr history machine``, and ``stacks`` for a hang."""
+        """Return one complete failure report.
+
+        It has the keys listed in ``failures``, plus ``exit``, ``stderr``, ``history`` and ``machine``. The
+        report of a hung worker also has ``stacks``.
+        """
         ...
 
     def start(self, ids: Sequence[str]) -> Mapping[str, bool]:

@@ -1,7 +1,8 @@
 """``ControlClient``: sends commands to a running guard and turns socket errors into readable messages.
 
-The connection is reused across requests. If the guard has closed it, because the guard restarted or had to
-admit other clients, the client reconnects. Only read-only commands are retried automatically.
+The connection is reused across requests. The client reconnects if the guard has closed the connection, which
+happens when the guard restarts or reaches its connection limit. Only read-only commands are retried
+automatically.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class ControlClient:
         return connection
 
     def _check(self, guard: Peer) -> None:
-        """Verify the server's user, because another user could bind the path in a shared directory."""
+        """Check which user runs the server, because any user could create a socket in a shared directory."""
         if guard.uid not in (0, os.geteuid()) and os.geteuid() != 0:
             raise GuardError(
                 f"the socket {self.path} is served by another user ({user_name(guard.uid)}), so the "

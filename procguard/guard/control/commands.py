@@ -238,13 +238,13 @@ class GuardCommands:
 
 
 def _is_recovering(worker_id: str, record: WorkerRecord, journal: Journal | None) -> bool:
-    """Return whether the worker's start is pending, or the recovery has yet to decide on its restart."""
+    """Return whether the worker is due to start, or a recovery has not yet decided whether to restart it."""
     undecided = journal is not None and not journal.restarts_decided and worker_id in journal.stop
     return record.wanted is not False and (undecided or record.start_due is not None)
 
 
 def _reported_exit(report: Mapping[str, Any]) -> LastExit:
-    """Extract the exit from a failure report.
+    """Return how the worker exited, according to a failure report.
 
     A hung worker's report is written before the worker exits, so its exit is reported as a watchdog kill.
     """

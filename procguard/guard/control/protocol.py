@@ -2,8 +2,8 @@
 
 A request is ``{"verb": ..., "args": {...}}``. A response is ``{"ok": true, "result": ...}`` or ``{"ok":
 false, "error": text, "usage": bool}``, where ``usage`` means that the request was invalid. A connection
-carries any number of sequential requests, and clients poll to follow changes. The server therefore holds at
-most one response for a client that does not read.
+carries any number of sequential requests, and clients poll to follow changes. The server sends nothing
+unrequested, so it buffers at most one response for a client that stops reading.
 
 The format uses lines so that ``socat - UNIX-CONNECT:...`` works as a client. All lengths are bounded. This
 module does no I/O; see ``server`` and ``client``.
@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 from procguard.errors import GuardError, ProtocolError, UsageError
 
 REQUEST_BYTES_MAX = 256 << 10
-"""Enough for the names of a few thousand workers."""
+"""The maximum request size, which is enough for the names of a few thousand workers."""
 ANSWER_BYTES_MAX = 16 << 20
-"""Enough for a snapshot of about twenty thousand workers."""
+"""The maximum response size, which is enough for a snapshot of about twenty thousand workers."""
 PIECE_BYTES = 64 << 10
 
 

@@ -1,8 +1,9 @@
 """The registry of the current user's guards, which subcommands search if no guard is specified.
 
-Each guard has a small file in a private directory (see ``env.guard_folders``). An entry counts only while a
-process listens on the socket that it names, so a killed guard's entry is harmless. The next guard that starts
-removes such entries. Directories that other users can write to are neither read nor written.
+Each guard has a small file in a private directory (see ``env.guard_folders``). The file, called an entry,
+contains the path of the guard's socket. An entry is ignored if no process listens on that socket, so a killed
+guard's entry is harmless. The next guard that starts removes stale entries. Directories that other users can
+write to are neither read nor written.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ One thread accepts connections, and each connection has its own thread. A client
 never reads, or runs a slow command therefore blocks no other client. At the connection limit, the connection
 that has been idle longest is closed to admit the new one.
 
-The server also adds the guard to the registry. It recreates the socket file and the entry if a temporary file
-cleaner deletes them. At shutdown, the server removes the entry. It also removes the socket file, unless
-another file has replaced it.
+The server also adds the guard to the registry. It recreates the socket file and the registry entry if a
+temporary file cleaner deletes them. At shutdown, the server removes the entry. It also removes the socket
+file, unless another file has replaced it.
 """
 
 from __future__ import annotations
@@ -225,7 +225,10 @@ class ControlServer:
             )
 
     def _recreate_missing_files(self) -> None:
-        """Recreate a missing socket file or entry, and touch the entry so that cleaners skip it."""
+        """Recreate the socket file and the registry entry if they are missing.
+
+        The entry's timestamp is updated too, so that temporary file cleaners do not delete it.
+        """
         if self._entry is not None:
             try:
                 os.utime(self._entry)

@@ -81,7 +81,7 @@ class WorkerSnapshot:
     host: str = ""
     """The worker's host. Empty for a local worker."""
     recovering: bool = False
-    """The worker is not running, and its start is pending or still being decided."""
+    """Whether the worker is waiting to be started, or for a recovery to decide whether to restart it."""
 
 
 @dataclass(frozen=True, slots=True)

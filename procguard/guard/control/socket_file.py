@@ -1,9 +1,9 @@
 """Locates and claims a guard's control socket file.
 
-The socket is normally next to the state file, so that either path implies the other. If that path is too long
-for a socket address, or the file system does not support sockets (as with some network file systems), the
-socket goes in the first usable runtime directory. Its name there is derived from the state file's path, so
-clients can compute it too.
+The socket is normally next to the state file, so that each path can be derived from the other. If the
+socket's path is too long for a socket address, or the file system does not support sockets (as with some
+network file systems), the socket goes in the first usable runtime directory. The socket's file name is then
+derived from the state file's path, so clients can still find it.
 
 A socket file outlives a killed guard, so only connecting to it reveals whether a guard is listening. A stale
 file is replaced, but a live one never is. Checking, removing and binding happen under a directory lock, in
@@ -141,7 +141,7 @@ def claim(path: Path) -> socket.socket:
         with contextlib.suppress(OSError):  # continue unlocked if directory locks are unsupported
             stack.enter_context(locked_folder(path.parent, LOCK_S))
         _clear(path)
-        # A forked child that inherited the socket would be mistaken for this guard after it exits.
+        # If a forked child kept the socket open, this guard would appear to be running after it has exited.
         listener = own(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         try:
             # bind() creates the file with this mode, so no other user can connect before the chmod.

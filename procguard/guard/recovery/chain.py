@@ -1,17 +1,18 @@
 """Executes a recovery: runs the journal's next step and marks it complete, until none remain.
 
 The journal holds the recovery's progress, so another guard can continue it. An error fails the current
-**attempt**, and the next attempt resumes at the appropriate step. There are up to ``max_recovery_attempts``,
-each limited by ``recovery_timeout``. If the last one fails with ``stop_all_on_failure``, all workers stay
-stopped, because the job cannot run partially. Otherwise, the unrecoverable worker is *left out* (it stays
-stopped) and the others continue.
+**attempt**, and the next attempt resumes at the appropriate step. A recovery makes up to
+``max_recovery_attempts`` attempts, each limited by ``recovery_timeout``. If the last attempt fails and
+``stop_all_on_failure`` is set, all workers stay stopped, because the job cannot run partially. Without that
+setting, the unrecoverable worker is *left out* (it stays stopped) and the others continue.
 
-Unless all workers restart together, a recovery that is only waiting for ``depends_on`` yields to other work.
-The workers that wait for their dependencies are **deferred**: a follow-up recovery runs the remaining steps
-once they have started.
+A worker may have to wait for the workers in its ``depends_on`` before it restarts. If another failure or an
+operator's command is pending, the recovery continues without the waiting worker, which is then **deferred**.
+After a deferred worker has started, a follow-up recovery runs the remaining steps for it. No worker is
+deferred if all workers restart together.
 
-If the disk is full, the recovery continues in memory, but the failed worker keeps its tasks. An unsaved move
-would put a task on two workers if the guard were killed.
+If the disk is full, the recovery continues in memory, but the failed worker keeps its tasks. If a
+reassignment were not saved and the guard were killed, a task could end up on two workers.
 """
 
 from __future__ import annotations
@@ -79,7 +80,8 @@ class Chain:
     def begin(self) -> bool:
         """Create the journal of the next recovery. Returns False if there is nothing to recover.
 
-        Queued failures come first, then clean exits that need a restart, and then deferred workers.
+        Failed workers are recovered first. Next are workers that exited successfully and must be restarted,
+        and then deferred workers.
         """
         failed = self._failures.take()
         if finished := not failed:
@@ -110,8 +112,8 @@ class Chain:
             )
             return _with_new_chain(document, journal, views)
 
-        # If all workers to stop have already exited, the journal can be saved later, with the restart
-        # decision. If this guard is killed before then, the next guard detects the same failures.
+        # If no running worker has to be stopped, the journal is not saved until the restart times are
+        # decided. If this guard is killed before that write, the next guard detects the same failures again.
         concerned = states if rules.stop_all or rules.reassign else failed
         idle = not saves and not any(states[worker_id] in plan.LIVING for worker_id in concerned)
         self._state.update_anyway(change, later=idle)
@@ -148,7 +150,8 @@ class Chain:
                 self._stop_again(journal)
                 continue
             if error := self._perform[journal.step](journal):
-                # After a readiness failure, stop the workers first. Any other step is simply retried.
+                # If the workers did not become ready, the next attempt stops and restarts them. After any
+                # other error, the next attempt repeats the failed step.
                 self._next_attempt(error, from_stop_step=journal.step is Step.READY)
             elif self._clock.now() > self._deadline:
                 self._next_attempt(self._timeout_text("took longer than"), from_stop_step=False)
@@ -205,7 +208,7 @@ class Chain:
         while True:
             if may_restart_finished:
                 may_restart_finished = self._restart_finished_workers(journal)
-            # The restarted workers may need the queued workers to form a quorum.
+            # Start the workers in the start queue, because a quorum may not form without them.
             self._desired.start_queue.advance()
             awaited = self._restarted(journal)
             if not awaited or self._hooks.ready(awaited, self._deadline):
@@ -310,7 +313,7 @@ class Chain:
             return replace(with_workers(document, changed), recovery=journal)
 
         last = self._journal().steps[-1] is Step.RESTART
-        # After the last step, the write that ends the recovery saves this change too.
+        # If this is the last step, do not save yet, because the state is saved when the recovery ends.
         self._state.update_anyway(change, later=last)
 
     def _take_more_failures(self) -> tuple[str, ...]:
@@ -326,7 +329,7 @@ class Chain:
         return journal.stop
 
     def _must_stop_again(self, journal: Journal) -> bool:
-        """Return whether a failure after the restart decision requires stopping all workers again."""
+        """Return whether all workers must be stopped again because a worker failed after the stop step."""
         return journal.restarts_decided and journal.stop_all and self._failures.has_more()
 
     def _stop_again(self, journal: Journal) -> None:
@@ -403,7 +406,7 @@ class Chain:
         return outcome
 
     def _delays(self, worker_ids: Collection[str]) -> dict[str, float]:
-        """Return the remaining backoff in seconds for each of these workers whose start is delayed."""
+        """Return the remaining restart delay in seconds, by worker. Workers without a delay are omitted."""
         records, now = self._state.document.workers, self._clock.now()
         due = {w: records[w].start_due or now for w in sorted(worker_ids) if w in records}
         return {worker_id: at - now for worker_id, at in due.items() if at > now}
@@ -439,7 +442,7 @@ class Chain:
 
 
 def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, plan.WorkerView]) -> Document:
-    """Return the document with a new recovery, marking workers that run or should run as wanted."""
+    """Return the state document with a new journal, and with ``wanted`` set for workers that should run."""
     changed = {}
     for worker_id, view in views.items():
         if view.to_run or (worker_id in journal.failed and view.wanted is None):
@@ -449,7 +452,7 @@ def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, pl
 
 
 def _with_decision(document: Document, decision: Decision) -> Document:
-    """Return the document with the decision applied."""
+    """Return the state document with the restart times and task moves of ``decision`` applied."""
     changed = {}
     for worker_id in {*decision.due, *decision.restarts, *decision.left_out}:
         record = document.workers.get(worker_id, WorkerRecord())

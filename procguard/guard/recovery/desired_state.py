@@ -1,12 +1,14 @@
 """The desired state: records which workers should run, and starts and stops them to match.
 
-An operator's request is saved before it is executed, so the next guard completes it after a crash. The
-request takes effect immediately: a running recovery checks the desired state before each start, and no worker
-starts while a request is being saved. A stop therefore does not have to wait for the recovery.
+A worker that should run is called *wanted*. An operator's start or stop request is saved before it is
+executed, so the next guard completes it after a crash. The request takes effect immediately: a running
+recovery checks the desired state before each start, and no worker starts while a request is being saved. A
+stop request therefore does not have to wait for a recovery to finish.
 
 A worker's initial tasks come from its configuration. Existing tasks are never recreated, even if they have
-moved. Tasks that a recovery queued because no worker could take them go to the next worker that starts. So do
-the tasks of a removed worker, but a worker whose configuration now lists them has priority.
+moved. A task is *orphaned* if a recovery found no worker for it, or if its worker was removed from the
+configuration. Orphaned tasks go to the next worker that starts. For a removed worker's task, a worker whose
+configuration now lists the task has priority.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 _ENDED = (WorkerState.FINISHED, WorkerState.FAILED)
-"""Excludes ``STOPPED``, because the operator who stopped a worker may start it again."""
+"""The states of a worker that has ended. ``STOPPED`` is not one, because an operator may restart it."""
 _INACTIVE = (WorkerState.STOPPED, *_ENDED)
 """States with no running process and no scheduled start."""
 
@@ -42,7 +44,8 @@ class DesiredState:
     Args:
         dependency_timeout_s: how long a worker waits for its dependencies before it starts anyway.
         recovers: whether failed workers are restarted.
-        on_skip: receives a worker that is not started, its failed dependency, and the reason as text.
+        on_skip: called when a worker is not started because a dependency failed. It receives the worker's ID,
+            the dependency's ID, and a message.
     """
 
     def __init__(
@@ -124,9 +127,10 @@ class DesiredState:
     def start(
         self, worker_ids: Iterable[str], on_error: OnError = lambda worker_id, error: None
     ) -> dict[str, str]:
-        """Start the wanted workers among these, and return the errors so far by worker.
+        """Start each wanted worker in ``worker_ids``, and return the start errors by worker.
 
-        Workers with unready dependencies stay in ``start_queue``. ``on_error`` receives their errors too.
+        A worker whose dependencies are not ready waits in ``start_queue``. If its start fails after this
+        method returns, only ``on_error`` receives the error.
         """
         requested = tuple(worker_ids)
         errors: dict[str, str] = {}
@@ -181,7 +185,7 @@ class DesiredState:
         interrupted: Callable[[], bool] = lambda: False,
         should_yield: Callable[[], bool] = lambda: False,
     ) -> dict[str, str]:
-        """Start the wanted workers among these, and return the errors by worker.
+        """Start each wanted worker in ``due``, and return the start errors by worker.
 
         Each worker starts once its dependencies are running.
 
@@ -189,7 +193,8 @@ class DesiredState:
             due: the earliest start time of each worker, in monotonic seconds.
             deadline: after this time, workers start without waiting for their dependencies.
             interrupted: polled while waiting; True cancels the remaining starts.
-            should_yield: polled while waiting; True returns early and leaves the rest in ``start_queue``.
+            should_yield: polled while waiting; if it returns True, this method returns early, and workers
+                that have not started stay in ``start_queue``.
         """
         errors: dict[str, str] = {}
         self.start_queue.add(due, deadline, errors.__setitem__)
@@ -211,7 +216,7 @@ class DesiredState:
         self._change(worker_ids, lambda record: replace(record, start_due=None))
 
     def record_finished(self, worker_ids: Collection[str]) -> None:
-        """Record clean exits, except for workers that have restarted since."""
+        """Record that these workers exited successfully. Workers that are running again are skipped."""
         with self._starting:
             states = self._workers.states()
             still = [worker_id for worker_id in worker_ids if states.get(worker_id) is WorkerState.FINISHED]
@@ -220,8 +225,8 @@ class DesiredState:
     def close(self) -> None:
         """Prepare for a graceful shutdown, after which the next guard starts the workers again.
 
-        Workers that have finished start again too. The starts are marked as due now, so that the next guard
-        does not mistake the exits for failures.
+        Workers that have finished start again too. Each worker is recorded as due to start, so that the next
+        guard does not mistake its exit for a failure.
         """
         now = self._clock.now()
         # A guard that exits before adopting workers does not stop them, so it marks no start as due.
@@ -241,7 +246,8 @@ class DesiredState:
     def closed(self) -> None:
         """Record that shutdown has stopped all workers.
 
-        If a worker is unkillable, or this guard never adopted the workers, the next guard must stop them.
+        Nothing is recorded if a worker is still running, or if this guard never adopted the workers. The next
+        guard then stops the remaining workers.
         """
         if self._is_shutting_down and not self._workers.running_locally():
             self._state.update_anyway(lambda document: replace(document, ending=False))
@@ -275,7 +281,7 @@ class DesiredState:
         back = [w for w, view in views.items() if view.living and view.wanted is not False]
         self.create_tasks([w for w in back if views[w].wanted is None])  # the state file is lost
         self._change(back, lambda record: replace(record, left_out="", exhausted=False, start_due=None))
-        # Remote workers do not stop with the guard, so they may have finished in the meantime.
+        # Remote workers do not stop with the guard, so they may have finished while no guard was running.
         self.clear_start_due([w for w, view in views.items() if view.state is WorkerState.FINISHED])
 
     def missing(self, configured: Collection[str]) -> list[str]:
@@ -329,7 +335,7 @@ class DesiredState:
         self._on_skip(worker_id, dependency, reason)
 
     def _may_start(self, worker_id: str) -> bool:
-        """Return whether the worker may start now. If so, clear its finished mark."""
+        """Return whether the worker may start now. If so, it is no longer recorded as finished."""
         if not self.is_wanted(worker_id):
             return False
         record = self._state.document.workers.get(worker_id)

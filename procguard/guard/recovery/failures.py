@@ -1,7 +1,7 @@
 """The queue of reported failures, and the outcome of a recovery.
 
-A recovery takes all queued reports, including those that arrive while it runs, and its outcome applies to all
-of them. A report is ignored once the worker's process has been replaced.
+A recovery takes all queued reports, including those that arrive while it runs, and all of these reports
+receive the same outcome. A report is ignored once the worker's process has been replaced.
 
 Workers that restart after a clean exit get separate recoveries, which stop no other workers. Failures are
 never added to such a recovery.
@@ -34,7 +34,7 @@ class OutcomeKind(str, Enum):
     """The recovery failed, and all workers are stopped."""
     NOTHING_TO_DO = "nothing_to_do"
     JOINED = "joined"
-    """A hook of the running recovery reported the failure, so that recovery handles it."""
+    """The failure was reported from a hook of the running recovery, and was added to that recovery."""
     INTERRUPTED = "interrupted"
     """The guard is shutting down. The next guard finishes the recovery."""
     DISABLED = "disabled"
@@ -88,7 +88,7 @@ class FailureReport:
     hung: Mapping[str, str] = field(default_factory=dict)
     """The failure reason of each worker whose process is still running."""
     finished: bool = False
-    """The workers exited cleanly and will restart, so no other worker is stopped."""
+    """Whether the workers exited successfully. If so, they restart without stopping any other worker."""
     outcome: RecoveryOutcome | None = None
     """None until the recovery has completed."""
 
@@ -103,11 +103,13 @@ class FailureQueue:
         self._waiting: list[FailureReport] = []
         self._taken: list[FailureReport] = []
         self.replacing: Counter[str] = Counter()
-        """Workers that a restart or reload is stopping. Reports about them are ignored. Requires the
-        recovery lock."""
+        """The workers that a restart or reload is stopping. Failure reports about them are ignored.
+
+        Hold the recovery lock to change this counter.
+        """
 
     def put(self, report: FailureReport) -> None:
-        """Queue a report. The running recovery takes it if possible, and otherwise the next one does."""
+        """Queue a report for the running recovery or, if that is too late, for the next recovery."""
         with self._lock:
             self._waiting.append(report)
 
@@ -133,7 +135,7 @@ class FailureQueue:
             report.outcome = outcome
 
     def _current(self, reports: Collection[FailureReport]) -> dict[str, Stop]:
-        """Return the reported workers that have not been stopped or replaced since."""
+        """Return the workers in ``reports``, except those that were stopped or replaced after the report."""
         if not reports:
             return {}
         views, now_pids = self._workers.views(), self._workers.pids()

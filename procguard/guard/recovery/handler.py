@@ -1,10 +1,11 @@
 """Recovers failed workers and executes operator commands, one at a time.
 
 Callers wait for the recovery lock and receive the outcome. Simultaneous failures share one recovery. A new
-failure is added to the running recovery if workers are still being stopped. With ``stop_all_on_failure``, it
-is added in later steps too. Otherwise, the next recovery handles the failure, unless the worker has been
-replaced. A clean exit with ``restart: always`` is not added to a running recovery: that worker restarts
-together with the others, or after the recovery.
+failure is added to the running recovery if workers are still being stopped. If ``stop_all_on_failure`` is
+set, the failure is also added at any later point of the recovery. In all other cases, the next recovery
+handles the failure, unless the failed process has been replaced by then. A clean exit with ``restart:
+always`` is not added to a running recovery: that worker restarts alongside the recovering workers, or after
+the recovery.
 
 An operator's stop is recorded and executed immediately, so the running recovery does not restart that worker.
 A restart or reload releases the recovery lock while its workers exit, so other workers can recover in the
@@ -161,7 +162,7 @@ class FailureHandler:
     def completion(self) -> Completion | None:
         """Return the final result once all workers have exited and none will restart.
 
-        Returns None during a recovery or reload, and after a permanent recovery failure.
+        Returns None before then, during a recovery or reload, and after a permanent recovery failure.
         """
         completion = self._desired.completion(recovers=self.settings.enable_auto_recovery)
         document = self._state.document
@@ -289,9 +290,9 @@ class FailureHandler:
         Call this after adopting running workers.
 
         Args:
-            also: Workers to start unless they are recorded as stopped, failed, or finished. A failed start
-                is handled like a crash.
-            first: Called first, with the recovery lock held.
+            also: Additional workers to start, unless they are recorded as stopped, failed, or finished. A
+                failed start is handled like a crash.
+            first: Called before any interrupted work is resumed, with the recovery lock held.
         """
         configured, recovers = set(also), self.settings.enable_auto_recovery
         errors: dict[str, str] = {}
@@ -333,7 +334,7 @@ class FailureHandler:
                 self._state.save()
         return outcome
 
-    # --- operator commands: never rejected as busy; each returns success by worker
+    # --- operator commands: accepted even during a recovery
 
     def start(self, worker_ids: Iterable[str]) -> dict[str, bool]:
         """Start workers and reset their failure history. Returns success by worker ID.
@@ -355,11 +356,11 @@ class FailureHandler:
         return {worker_id: worker_id not in unkillable for worker_id in requested}
 
     def restart(self, worker_ids: Iterable[str]) -> dict[str, bool]:
-        """Restart workers. Returns and raises like :meth:`start`."""
+        """Restart workers. The return value and the exceptions are the same as for :meth:`start`."""
         return self._start(self._checked(worker_ids), stop_first=True)
 
     def _start(self, requested: list[str], *, stop_first: bool) -> dict[str, bool]:
-        self._raise_if_closing()  # before saving, or the next guard would execute the rejected request
+        self._raise_if_closing()  # check first, because the next guard would execute a saved request
         self._desired.mark_wanted(requested)
         errors: dict[str, str] = {}
 
@@ -370,7 +371,8 @@ class FailureHandler:
         def start(desired: DesiredState, unkillable: Collection[str]) -> None:
             errors.update(dict.fromkeys(unkillable, "could not be stopped"))
             if self.gave_up is None:
-                # A worker that a recovery has restarted or left out in the meantime stays as it is.
+                # A recovery may have run while these workers were stopping. Do not start a worker that it
+                # marked as permanently failed.
                 views = self._workers.views()
                 due = [
                     w for w in requested if w in views and w not in errors and not views[w].failed_permanently
@@ -398,10 +400,10 @@ class FailureHandler:
 
         Args:
             prepare: Returns the workers to stop. Called between recoveries, with the recovery lock held.
-            reason: Recorded with each exit.
-            start: Receives the workers that could not be stopped. Starts the replacements, with the recovery
-                lock held. A running recovery may make this call, because its workers may need the
-                replacements to form a quorum.
+            reason: The stop reason to record for each worker.
+            start: Starts the replacements. Called with the workers that could not be stopped, while the
+                recovery lock is held. A running recovery may call ``start`` itself, because the recovering
+                workers may be unable to form a quorum without the replacements.
 
         Raises:
             GuardError: The guard is shutting down.
@@ -439,7 +441,8 @@ class FailureHandler:
 
     def worker_started(self, worker_id: str) -> None:
         """Record that a worker's process has started."""
-        # The worker was adopted only to finish the previous guard's shutdown, so its start stays pending.
+        # If the previous guard's shutdown is unfinished, this worker was adopted only to be stopped. Keep its
+        # start pending.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)
