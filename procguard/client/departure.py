@@ -1,6 +1,6 @@
 """Determines why a trainer leaves its job, and records that in a file for ``procguard-run --replicas``.
 
-The file lets the launcher complete the job's record if the lighthouse was unreachable at the time.
+The launcher uses the file to report the reason later, in case the trainer could not reach the lighthouse.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ def stop_reason(scope: StopScope) -> LeaveReason:
 
 
 def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
-    """Return the reason for a ``shutdown`` call, which may follow an exception in a ``finally`` block."""
+    """Return why the script has called ``shutdown``.
+
+    A script may call it from a ``finally`` block, so a pending exception is taken into account.
+    """
     if finished is not None:
         return LeaveReason.FINISHED if finished else stop_reason(agreed_stop)
     error = sys.exc_info()[1]
@@ -68,8 +71,8 @@ class DepartureFile:
     def state(self, reason: LeaveReason, step: int) -> LeaveReason:
         """Record why this replica leaves, and return that reason.
 
-        A script cannot distinguish its agent's signal from a scheduler's, so the agent's reason takes
-        precedence.
+        A script cannot tell whether a signal came from its agent or from a scheduler. If the agent has
+        recorded why it sent a signal, that reason can therefore replace ``reason``.
         """
         if self._path is None or self.provenance is None:
             return reason

@@ -54,13 +54,14 @@ class Manager(Replica):
         pg: the process group that reduces across replicas. It is reconfigured for each quorum.
         load_state_dict: loads a peer's training state.
         state_dict: returns the training state, which may contain None, bool, int, float, str, bytes, lists,
-            tuples, dicts with str or int keys, arrays, tensors and DTensors. It is called in the first two
-            steps, for state checks, and when a replica heals or is about to. It must not call collectives.
+            tuples, dicts with str or int keys, arrays, tensors and DTensors. It is called in each of the
+            first two steps, whenever replicas compare their states, and whenever a replica heals or is
+            expected to heal. It must not call collectives.
         min_replica_size: minimum number of replicas required to commit a step.
         use_async_quorum: form the quorum during the forward pass. A replica then contributes no gradients to
             the step in which it heals.
-        timeout: for collectives, reconfiguration and a stalled state transfer. A transfer that takes longer
-            still finishes, but costs the job one step.
+        timeout: for collectives, reconfiguration and a stalled state transfer. A state transfer that keeps
+            making progress may take longer, but the job then loses one step.
         quorum_timeout: for a quorum to form. The log shows which replicas are missing.
         connect_timeout: for the first response from the lighthouse.
         rank: rank within the replica. Default: ``RANK``, or 0.
@@ -81,12 +82,12 @@ class Manager(Replica):
             survivors wait for the collective's own error or timeout. Default:
             ``PROCGUARD_PROACTIVE_RECOVERY``, or True.
         progress_timeout: mark this replica as failed if it computes for this long without progress. With
-            "auto", it is marked once its peers have waited for ten times the usual step time, and for at
-            least 15 seconds.
+            "auto", the replica is marked as failed once its peers have waited for ten times the usual step
+            time, and for at least 15 seconds.
         check_state_every: compare checksums of the replicas' states every N committed steps; 0 disables the
             check. Use the same value on all replicas.
         on_divergence: "report" shows diverged replicas in ``divergences()``, the log and ``procguard
-            status``. With "heal" they also load the majority's state, if there is a majority.
+            status``. With "heal", diverged replicas also load the majority's state, if there is a majority.
         may_differ: keys of the state that are specific to each replica, such as ``["rng", "loader"]``. They
             are neither compared nor overwritten by healing. Batch norm statistics are never compared.
         stop_signals: signals that request a graceful stop instead of terminating the process, such as
@@ -223,8 +224,8 @@ class Manager(Replica):
 
         Args:
             wait: first let peers finish healing from this replica.
-            finished: whether training is complete, which determines the job's outcome. By default it is,
-                unless ``should_stop()`` is true or an exception is being handled.
+            finished: whether training is complete, which determines the job's outcome. By default, training
+                counts as complete unless ``should_stop()`` is true or an exception is being handled.
         """
         super().shutdown(wait, finished=finished)
         self._stop_signals.close()

@@ -31,7 +31,11 @@ from procguard.wire.messages import Provenance, clipped
 
 DEFAULT_JOB = "default"
 QUORUM_TIMEOUT = timedelta(minutes=10)
-"""Longer than torchft's default, because peers may be evaluating or saving, or the lighthouse restarting."""
+"""The default ``quorum_timeout``.
+
+It is longer than torchft's, because a quorum may have to wait for an evaluation, a checkpoint or a restart of
+the lighthouse.
+"""
 
 
 @dataclass(frozen=True)
@@ -69,7 +73,8 @@ class ManagerOptions:
     def progress_timeout_s(self) -> float:
         """The progress timeout in seconds, or 0 if it is disabled.
 
-        For "auto", this is the upper limit, which equals ``timeout``.
+        With "auto", the actual timeout adapts to the step time, and this property returns its upper limit,
+        ``timeout``.
         """
         limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
         return 0.0 if limit is None else limit.total_seconds()

@@ -1,8 +1,9 @@
 """Reports this process's progress to the lighthouse and to its local supervisor.
 
-Each supervisor has a hang timeout. Every public progress function goes through ``Reporter`` and resets all
-active timeouts. However, a function activates only the timeouts of the supervisors that it is meant for,
-because the program may call it too rarely to meet the other timeouts.
+A local supervisor is ``procguard-run`` or a guard, and each has its own hang timeout. A timeout starts to run
+only once the program has called a function that is meant for that supervisor. For example, ``report_step``
+does not start the guard's timeout, because steps may be too far apart to meet it. Once a timeout is running,
+every progress function resets it.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 INTERVAL_S = 0.1
 """The minimum time between reports of one kind, and the interval at which the phase is sampled."""
 REPEAT_S = 1.0
-"""A paused or waiting state is resent at this interval, in case the supervisor missed it."""
+"""The interval for repeating the report that this process is paused or waiting, in case a report is lost."""
 COMPILATION_S_MAX = 600.0
 
 _log = logging.getLogger(__name__)
@@ -86,8 +87,9 @@ def beat() -> bool:
 class Reporter:
     """Sends the progress reports of one process. It takes no lock, because signal handlers call it.
 
-    A guard's ``zmq`` adapter supports only heartbeats. Once the program has sent one, a background thread
-    also sends them while a Manager takes steps or waits for peers, and during pauses.
+    A guard's ``zmq`` adapter supports only heartbeats. After the program's first heartbeat, a background
+    thread therefore sends further heartbeats. It does so during pauses, and while a Manager is training or
+    waiting for peers.
     """
 
     def __init__(self) -> None:
@@ -146,7 +148,7 @@ class Reporter:
             self.send(is_state=True)
 
     def send(self, interval_s: float = 0.0, **fields: Any) -> None:
-        """Send a report with the current state, unless one of its kind was sent within ``interval_s``."""
+        """Send a report with the current state, at most once per ``interval_s`` for the same field names."""
         now, kind, state = time.monotonic(), tuple(fields), None
         if now - self._sent_at.get(kind, -inf) < interval_s:
             return
@@ -167,7 +169,10 @@ class Reporter:
             _thread.start_new_thread(self._run, ())  # invisible to scripts that join all threads
 
     def tick(self) -> None:
-        """Sample and report the state. Waits for peers are too frequent to report each one as it starts."""
+        """Sample and report the state.
+
+        Waits for peers are detected by this sampling, because they are too frequent to report individually.
+        """
         has_progressed, self.has_progressed = self.has_progressed, False
         self.update()
         if is_paused_or_waiting := self._state() is not Signal.RESUME:
@@ -176,7 +181,10 @@ class Reporter:
             _heartbeat().keep_alive(may_begin=False)
 
     def watch_compiler(self) -> None:
-        """Pause whenever ``torch.compile`` compiles. ``torch.compiler.reset()`` removes the callbacks."""
+        """Register callbacks that pause hang detection while ``torch.compile`` compiles.
+
+        Call this repeatedly, because ``torch.compiler.reset()`` removes the callbacks.
+        """
         handler = getattr(sys.modules.get("torch._dynamo.callback"), "callback_handler", None)
         if handler is not None and _compilation_begins not in handler.start_callbacks:
             handler.register_start_callback(_compilation_begins)
@@ -204,9 +212,9 @@ class ManagerProgress:
     def __init__(self, phases: Phases) -> None:
         self.phases, self.phase = phases, Phase.COMPUTE
         self.restart_after_s = 0.0
-        """If not 0, the idle time after which ``procguard-run`` restarts this replica.
+        """The idle time in seconds after which ``procguard-run`` restarts this replica, or 0 if not set.
 
-        It applies once the peers have continued without this replica.
+        The limit applies only once the peers have continued without this replica.
         """
         reporter = self._reporter = _reporter(os.getpid())
         self._key = weakref.ref(self, reporter.managers.discard)

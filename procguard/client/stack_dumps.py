@@ -16,7 +16,8 @@ __all__ = ["STACK_SIGNAL", "write_stacks_when_asked"]
 def write_stacks_when_asked(signal_number: int = STACK_SIGNAL) -> bool:
     """Dump all thread stacks to stderr when the signal arrives. Returns whether a guard was notified.
 
-    The guard signals only processes that have called this. Without a guard, it does nothing.
+    A guard sends the signal only to processes that have called this function. Without a guard, the function
+    does nothing.
     """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):

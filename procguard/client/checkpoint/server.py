@@ -1,9 +1,9 @@
 """The serving side of healing: serves one published state over HTTP to clients that hold a token.
 
 The only request is ``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait``
-(seconds). It is held until a state is published, so a healing replica may send it before its source is ready.
-With the query ``?manifest`` the response is the state's manifest (see ``sharing``), and ``?omit=<hexadecimal
-bit mask>`` leaves out buffers. The status codes are:
+(seconds). The server delays its response until a state is published, so a healing replica may send the
+request before its source is ready. With the query ``?manifest`` the response is the state's manifest (see
+``sharing``), and ``?omit=<hexadecimal bit mask>`` leaves out buffers. The status codes are:
 - 200: a state stream follows.
 - 400: the request is malformed.
 - 403: the token is unknown.
@@ -11,11 +11,11 @@ bit mask>`` leaves out buffers. The status codes are:
 - 425: the state is announced but has not arrived, so retry.
 - 503: nothing was published in time, or the source aborted or is busy.
 
-A transfer reads the trainer's live arrays, so ``withdraw`` leaves none running. It disconnects those that
-stall, and receivers reject a truncated stream.
+A transfer reads the trainer's live arrays, so ``withdraw`` waits until no transfer is running. It disconnects
+stalled transfers, whose receivers then reject the truncated stream.
 
-Each connection has a daemon thread, and both connections and transfers are limited. One lock (``_changed``)
-protects admission, and is never held while data is sent.
+Each connection has a daemon thread, and the numbers of connections and transfers are limited. One lock
+(``_changed``) protects admission, and is never held while data is sent.
 """
 
 from __future__ import annotations
@@ -134,7 +134,10 @@ class CheckpointSource:
             return self._changed.wait_for(lambda: self._ended >= count or self._published is None, timeout_s)
 
     def withdraw(self, timeout_s: float) -> None:
-        """Stop admitting transfers and wait for running ones. Cancel them after a stall of ``timeout_s``."""
+        """Stop admitting transfers, and wait for the running ones.
+
+        They are canceled if none of them makes progress for ``timeout_s``.
+        """
         with self._changed:
             self._published = None
             sent_at = time.monotonic()
@@ -287,11 +290,11 @@ class _RequestHandler(PromptRequests):
 
     def _stream(self, encoded: Encoded, stall_timeout_s: float) -> None:
         # Use a blocking socket with a kernel timeout instead of settimeout(), so that a chunk takes one
-        # system call. Each call must reacquire the GIL, which costs 5 ms while the trainer holds it. Next to
-        # a busy thread, this raises the throughput from 0.2 to 0.5 GB/s.
+        # system call. Each call must reacquire the GIL, which costs 5 ms while the trainer holds it. While
+        # another thread is busy, the blocking socket raises the throughput from 0.2 to 0.5 GB/s.
         self.connection.settimeout(None)
-        # Use half the timeout, because a stall can span two calls: the first returns successfully after a
-        # partial send, and the next restarts the timer.
+        # Use half the timeout, because a stall can span two ``send`` calls. The first call times out but
+        # succeeds, because it has sent some bytes. The second call then waits for the timeout again.
         stall_us = int(stall_timeout_s / 2 * 1e6)
         self.connection.setsockopt(
             socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(*divmod(stall_us, 10**6))

@@ -82,8 +82,8 @@ def _uses_cuda() -> bool:
 def _is_optimizer_state(value: Any) -> bool:
     """Return whether ``value`` is an optimizer's state dict.
 
-    Its tensors are reused, because ``Optimizer.load_state_dict`` would copy host tensors to the device before
-    it frees the old ones.
+    ``Unpacker`` overwrites an optimizer's tensors in place. Otherwise ``Optimizer.load_state_dict`` would
+    copy the fetched tensors to the device before it frees the old ones.
     """
     return type(value) is dict and value.keys() == {"state", "param_groups"}
 
@@ -135,7 +135,7 @@ class Unpacker:
             shape=sys.modules["torch"].Size(value["shape"]),
             stride=tuple(value["stride"]),
         )
-        device = local(example if own is None else own).device  # not the mesh's, with CPU offloading
+        device = local(example if own is None else own).device  # the CPU if the shard is offloaded
         return distributed_like(layout, self._placed(value["local"], local(own), device))
 
     def write(self) -> None:

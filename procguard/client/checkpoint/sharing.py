@@ -48,7 +48,10 @@ def checked_manifest(received: Any) -> Manifest:
 
 
 def fetchers(manifests: Sequence[Manifest]) -> dict[str, int]:
-    """Return which rank fetches each array that several ranks need. The ranks get similar amounts."""
+    """Assign each array that several ranks need to one rank, which fetches it from the source.
+
+    Every rank is assigned a similar number of bytes.
+    """
     needed_by: dict[tuple[str, int], list[int]] = {}
     for rank, manifest in enumerate(manifests):
         for name, length in manifest:

@@ -6,8 +6,8 @@ shape, and the row and column sums of its memory, viewed as rows of ``ROW_BYTES`
 row sums or, within a row, two column sums. Accidental changes are very unlikely to cancel out in all rows and
 columns.
 
-One core processes 8.2 GB/s, compared with 16.4 for a plain sum and 3.4 for CRC-32. The state is not copied,
-except for noncontiguous arrays. Tensors on a device are summed there, with the same result.
+One core computes this checksum at 8.2 GB/s, a plain sum at 16.4 GB/s and CRC-32 at 3.4 GB/s. The state is not
+copied, except for noncontiguous arrays. Tensors on a device are summed there, with the same result.
 
 The checksum detects faulty memory and training loops that let replicas drift apart. It is not secure against
 an attacker.

@@ -47,7 +47,7 @@ def is_under(path: str, names: Collection[str]) -> bool:
 def assigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
     """Return the name of a number or string that was assigned between two reads of a state, if any.
 
-    Floats are compared by identity: a computed learning rate may equal the initial one by coincidence.
+    Floats are compared with ``is``, because a newly assigned learning rate may happen to equal the old one.
     """
     old = by_path(before)
     for path, value in by_path(after).items():

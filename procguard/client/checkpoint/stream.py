@@ -13,8 +13,8 @@ Integers are big-endian. In the structure, None, bool, int, float and str are st
 value is an array that begins with a tag: ``["tuple", ...]``, ``["dict", key, value, ...]``, ``["bytes"]``,
 ``["ndarray", "<f4", [2, 3], False]``, and ``["str", bytes]`` for a string with lone surrogates. This keeps
 tuples distinct from lists, and str keys from int keys. Array contents bypass msgpack: encoding yields views
-of the caller's memory, and decoding reads directly into the arrays that it returns. Besides the state, each
-side holds only the header, and a copy of one array at a time if it is noncontiguous or not in host memory.
+of the caller's memory, and decoding reads directly into the arrays that it returns. An array is copied only
+if it is noncontiguous or not in host memory, and only one such copy exists at a time.
 
 An array that occurs twice in the state, as tied weights do, is sent once and decoded as one object:
 ``["same", 3]`` refers to the array of buffer 3.
@@ -22,10 +22,11 @@ An array that occurs twice in the state, as tied weights do, is sent once and de
 A receiver may ask the source to omit arrays. Their buffers are then empty, and decode as ``Omitted``.
 
 The checksum of ``bytes`` is its CRC-32. The checksum of an array is the CRC-32 of its page sums and of the
-bytes after the last whole page. A page is 512 little-endian uint64 values, summed modulo 2**64. This detects
-faulty hardware and torn states: any changed word, and lost, duplicated or moved pages. It is not secure
-against an attacker; the token in the transport's URL controls access. It runs at 25 GB/s (plain CRC-32: 4.2,
-Adler-32: 3.5), so a loopback transfer reaches 2.9 GB/s instead of the 1.4 GB/s with plain CRC-32.
+bytes after the last whole page. A page is 512 little-endian uint64 values, summed modulo 2**64. The checksum
+detects any changed word, and lost, duplicated or moved pages, which faulty hardware or a concurrent write can
+cause. It is not secure against an attacker; the token in the transport's URL controls access. The checksum
+runs at 25 GB/s (plain CRC-32: 4.2 GB/s, Adler-32: 3.5 GB/s), so a loopback transfer reaches 2.9 GB/s instead
+of the 1.4 GB/s with plain CRC-32.
 
 A stream is untrusted input. Each size is checked against the total length before memory is allocated, and
 nothing is returned until every checksum has matched. There is no pickle, so a stream can build only the
@@ -56,7 +57,7 @@ from procguard.errors import CheckpointError, UnsupportedState
 
 # Chunk sizes, in whole pages. The source sends large chunks to reacquire the GIL less often while its trainer
 # runs. The receiver reads small chunks, which stay in the CPU cache for checksumming while the next ones
-# arrive. Over loopback that gives 2.9 GB/s, compared with 2.0 GB/s for 16 MiB reads.
+# arrive. Over loopback, small reads reach 2.9 GB/s, compared with 2.0 GB/s for 16 MiB reads.
 SENT_BYTES = 16 << 20
 READ_BYTES = 1 << 20
 AHEAD_BYTES = 8 << 20

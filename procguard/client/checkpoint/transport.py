@@ -10,8 +10,9 @@ called before the optimizer changes the arrays that are being served. A receiver
 step, or an error.
 
 The failure thread calls ``abort()``, which cancels transfers in both directions and stays in effect until the
-next ``metadata()``. A fetch that is about to begin therefore fails too, instead of waiting for a failed peer.
-The caller of ``abort()`` must ensure that no new round has begun, because that round would be aborted.
+next ``metadata()``. A fetch that starts just after the abort therefore fails too, instead of waiting for a
+failed peer. The caller of ``abort()`` must ensure that no new round has begun, because that round would be
+aborted.
 
 The token in the URL is the only protection for the weights, so it never appears in logs, errors or responses.
 """
@@ -58,7 +59,7 @@ class CheckpointTransport(Protocol):
         ...
 
     def advertise(self, host: str) -> None:
-        """Set the host that ``metadata`` names, unless the transport was given one."""
+        """Set the host that ``metadata`` returns, unless the transport was constructed with a host."""
         ...
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
@@ -141,7 +142,7 @@ class HTTPTransport:
             self._source.publish(publication)
 
     def await_transfers(self, count: int, timeout: timedelta) -> None:
-        """Wait until this many peers have fetched the state, or no transfer progressed for ``timeout``."""
+        """Wait until ``count`` peers have fetched the state, or all transfers stall for ``timeout``."""
         active_at = time.monotonic()
         while not self._source.await_ended(count, POLL_S):
             if self._source.sent_at > active_at:
@@ -172,9 +173,10 @@ class HTTPTransport:
     def recv_shared(
         self, src_rank: int, metadata: str, step: int, timeout: timedelta, neighbors: Sequence[str], own: int
     ) -> Any:
-        """Like ``recv_checkpoint``, but fetch only a part of the arrays that other ranks need too.
+        """Like ``recv_checkpoint``, but share the download with the ranks in ``neighbors``.
 
-        All of these ranks must call it. They pass their parts to one another, and fail together.
+        If several ranks need the same array, one of them fetches it from the source and serves it to the
+        others. All of the ranks must call this method, and they fail together.
 
         Args:
             neighbors: the ``metadata`` of all ranks that fetch together, including this one.

@@ -4,9 +4,9 @@ The server can move to another address at any time (see ``GroupCore``), so after
 client looks up its address at the lighthouse. Any thread may call, one at a time, and ``lost`` interrupts a
 call from any thread.
 
-After an eviction, the lookup also rejoins the job. If the other ranks never rejoin, the pending call raises,
-which restarts the group. The call raises before its timeout only if the restarted group could heal from
-another replica.
+If the lighthouse has evicted the replica, the lookup also makes this rank rejoin the job. If the other ranks
+never rejoin, the pending call raises an error, so that the group is restarted. The call fails before its
+timeout only if another replica has a newer state from which the restarted group can heal.
 """
 
 from __future__ import annotations
@@ -53,15 +53,17 @@ DECISION_GRACE_S = 2.0
 REJOIN_WAIT_S = 60.0
 """How long the other ranks get to return after an eviction, while the job continues without this replica."""
 BLOCKED_S = 2.0
-"""After an error, a rank waits this long plus one step time for the other ranks' votes.
+"""How long a rank whose step has failed waits for the other ranks' votes, in addition to one step time.
 
-It then asks the lighthouse to evict the replica.
+The rank then asks the lighthouse to evict its replica.
 """
 BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
-"""After an error, a rank restarts its group if votes are missing for this long plus this many step times.
+"""How long a rank whose step has failed waits for votes before it restarts its group.
 
-The other ranks are then assumed to be stuck in a collective that this rank skipped. This applies only if the
-group can heal from another replica.
+The wait is ``BLOCKED_RESTART_S`` seconds plus ``BLOCKED_RESTART_STEPS`` step times.
+
+The other ranks are then assumed to be stuck in a collective that this rank skipped. The limit applies only if
+the group can heal from another replica.
 """
 
 A = TypeVar("A", GroupFormed, CommitDecision)
@@ -75,7 +77,7 @@ class VoteWait(NamedTuple):
     """Determines how long a rank waits for the other ranks' votes."""
 
     limit_s: float = 0.0
-    """The minimum timeout, which applies while no other replica has a newer state from which to heal."""
+    """A lower bound on the timeout. It applies only while this replica could not heal after a restart."""
     error: str = ""
     """The error that this rank's training loop has reported in the step."""
     step_s: float = 0.0
@@ -140,7 +142,7 @@ class GroupClient:
         self.left_behind_s = 0.0
         """The minimum wait for the other ranks to rejoin after an eviction for stalling.
 
-        The stalled rank may only be slow.
+        A rank that seems stalled may just be slow, and may still rejoin.
         """
         self._eviction: _Eviction | None = None
         """The last eviction, until the replica has a quorum again."""
@@ -295,8 +297,8 @@ class GroupClient:
     def left(self, error: Exception) -> None:
         """Record that another rank has left gracefully. Pending and later ``quorum`` calls raise ``error``.
 
-        A pending vote raises only after ``DECISION_GRACE_S``: the rank may have left after receiving the last
-        step's commit decision, which is still on its way to this rank.
+        A pending ``vote`` raises only after ``DECISION_GRACE_S``. The other rank may have left because it
+        received the last step's commit decision, and this rank may be about to receive that decision too.
         """
         self._departure, self._departed_at = error, self._clock()
         self._wakeup.wake()

@@ -1,18 +1,21 @@
 """The server of a replica group, which combines its ranks' quorum requests and commit votes.
 
 It is a state machine without I/O, and runs in rank 0's listener. If that listener is replaced, a new
-server starts at another address with no state. The ranks find it by retrying, and it recovers as follows:
+server starts at another address with no state. The ranks find the new server by retrying, and the server
+recovers as follows:
 - *Quorum.* A rank that already has the quorum no longer requests it, so the server cannot wait for all ranks.
-  It asks the lighthouse to resend its answer (``AnswerWanted``).
-- *Vote.* Votes are repeated until there is a decision. A rank that has the decision includes it in its next
-  request (``RankRequest.last``), so all ranks get the same one. A rank that requests the next round without
-  one never voted, so no rank can have committed, and the step fails.
+  The server instead asks the lighthouse to resend the quorum (``AnswerWanted``).
+- *Vote.* Votes are repeated until there is a decision. A rank that has received the decision includes it in
+  its next request (``RankRequest.last``), and the new server passes it to the other ranks. If a rank requests
+  the next round without a decision, that rank never voted. No rank can then have committed, so the step
+  fails.
 
-If all ranks can reuse the same standing quorum, they do so without contacting the lighthouse. A new server
-can decide that too, because the requests name the quorum.
+If all ranks can reuse the same standing quorum, they do so without contacting the lighthouse. Each request
+names the quorum to reuse, so a new server needs no earlier state to allow the reuse.
 
-Rounds and votes continue across an eviction, so that all ranks still reach the same decision on the step in
-progress. Each rank then rejoins the lighthouse, and the next quorum is requested once all have.
+If the lighthouse evicts the replica, the server keeps its rounds and votes, so that all ranks still reach the
+same decision on the step in progress. Each rank then rejoins the lighthouse, and the next quorum is requested
+once all ranks have rejoined.
 
 A stopping group waits only a few seconds for a quorum. The server then withdraws the request and notifies all
 ranks that the round is their last.
@@ -91,7 +94,7 @@ class GroupCore:
         self._size = size
         self._pending: dict[int, _PendingRequest] = {}
         self._formed: _Decision | None = None
-        """The last answer."""
+        """The server's last answer to the ranks' quorum requests."""
         self._votes: dict[int, tuple[bytes, bool]] = {}
         self._vote_round = 0
         self._verdict: CommitDecision | None = None
@@ -194,7 +197,8 @@ class GroupCore:
             ranks = [waiting[rank].request.participant for rank in sorted(waiting)]
             merged = merge_requests(ranks)
             stops, reason = max((merged.stops, merged.stop_reason), self._drain)
-            # Ranks at different steps have no consistent state to save, and must heal first.
+            # Withdraw only if all ranks are at the same step. Otherwise they need a quorum in which to heal,
+            # because they have no consistent state to save.
             if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
                 self._withdraw_at = min(self._withdraw_at, merged.stop_deadline(now))
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
@@ -245,7 +249,8 @@ class GroupCore:
         if not waiting:
             return
         round_number = self._round_of(waiting)
-        # Do not answer a rank that has not rejoined. The silence makes it contact the lighthouse and rejoin.
+        # Do not answer a rank that has not rejoined. A rank that gets no answer looks up this server at the
+        # lighthouse, and rejoins in doing so.
         newest = max(
             [self._incarnation, *[entry.request.participant.incarnation for entry in waiting.values()]]
         )

@@ -1,7 +1,8 @@
 """The I/O around ``GroupCore``, which runs in rank 0's listener.
 
-``listener_loop`` runs it alongside the session, so the group's requests use the session's connection. The
-port is opened only when the trainer reports that it is rank 0 of several, because most groups have one rank.
+``listener_loop`` runs it alongside the session, so the group's requests use the session's connection. Most
+groups have one rank and need no server, so the port is opened only when the trainer reports that it is rank 0
+of a multi-rank group.
 """
 
 from __future__ import annotations
@@ -20,10 +21,11 @@ from procguard.wire.protocol import Message
 _log = logging.getLogger(__name__)
 
 DRAIN_MAX = 1_000
+"""The maximum number of messages that one ``run_once`` reads from the ranks."""
 
 
 class GroupService:
-    """A group's server, open from the first ``joined`` of a rank 0 until ``close``.
+    """A group's server. It starts when rank 0 has joined the lighthouse, and runs until ``close``.
 
     Args:
         open_server: opens the server socket at an address of this machine.

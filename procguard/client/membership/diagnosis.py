@@ -23,10 +23,11 @@ ANSWERS_KEPT = 32
 
 
 def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
-    """Return the ``host:port`` addresses that accept none of several TCP connections.
+    """Return the ``host:port`` addresses to which all of several TCP connection attempts fail.
 
-    The peer's kernel completes the handshake, so a peer that is busy or starved of CPU still passes. A delay
-    in this process only gives the attempts more time. Addresses that do not resolve are skipped.
+    The peer's kernel completes the handshake, so a peer that is busy or starved of CPU still passes. A pause
+    of this process cannot cause a failure, because the attempts continue in the kernel. Addresses that do not
+    resolve are skipped.
     """
     targets = {address: found for address in addresses if (found := _resolved(address))}
     with selectors.PollSelector() as selector:

@@ -59,9 +59,9 @@ RECEIVE_MAX = 1
 """Frames per read. The first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 HELLO_ROUNDS_MAX = 2
-"""The lighthouse treats all higher values of ``Hello.rounds`` equally."""
+"""The value at which ``Hello.rounds`` stops counting. The lighthouse does not distinguish higher values."""
 WAIT_LOG_AFTER_S = 10.0
-"""Log the reason for a quorum wait after this time, and again whenever the waiting time has doubled."""
+"""How long a quorum request waits before the reason is logged. It is logged again as the wait doubles."""
 
 
 class LighthouseClient:
@@ -110,9 +110,9 @@ class LighthouseClient:
 
     @property
     def peer_step(self) -> int | None:
-        """``LookedUp.peer_step`` from the last ``lookup``, or None without a reply.
+        """The highest step of another live replica, according to the last ``lookup``. None without a reply.
 
-        While this replica is below that step, it can heal from another live replica.
+        This replica can heal from a peer if it has committed fewer steps than the peer.
         """
         return self._requests.peer_step
 
@@ -290,7 +290,7 @@ class LighthouseClient:
             raise QuorumForgone(text, stops, reason, all_wait=all_wait)
 
     def _check_incarnation_end(self, get_end: Callable[[], IncarnationEnded | None]) -> None:
-        """If the listener has reported that the incarnation ended, stop claiming it in requests."""
+        """Stop using the current incarnation in requests if the listener has reported its end."""
         end = get_end()
         if end is not None:
             self._perform(self._requests.incarnation_ended(end.incarnation, end.epoch))

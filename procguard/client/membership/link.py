@@ -2,8 +2,8 @@
 
 Each message is one frame, prefixed with its length as four big-endian bytes.
 
-A listener that does not read is useless, and a partially sent message would corrupt all later ones. A failed
-``send`` therefore shuts down the link in both directions, which both sides detect.
+A failed ``send`` shuts down the link in both directions, which both sides detect. The link cannot be used
+again, because a partially sent message would corrupt all later ones.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RECEIVE_BYTES = 1 << 16
 FRAME_BYTES_MAX = 1 << 24
 LENGTH = struct.Struct(">I")
 SEND_TIMEOUT_S = 1.0
-"""If the socket buffer stays full for this long, the other end is considered stuck."""
+"""How long the socket buffer may stay full before the other end is considered stuck."""
 
 
 class LinkEnd(Protocol):

@@ -3,7 +3,8 @@
 It is independent of the trainer's GIL and must outlive the trainer to report its exit. It therefore runs in
 its own session, ignores SIGINT, SIGTERM and SIGHUP, and holds none of the trainer's standard streams. Its
 arguments give the inherited descriptors, the lighthouse's address and a topic. The remaining configuration
-arrives over the link, and the replica's key, if required, through a pipe.
+arrives over the link to the trainer. If the lighthouse requires a key, the replica's key arrives through a
+pipe.
 
 To start within 30 ms, it imports only zmq, msgspec and the ProcGuard modules that it needs.
 """
@@ -97,7 +98,10 @@ class LinkLog(logging.Handler):
 
 
 def inherited_keys(fd: int) -> MemberKeys:
-    """Get the keys from the trainer's pipe in a single read, because a forked child may delay its EOF."""
+    """Read the keys from the trainer's pipe.
+
+    This does not wait for EOF, because a forked child of the trainer may keep the pipe open.
+    """
     text = os.read(fd, select.PIPE_BUF).decode("ascii")
     os.close(fd)
     return MemberKeys.from_text(text, "the key inherited from the trainer")

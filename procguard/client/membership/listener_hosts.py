@@ -74,7 +74,7 @@ class ListenerProcess:
     def __init__(
         self, program: str, arguments: Sequence[str], watched: WatchedProcess, secret: bytes = b""
     ) -> None:
-        if getattr(sys, "frozen", False):  # with PyInstaller, for example, this would rerun the script
+        if getattr(sys, "frozen", False):  # under PyInstaller, sys.executable would rerun the script
             raise OSError(
                 f"{sys.executable} is a frozen program; run the trainer with a regular Python interpreter"
             )
@@ -188,7 +188,10 @@ def new_topic() -> bytes:
 
 
 def _pipe_with(content: bytes) -> int:
-    """Return a pipe with ``content``. Use a single ``read``, because a forked child may delay the EOF."""
+    """Return the read end of a pipe that holds ``content``.
+
+    The reader must not wait for EOF, because a forked child may keep the write end open.
+    """
     assert len(content) <= select.PIPE_BUF  # so that the write cannot block
     read_end, write_end = os.pipe()
     os.write(write_end, content)

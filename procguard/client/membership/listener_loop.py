@@ -37,9 +37,9 @@ from procguard.wire.protocol import Message
 _log = logging.getLogger(__name__)
 
 FRAMES_MAX = 1
-"""Frames per read and connection. Polling for more would delay a notification by 0.05 ms."""
+"""How many frames to read from a connection at a time. Polling for more delays a notification by 0.05 ms."""
 YIELD_CPU_S = 0.005
-"""The pause after reporting the trainer's exit. It leaves the CPU to the survivors, which must react."""
+"""How long to sleep after reporting the trainer's exit, so that surviving trainers get the CPU to react."""
 EXIT_CONFIRMATION_TIMEOUT_S = 0.2
 """How long the process watcher may take to confirm the trainer's exit after the link has closed."""
 
@@ -108,7 +108,8 @@ class ListenerLoop:
         wait_s = self.next_deadline() - self._clock()
         ready = self._transport.wait(max(0.0, min(wait_s, 3600.0)), fds)
         now = self._clock()
-        # Read the trainer's messages first: the exit report needs its identity and uncaught exception.
+        # Read the trainer's messages first. They contain the trainer's identity and any uncaught exception,
+        # which the exit report needs.
         if self._link_open and self._link.fileno() in ready:
             self._receive_from_trainer(now)
         if any(fd in ready for fd in watched):

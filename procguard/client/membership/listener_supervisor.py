@@ -1,12 +1,12 @@
 """The failure thread, which keeps a listener running and passes its notifications to the Manager.
 
-With proactive recovery the listener is a process. Starting it takes 30 ms on an idle machine and ten times as
-long on a loaded one, which exceeds the lighthouse's disconnect grace. A thread of the trainer therefore runs
-the same session with the same token whenever the process is not ready.
+With proactive recovery the listener is a process. Starting that process takes 30 ms on an idle machine and
+300 ms on a loaded one. That can be longer than the lighthouse waits for a disconnected member. Whenever the
+process is not ready, a second listener therefore runs in a thread of the trainer, with the same token.
 
-Starting and stopping listeners can block, so the failure thread delegates both to a worker thread, which runs
-them in order. The failure thread waits only on its selector. It detects a listener's exit by the pidfd as
-well as the link, because a forked child can keep the link open.
+Starting and stopping listeners can block, so the failure thread queues these operations for a worker thread.
+The failure thread waits only on its selector. It detects a listener's exit by the pidfd as well as the link,
+because a forked child can keep the link open.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ RESPAWN_FIRST_S = 0.0
 RESPAWN_NEXT_S = 1.0
 RESPAWN_LAST_S = 30.0
 STABLE_S = 60.0
-"""A listener that has run for this long is restarted without a delay."""
+"""How long a listener must have run before its exit for the restart to happen without a delay."""
 CLOSE_TIMEOUT_S = 5.0
 """How long to wait for the failure thread, which a user callback may block."""
 
@@ -144,7 +144,7 @@ class ListenerSupervisor:
         self._in_quorum: InQuorum | None = None
         self._incarnation_end: IncarnationEnded | None = None
         self._heard_at = -inf
-        """Everything that the lighthouse published before this time has been received."""
+        """The time up to which all of the lighthouse's notifications are known to have been received."""
         self.is_lighthouse_unreachable = False
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
         self.abort: Callable[[Abort], None] = lambda abort: None

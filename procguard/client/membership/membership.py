@@ -60,7 +60,7 @@ _log = logging.getLogger(__name__)
 TOKEN_BYTES = 16
 LEAVE_TIMEOUT_S = 2.0
 LISTENER_TIMEOUT_S = 5.0
-"""How long the first quorum waits for the listener process, which takes 0.5 s on a loaded machine."""
+"""How long the first quorum request waits for the listener process to start (0.5 s on a loaded machine)."""
 ERROR_CHARACTERS_MAX = 300
 
 
@@ -196,8 +196,8 @@ class Membership:
     def quorum(self, participant: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Join the next quorum with all ranks of the group, or reuse the last one if all of them can.
 
-        It first waits for the listener process. Otherwise early crashes, which are the most likely, would be
-        reported late and without their cause.
+        The call first waits for the listener process to start. Crashes are most likely early in a run, and
+        without that process they would be reported late and without their cause.
 
         Raises:
             QuorumTimeout, LighthouseRejected: there is no quorum. The message gives the reason.
@@ -231,7 +231,8 @@ class Membership:
     def can_stand(self) -> bool:
         """Whether this replica may reuse a standing quorum.
 
-        That requires proactive recovery, without which the replica is not notified of an invalidation.
+        Reuse requires proactive recovery. Otherwise the replica would not learn that the quorum has become
+        invalid.
         """
         return self._proactive
 
@@ -323,9 +324,9 @@ class Membership:
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the end of this replica's incarnation.
 
-        The replica rejoins without a restart, unless another of its ranks has exited or left. If that rank
-        left gracefully, nothing is aborted: the last step may be complete, and this rank may still have to
-        save it.
+        The replica rejoins without a restart, unless another of its ranks has exited or left. If another rank
+        left gracefully, this rank's step is not aborted: the last step may be complete, and this rank may
+        still have to save it.
         """
         if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
             self._group.evicted(incarnation, cause)

@@ -1,10 +1,13 @@
 """Detects in the listener that its trainer is exiting, before the kernel frees the trainer's memory.
 
 The trainer creates a ``WatchedProcess`` and passes its descriptors to the listener, which builds a
-``ProcessWatcher`` from them. A pidfd, a pipe's EOF and a TCP FIN all fire only after the memory is freed (150
-ms for 2 GiB), and a forked data loader worker that holds the descriptors delays the last two until it exits.
-The robust mutex in the shared page is released at the start of the exit, within 0.2 ms regardless of size.
-Its release only triggers a check of /proc, which must confirm the exit.
+``ProcessWatcher`` from them. A pidfd, a pipe's EOF and a TCP FIN all signal an exit only after the memory is
+freed, which takes 150 ms for 2 GiB. The EOF and the FIN also wait for any forked data loader worker that
+holds the descriptors.
+
+The trainer therefore holds a robust mutex in a page of memory that it shares with the listener. The kernel
+releases that mutex within 0.2 ms of the start of the exit, however much memory the trainer has. The listener
+then checks /proc to confirm the exit.
 
 ============================  ==============================  ============================
 Observation                   Meaning                         Detected by
@@ -48,6 +51,7 @@ _log = logging.getLogger(__name__)
 
 PAGE_BYTES = mmap.PAGESIZE
 LEADER_POLLS_MAX = 20
+"""How many times to check whether the trainer's main thread (the thread group leader) is exiting."""
 LEADER_POLL_INTERVAL_S = 0.001
 HANDOVER_PAUSE_S = 0.01
 
@@ -116,9 +120,9 @@ class SharedStatus:
 
     There is no lock or version counter, so a writer that is killed or stopped cannot block the reader. Each
     word is one aligned 64-bit store and cannot be torn. A reader may see words from two different writes.
-    That is harmless: each is meaningful alone, the next heartbeat has them all, and no deadline depends on a
-    single heartbeat. ``phase`` is stored last, so a reader that sees the new phase also sees its step (on
-    x86; on other architectures, after a brief delay).
+    That is harmless, because each word is meaningful alone and the next heartbeat carries the complete
+    update. No timeout depends on a single heartbeat. ``phase`` is stored last, so a reader that sees the new
+    phase also sees its step (on x86; on other architectures, after a brief delay).
     """
 
     def __init__(self, words: ctypes.Array[ctypes.c_uint64]) -> None:
@@ -177,8 +181,8 @@ class SharedStatus:
 class WatchedProcess:
     """The trainer's side: a shared page with the mutex and the status, and a pidfd of this process.
 
-    Create it on the main thread before spawning the listener. Another thread may exit while the process
-    lives, after which crashes are detected later, by the pidfd.
+    Create it on the main thread before spawning the listener. The creating thread holds the mutex. If that
+    thread exits before the process does, a crash is detected more slowly, through the pidfd.
 
     A descriptor is None if the system does not support it. Without ``memfd``, only the pidfd is used and the
     status is not shared. Without ``pidfd``, the listener relies on the EOF of its link.
@@ -267,7 +271,7 @@ class ProcessWatcher:
         if self._wake_fd is not None:
             with contextlib.suppress(BlockingIOError):  # no wakeup is pending
                 os.eventfd_read(self._wake_fd)
-        released = self._released  # read first, so that the check is newer than the release
+        released = self._released  # read before /proc, so that the /proc data is newer
         state = self._examine(released)
         if self._death is None:
             self._death = state.death
@@ -343,7 +347,7 @@ class ProcessWatcher:
             _await_leader(entry)
         self._released = True
         os.eventfd_write(wake_fd, 1)
-        # Let the loop run first: an exiting thread holds the GIL and the CPU for 0.1 ms.
+        # Let the event loop react before this thread exits. Exiting holds the GIL and the CPU for 0.1 ms.
         time.sleep(HANDOVER_PAUSE_S)
 
 

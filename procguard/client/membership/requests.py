@@ -1,9 +1,9 @@
 """The trainer's requests to the lighthouse: join, request a quorum, leave. This module does no I/O.
 
 Every request is retried with backoff until it is answered, because a reply can be lost with its connection.
-Retries are safe, because a repeated round gets the same answer. If the lighthouse is silent, the request
-moves to a new connection. A ``Hello`` is sent first when needed, after a lighthouse restart or the end of the
-incarnation.
+Retries are safe, because the lighthouse gives the same answer to a repeated quorum request. If the lighthouse
+is silent, the request moves to a new connection. If the lighthouse has restarted or this replica's
+incarnation has ended, a ``Hello`` is sent before the request.
 """
 
 from __future__ import annotations
@@ -44,8 +44,12 @@ from procguard.wire.protocol import KIND_OF, Message
 
 RETRY_LAST_S = 0.25
 SILENCE_FIRST_S = 2.0
-"""Reconnect after this much silence. A pending request normally gets a reply or status twice per second."""
+"""How long the lighthouse may be silent before the first reconnect.
+
+A pending request normally gets a reply or a status message twice per second.
+"""
 SILENCE_LAST_S = 10.0
+"""The upper limit on the time between reconnects, which doubles after each one."""
 WITHDRAWAL_TIMEOUT_S = 0.5
 
 
@@ -91,7 +95,8 @@ class Requests:
         self.epoch = 0
         """The highest epoch seen.
 
-        A lighthouse with a lower epoch is ignored until a Hello has made it raise its epoch.
+        Replies with a lower epoch are ignored. A Hello that carries this epoch makes the lighthouse raise its
+        epoch.
         """
         self.quorum: Quorum | None = None
         self._last_quorum: Quorum | None = None
@@ -158,9 +163,9 @@ class Requests:
 
         Args:
             topic: the topic to which a listener subscribes. The lighthouse detects this process's exit when
-                that subscription ends. Only the first Hello names the topic, because the lighthouse delays
-                its reply until it sees the subscription, and the listener may have subscribed at the wrong
-                port.
+                that subscription ends. The lighthouse delays its reply until it sees the subscription, which
+                never happens if the listener used the wrong port. Retries of the Hello therefore omit the
+                topic.
         """
         self.pending = RequestKind.JOIN
         self._topic = topic
@@ -219,10 +224,10 @@ class Requests:
         self._retry.due_at = self._silent_at = inf
 
     def incarnation_ended(self, incarnation: Incarnation, epoch: int) -> tuple[Effect, ...]:
-        """Stop claiming an incarnation that, according to the listener, ended in ``epoch``.
+        """Stop using an incarnation, because the listener has reported that it ended in ``epoch``.
 
-        If a lighthouse of a later epoch has since accepted the claim, the incarnation stays valid (see
-        ``fence``), and the listener must resume its heartbeats.
+        A restarted lighthouse may have accepted the same incarnation again, in a later epoch (see ``fence``).
+        In that case the incarnation stays valid, and the listener must resume its heartbeats.
         """
         welcome = self.welcome
         if welcome is not None and welcome.incarnation == incarnation:

@@ -1,15 +1,16 @@
 """A mutex that immediately notifies another process when the thread holding it exits.
 
-It is a *robust*, *process-shared* pthread mutex in memory that two processes map. One thread holds it until
-it exits, and the other process waits for it. At the start of that exit, before any memory is freed, the
-kernel walks the thread's list of robust locks, marks this one "owner died" and wakes a waiter (``man 2
-get_robust_list``). The same happens on ``exec``, so the waiter must check what the release means.
+It is a *robust*, *process-shared* pthread mutex in memory that two processes map. A thread of one process
+keeps the mutex locked for its whole lifetime, and the other process waits for the mutex. When the thread
+starts to exit, before any memory is freed, the kernel walks the thread's list of robust locks, marks this one
+"owner died" and wakes a waiter (``man 2 get_robust_list``). The same happens on ``exec``, so the waiter must
+check what the release means.
 
 The memory is mapped through ctypes because Python unmaps its ``mmap`` objects during finalization, and the
 kernel cannot mark an unmapped lock. A mapping made here is **never unmapped**, and costs one page per lock
-until the process exits. Unmapping it would also make the kernel skip the rest of the list.
+until the process exits. An unmapped lock would also make the kernel skip the thread's remaining robust locks.
 
-A forked child inherits the memory but not the list, so its exit releases nothing.
+A forked child inherits the memory but not the list of robust locks, so its exit releases nothing.
 """
 
 from __future__ import annotations
@@ -81,9 +82,9 @@ class RobustMutex:
     def wait_for_owner(self) -> None:
         """Block, without the GIL, until the thread that holds the mutex exits. Call once per thread.
 
-        The kernel wakes one waiter, which then owns the mutex. That thread must exit soon without unlocking,
-        which wakes the next waiter in the same way. Unlocking would wake the second waiter, but glibc would
-        not wake a third.
+        The kernel wakes one waiter, which then owns the mutex. The woken thread must exit soon without
+        unlocking, so that the kernel wakes the next waiter in the same way. If the thread unlocked the mutex
+        instead, glibc would wake only one more waiter.
 
         Raises ``OSError`` if the mutex was not held.
         """

@@ -1,13 +1,13 @@
 """The listener's side of a member's protocol with the lighthouse, as a state machine without I/O.
 
-It sends heartbeats, forwards failure notifications, requests those that the PUB socket dropped, registers
-with a restarted lighthouse, and reports the trainer's exit. It runs in the listener process, or in a thread
-of the trainer while that process is unavailable.
+It sends heartbeats, forwards failure notifications, requests notifications that the lighthouse's PUB socket
+dropped, registers with a restarted lighthouse, and reports the trainer's exit. It runs in the listener
+process, or in a thread of the trainer while that process is unavailable.
 
 As in the client's other state machines, the ``receive`` methods handle messages and ``time_passed`` handles
 timers. Both return the effects to perform, and ``next_deadline`` returns when ``time_passed`` is due.
 
-It never rejoins: after an incarnation has ended, only the trainer can start a new one.
+The listener never rejoins: after an incarnation has ended, only the trainer can start a new one.
 """
 
 from __future__ import annotations
@@ -67,30 +67,40 @@ RETRY_FIRST_S = 0.1
 EXIT_REPORT_TIMEOUT_S = 10.0
 """How long the listener retries an unacknowledged exit report before it exits."""
 SILENCE_FIRST_S = 2.0
-"""Reconnect after this much silence from the lighthouse, which sends a beacon every 0.5 s."""
-SILENCE_LAST_S = 10.0
-BEACON_TIMEOUT_S = 1.0
-"""Request a resync after this long without a beacon.
+"""How long the lighthouse may be silent before the first reconnect.
 
-A reply shows that the request connection works, which avoids a reconnect while only broadcasts are lost.
+The lighthouse normally broadcasts a liveness message, called a beacon, every 0.5 s.
+"""
+SILENCE_LAST_S = 10.0
+"""The upper limit on the time between reconnects, which doubles after each one."""
+BEACON_TIMEOUT_S = 1.0
+"""How long to wait for a beacon before asking the lighthouse for missed notifications (a resync).
+
+A reply shows that the request connection works, so the listener need not reconnect if only the broadcasts are
+being lost.
 """
 ALIGNED_INTERVAL_S_MAX = 0.25
-"""The longest heartbeat interval that is aligned with beacons: half the beacon interval.
+"""The longest heartbeat interval at which the arrival of a beacon triggers an early heartbeat.
 
-Aligning longer intervals would add too many heartbeats.
+It is half the beacon interval. With a longer heartbeat interval, the early heartbeats would add too much
+traffic.
 """
 RENEWALS_PER_LEASE = 8
 """How many times a standing quorum's lease is renewed within its duration."""
 NOTICES_TIMEOUT_S = 10.0
-"""Reopen both connections after this long without a broadcast, even if requests are answered."""
+"""How long to wait for a broadcast before reopening both connections, even if requests are answered."""
 VITALS_INTERVAL_S = 3.0
 VITALS_CHANGE, VITALS_CHANGE_US = 0.05, 500
-"""A compute time is reported early if its relative and absolute changes both exceed these limits."""
+"""The relative and absolute thresholds for a change of the trainer's compute time.
+
+A change that exceeds both is reported with the next heartbeat, without waiting for ``VITALS_INTERVAL_S``.
+"""
 UNKNOWN_INCARNATION = Incarnation(0, 0)
 TERMINATION_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
 """The signals with which operators, schedulers and terminals request an exit, which counts as a departure.
 
-If SIGKILL follows, the earlier signal is not visible in the exit status, so the exit counts as a failure.
+A trainer that survives such a signal and is then killed with SIGKILL counts as failed, because its exit
+status shows only SIGKILL.
 """
 
 
@@ -175,8 +185,8 @@ class HeartbeatSender:
         self.due_at = max(self.due_at + self.interval_s, now + self.interval_s / 2)
         status = trainer.stopped, trainer.phase, trainer.progress, trainer.step, trainer.stops
         yield ToLighthouse(Heartbeat(token, incarnation, self._threaded, *status), self._one_way)
-        # Alternate between the connections, so that a lost packet on one does not stop all heartbeats. Only
-        # the request connection can carry a reply.
+        # Alternate between the request connection and the notification connection, so that a lost packet on
+        # one does not stop all heartbeats. Only the request connection can carry a reply.
         self._one_way = not self._one_way
         if trainer.compute_us or trainer.nonfinite_steps or trainer.saved or self._vitals is not None:
             saved = SavedState(*trainer.saved) if trainer.saved else None
@@ -264,7 +274,7 @@ class NoticeTracker:
             yield ToLighthouse(Resync(hello.token, self.epoch, self.seq))
 
     def resync(self, hello: Hello | None, lease_s: float, now: float) -> Effects:
-        """Request missed notifications. The reply confirms that none remain, which renews the quorum's lease.
+        """Request missed notifications. The reply also renews the quorum's lease.
 
         Without ``hello``, the request is only postponed.
         """
@@ -479,7 +489,7 @@ class Session:
     def _end_incarnation(self, cause: Cause) -> Effects:
         """Stop the heartbeats and notify the trainer.
 
-        A trainer that has announced its own departure is not notified if it is its replica's only rank.
+        The notification is skipped if the replica has one rank and that rank has announced its own departure.
         """
         if self.state in (SessionState.INACTIVE, SessionState.REPORTING_EXIT):
             return
@@ -507,7 +517,8 @@ class Session:
     def _forward_notices(self, batch: NoticeBatch) -> Effects:
         """Forward notifications about peers. Duplicates are harmless, because the fence detects them.
 
-        A notification about this replica ends its current incarnation, or is ignored if it names another one.
+        A notification about this replica's current incarnation ends that incarnation. Notifications about
+        this replica's other incarnations are ignored.
         """
         if self._hello is None:
             return

@@ -2,8 +2,9 @@
 
 ``subprocess`` waits for the EOF of a pipe to learn whether the program started. A child that another thread
 forks meanwhile holds a copy of that pipe, so the wait lasts as long as that child: hours, for a data loader
-worker. ``posix_spawn`` uses no pipe. It cannot change the working directory, close inherited descriptors or,
-in some Python builds, create a session, so the new process does that first, in ``finish_setup``.
+worker. ``posix_spawn`` uses no pipe. However, it cannot change the working directory or close inherited
+descriptors, and in some Python builds it cannot create a session. The new process performs those steps
+itself, in ``finish_setup``.
 
 This module uses no third-party packages, because the new process imports it too.
 """
@@ -136,8 +137,9 @@ def _import_path() -> list[str]:
 def _child_fd_numbers(fds: Sequence[int]) -> dict[int, int]:
     """Choose the descriptors' numbers in the new process, avoiding all of their current numbers.
 
-    Duplicating a descriptor onto itself keeps it open only since glibc 2.29, and duplicating it onto another
-    one in ``fds`` would overwrite that one.
+    A descriptor cannot keep its number: before glibc 2.29, duplicating it onto itself does not keep it open
+    across ``exec``. It cannot take the number of another descriptor in ``fds`` either, because that
+    descriptor would be overwritten.
     """
     first = _FIRST_FD
     while any(first <= fd < first + len(fds) for fd in fds):

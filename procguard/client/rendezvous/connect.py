@@ -44,8 +44,8 @@ def connect(
         lighthouse: the lighthouse's address.
         where_set: the flag or environment variable that gave the address, for error messages.
         address: where other nodes reach this one. Default: the local address that routes to the lighthouse.
-        is_shared: the lighthouse also serves other runs, so ``run_id`` must be unique. Otherwise node 0 hosts
-            the lighthouse and is the workers' master.
+        is_shared: whether the lighthouse also serves other runs, in which case ``run_id`` must be unique. If
+            False, node 0 hosts the lighthouse, and the workers use node 0 as ``MASTER_ADDR``.
 
     Raises:
         UsageError: an argument or environment variable is invalid.

@@ -1,7 +1,7 @@
 """``LighthouseRendezvous``: the blocking rendezvous calls of an agent.
 
-They update the node's session and wait for the ``SessionThread`` thread to receive the replies. The node's
-``Membership`` sends its heartbeats and its exit report.
+Each call updates the node's session, and waits until ``SessionThread`` has received the reply. A
+``Membership`` sends the node's heartbeats and exit report.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ _log = logging.getLogger(__name__)
 
 LISTENER_TIMEOUT_S = 5.0
 REJECTION_RETRY_S = 5.0
-"""How long to retry after a rejection: the holder of the requested node rank may have crashed undetected."""
+"""How long to keep retrying after the lighthouse has rejected this node.
+
+The requested node rank may belong to a crashed node that the lighthouse has not evicted yet.
+"""
 POLL_INTERVAL_S = 0.5
 """How often a waiting call checks its timeouts and exit conditions."""
 CLOSE_TIMEOUT_S = 3.0
@@ -64,12 +67,12 @@ class NodeOptions(NamedTuple):
     limits: RunLimits
     node_rank: int | None = None
     master_port: int = 0
-    """The workers' ``MASTER_PORT`` if this node is the first. 0 selects a free port."""
+    """The workers' ``MASTER_PORT`` if this node gets group rank 0. Port 0 selects a free port."""
     join_timeout_s: float = 600.0
     connect_timeout_s: float = 60.0
     """How long this node waits for a response from the lighthouse."""
     needs_node_0: bool = False
-    """The node that requested rank 0 must be the workers' master, so a round without it is not used."""
+    """Whether to use only rounds that include node rank 0, because that node must be ``MASTER_ADDR``."""
     keep_alive_s: float = 0.0
     """How long a node may be silent before it is evicted. 0 selects the lighthouse's own timeouts."""
     replica: HostedReplica | None = None
@@ -229,14 +232,15 @@ class LighthouseRendezvous:
         return answer.values, answer.amount
 
     def share(self, topic: str, note: bytes) -> tuple[bytes, ...] | None:
-        """Replace this node's note on a topic, and return the nonempty notes of all nodes.
+        """Publish ``note`` as this node's value for ``topic``, and return the nonempty values of all nodes.
 
         Works during and after a round. Returns None if the lighthouse does not answer or is too old.
         """
         session = self._session
         with self._notes_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
-            # After its restart, an older lighthouse cancels the round when it receives any store request.
+            # Send nothing to a restarted lighthouse that may not support notes. Older versions cancel the
+            # round if they receive a store request after a restart.
             if (
                 self._has_left
                 or self._supports_notes is False
@@ -291,7 +295,8 @@ class LighthouseRendezvous:
 
     def _on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the listener's report that the lighthouse has evicted this node."""
-        # An eviction during __init__ is ignored here. The reply to this node's first report repeats it.
+        # An eviction during __init__ is ignored here. The lighthouse reports the eviction again in its reply
+        # to this node's first report.
         if self._is_ready:
             with self._changed:
                 self._session.is_over(incarnation, cause)

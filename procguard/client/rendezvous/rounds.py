@@ -1,7 +1,7 @@
 """The rendezvous interface that agents use, and its data types.
 
-A node is one agent with its workers. A round is one formation of the worker group across all nodes, and its
-number is the group's incarnation.
+A node is one agent with its workers. A round is one formation of the worker group across all nodes. Each
+restart of the workers begins a new round with a higher number.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """One node's rendezvous protocol with the lighthouse, as a state machine without I/O.
 
-The node sends its complete state as one report whenever that changes. The report is retried until it is
-answered, and then repeated once per second, which recovers any lost report, round or cancellation. The same
-report informs a restarted lighthouse of the current round.
+The node sends its complete state as one report whenever the state changes. The report is retried until it is
+answered, and then repeated once per second. The lighthouse answers each report, so the node learns of a new
+or canceled round even if a message was lost. The same report informs a restarted lighthouse of the current
+round.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from procguard.wire.rendezvous_messages import (
 
 RETRY_LAST_S = 1.0
 SILENCE_FIRST_S = 2.5
-"""Reconnect after this much silence. The lighthouse answers every report."""
+"""How long the lighthouse may be silent before the first reconnect. It normally answers every report."""
 SILENCE_LAST_S = 10.0
 _REASONS = {
     RoundReason.LAST_CALL: "minimum reached, waiting for additional nodes",
@@ -151,7 +152,7 @@ class NodeSession:
     def should_stop_waiting(self) -> bool:
         """Whether to stop waiting for the other nodes to finish.
 
-        That is the case if the workers must restart, this node was evicted, or the run has failed.
+        True if the workers must restart, this node was evicted, or the run has failed.
         """
         runs_again = bool(self.called_off) and self._report.finish is not Finish.FOR_GOOD
         return runs_again or self.gone is not None or self.end is RunEnd.FAILED

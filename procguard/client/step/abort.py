@@ -36,7 +36,7 @@ class FencedAbort:
         own_step: returns the number of steps that this replica has committed.
         call_later: schedules a call on the failure thread after a delay in seconds.
         request_replacement: requests another quorum for the current step without discarding it. Returns False
-            if the step did not begin in a standing quorum, or has already used it.
+            unless the step began in a standing quorum and has not used that quorum yet.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class FencedAbort:
             return self._fence.can_reuse(step)
 
     def expects_healing(self, min_size: int) -> bool:
-        """Return whether the next quorum is likely to admit a replica, which may be this one."""
+        """Return whether a peer or this replica is likely to join or rejoin in the next quorum."""
         with self._lock:
             return self._was_left_out or self._fence.expects_joiner(min_size)
 
@@ -121,9 +121,12 @@ class FencedAbort:
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         """Handle failures and departures of peers.
 
-        The ``on_failure`` callbacks run before the abort, because the threads that the abort unblocks would
-        delay them. If the current step has not used its standing quorum yet, nothing is aborted. A new quorum
-        is requested instead, ahead of the callbacks, so that the step cannot use the invalid one.
+        The ``on_failure`` callbacks run before the abort. The abort wakes other threads, which would delay
+        the callbacks.
+
+        If the current step has not used its standing quorum yet, nothing is aborted, and a new quorum is
+        requested instead. That request is made before the callbacks run, so that the step cannot start to use
+        the invalid quorum meanwhile.
         """
         for notice in notices:
             kind = "Peer departure" if notice.left else "Peer failure"

@@ -1,10 +1,11 @@
-"""Plans how a starting replica gets the job's state and warms up while its peers keep training. Pure.
+"""Plans how a starting replica gets the job's state and warms up while its peers keep training. No I/O.
 
-1. Transfer quorum: the replica fetches the state as an observer. Later quorums do not wait for it.
+1. Transfer quorum: the replica joins one quorum as an observer, which fetches the state but does not train.
+   Later quorums do not wait for the replica.
 2. Setup: the script's setup code sees the job's state, step and epoch.
 3. Rehearsal: the replica runs one step alone and uncommitted, to compile and to start its data loader.
-4. First quorum: it is requested as the rehearsal ends, so that the next iteration of the training loop
-   sees the job's current step.
+4. First quorum: the replica requests a regular quorum as the rehearsal ends, so that the next iteration of
+   the training loop sees the job's current step.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ def peers_of(quorum: Quorum) -> list[Participant]:
 def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer | None:
     """Plan this replica's part in a transfer quorum. Return None if it has nothing to send or fetch.
 
-    An observer whose model or layout differs from the sources' is left out. It reports the difference in its
-    first step.
+    An observer whose model or layout differs from the sources' is left out of the transfer. That observer
+    reports the difference in its first step.
     """
     sources = [each for each in peers_of(quorum) if each.ranks]
     if not sources:

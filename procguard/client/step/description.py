@@ -1,8 +1,8 @@
 """The description that a replica sends to the other members of a quorum in ``Participant.data``.
 
-The lighthouse forwards this text without reading it. Peers that run release 25e89d7 compare the text line by
-line, ignoring empty lines and lines that their own text lacks. To stay compatible with them, new fields go at
-the end, after empty lines.
+The lighthouse forwards this text without reading it. Peers that run an older release (commit 25e89d7) compare
+the text line by line, ignoring empty lines and lines that their own text lacks. To stay compatible with them,
+new fields go at the end, after empty lines.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Description(NamedTuple):
     nonce: str = ""
     """This replica's contribution to the quorum's secret. Only sent over an encrypted connection."""
     abstains: bool = False
-    """This replica skips contributing gradients to this step, unless too few contributors would remain."""
+    """Whether this replica withholds its gradients in this step. Ignored if too few contributors remain."""
 
     def encode(self) -> bytes:
         nonce = _NONCE + self.nonce.encode() if self.nonce else b""

@@ -1,8 +1,9 @@
 """Runs the step state machine: takes its decisions and performs their I/O.
 
-The training loop owns ``StepDriver``. It hands each round that needs a quorum to the quorum thread
-(``formation``) and gets it back through a future. The failure thread (``abort``) and the process group's
-threads can only fail a round, or reopen one whose quorum is unused.
+The training loop owns ``StepDriver``. A round is one attempt at a step. If a round needs a new quorum, the
+driver passes the round to the quorum thread (``formation``) and waits on a future. The failure thread
+(``abort``) and the process group's threads can change a round in only two ways: they can mark it as failed,
+or request a replacement for a quorum that it has not used yet.
 """
 
 from __future__ import annotations
@@ -94,12 +95,12 @@ class StepDriver:
         self.set_state_dict_fns(load_state_dict, state_dict)
         self._state_check = state_check or StateCheck()
         self.abstains = False
-        """Take the next steps without contributing gradients, unless too few contributors would remain."""
+        """Whether to withhold this replica's gradients. Ignored if too few contributors would remain."""
         self._heal_check: HealCheck | None = None
         self._observed: Quorum | None = None
         """The transfer quorum of ``catch_up``, until the first step."""
         self._rehearses_for: Quorum | None = None
-        """If set, the next step is a rehearsal that names this quorum's members as the contributors."""
+        """The quorum whose members the next step reports as contributors. Set only before a rehearsal."""
         self._commit_checks: list[Callable[[], None]] = []
         self._alike: list[str] = []
         self._closed = self._has_voted = False
@@ -140,9 +141,10 @@ class StepDriver:
     def catch_up(self) -> bool:
         """Load the state of a running job before the first step, and return whether there was one to load.
 
-        The other replicas wait only for the transfer. If they can train without this replica, its first step
-        is a rehearsal: they do not wait for it, and it does not commit. Changes to the registered state
-        before the first real step are discarded. Call it once, on all ranks; ``prepare`` does.
+        The other replicas wait only for the state transfer. If they can train without this replica, this
+        replica's first step is a rehearsal: a warm-up step that runs alone and does not commit. Changes to
+        the registered state before the first real step are discarded. Call this method once, on all ranks.
+        ``prepare`` calls it automatically.
         """
         self._check_owner()
         machine, member = self._machine, self._membership
@@ -173,8 +175,8 @@ class StepDriver:
 
         With ``use_async_quorum`` this normally returns immediately, and the first collective waits for the
         quorum. Otherwise it returns once the quorum has formed and this replica has healed. It also waits if
-        the loop assigns state during steps, which later healing would overwrite. A previous step that never
-        reached ``should_commit`` is discarded.
+        the training loop assigns to its state during a step, because healing later in the step would
+        overwrite the assigned values. A previous step that never reached ``should_commit`` is discarded.
 
         Args:
             allow_heal: transfer state to replicas that are behind.
@@ -278,8 +280,8 @@ class StepDriver:
         """End the step and return whether to apply the optimizer.
 
         A step commits if its collectives succeeded and enough replicas participated. Otherwise, discard the
-        gradients. A healing replica loads the fetched state here; if that fails, it counts as untrained until
-        it heals from another peer.
+        gradients. A healing replica loads the fetched state here; if loading fails, the replica counts as
+        untrained until it heals from another peer.
 
         Args:
             timeout: for each collective still in flight. Default: the Manager's ``timeout``.
@@ -337,8 +339,8 @@ class StepDriver:
     def current_step(self) -> int:
         """Return the number of committed steps.
 
-        During a step, once a call has waited for the quorum, this is the job's step, even on a replica that
-        is still healing.
+        During a step, a replica that is still healing returns the step number of its up-to-date peers. That
+        number is known once a call such as ``wait_quorum`` has waited for the quorum.
         """
         current = self._round
         if current is not None and current.behind and current.is_known and not current.concluded:
@@ -349,7 +351,7 @@ class StepDriver:
         """Prevent this step from committing, and abort its collectives. Thread-safe.
 
         A replica that keeps reporting errors while the others do not is quarantined. A ``CollectiveError``
-        does not count toward that, and one from an earlier quorum is ignored.
+        does not count toward quarantine, and is ignored entirely if it comes from an earlier quorum.
         """
         current = self._round
         if current is None:
@@ -431,7 +433,8 @@ class StepDriver:
             return
         _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
         if current.quorum is not None and not isinstance(error, CollectiveAborted):
-            # A transfer that outlasts the collective's timeout must finish, or its receiver could never heal.
+            # Do not cancel state transfers when a collective times out. Otherwise a replica whose transfer
+            # takes longer than that timeout could never heal.
             serves = (
                 isinstance(error, CollectiveError)
                 and current.is_known

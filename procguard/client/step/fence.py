@@ -1,4 +1,4 @@
-"""Decides which failure aborts which quorum. Pure.
+"""Decides which failure aborts which quorum. No I/O.
 
 A failure notification and the quorum it affects arrive on different connections, in either order. The fence
 therefore stores both: the last ended incarnation of each replica, and ``current``, the quorum in use (None
@@ -6,12 +6,13 @@ from the start of a round until its quorum is installed). A notification about a
 that quorum, and a quorum with a member that has already failed or left is not installed. Late notifications
 have no other effect.
 
-A standing quorum is reused for many steps. ``can_reuse`` returns False after a notification about one of its
-members, and from the step at which the lighthouse requires new requests.
+A standing quorum is reused for many steps. The reuse ends when one of its members fails or leaves. The
+lighthouse can also end the reuse from a given step onward, with a ``Regroup`` message.
 
-An ended incarnation can return: a restarted lighthouse does not know its predecessor's notifications, and
-accepts the incarnation that a member claims. A notification therefore applies only to quorums up to its own
-epoch. Otherwise this replica would indefinitely reject quorums that its peers accept.
+An incarnation that has ended can become valid again. A restarted lighthouse has a higher epoch and does not
+know of earlier failures, so it accepts whichever incarnation a member reports. A notification therefore does
+not apply to quorums from a later epoch than its own. Otherwise this replica would indefinitely reject quorums
+that its peers accept.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from procguard.wire.messages import Incarnation, Notice, Quorum, QuorumId, Regro
 DEPARTURE_GRACE_S = 0.3
 """How long collectives may take to finish after a peer has left gracefully."""
 LIVES_MAX = 10_000
+"""The maximum number of ended incarnations that the fence remembers."""
 
 
 class EndedIncarnation(NamedTuple):
@@ -36,7 +38,7 @@ class Outcome(NamedTuple):
     """The effect of a notification on this replica."""
 
     news: bool
-    """The notification is not a duplicate."""
+    """Whether the notification is new, as opposed to a duplicate of an earlier one."""
     abort: QuorumId | None = None
     after_s: float = 0.0
 
@@ -54,15 +56,16 @@ class Fence:
         """The last standing quorum that was invalidated without a failure, for example by a new replica."""
         self._ends: dict[str, EndedIncarnation] = {}
         self._told: dict[tuple[str, Incarnation], None] = {}
-        """The incarnations already reported. Every resync delivers their notifications again."""
+        """The incarnations whose end was already received, to detect repeated notifications."""
 
     def receive(self, notice: Notice, epoch: int, own_step: int) -> Outcome:
         """Record a notification and return its effect.
 
         Args:
             epoch: the epoch of the lighthouse that sent it.
-            own_step: the number of steps that this replica has committed. A peer that left gracefully with
-                more has finished the current step, so its departure aborts nothing.
+            own_step: the number of steps that this replica has committed. If a peer committed more than
+                ``own_step`` steps and then left gracefully, it has finished its part of the current step, so
+                nothing is aborted.
         """
         news = (notice.replica_id, notice.incarnation) not in self._told
         _put_last(self._told, (notice.replica_id, notice.incarnation), None)
@@ -133,7 +136,10 @@ def _ends(regroup: Regroup, quorum: Quorum, step: int) -> bool:
 
 
 def _ends_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:
-    """Return whether the notification is about a member's incarnation or a later one, and is not stale."""
+    """Return whether the notification shows that a member of ``quorum`` has failed or left.
+
+    A notification about a later incarnation of the member counts too. One from an earlier epoch does not.
+    """
     return epoch >= quorum.quorum_id.epoch and any(
         p.replica_id == notice.replica_id and p.incarnation <= notice.incarnation for p in quorum.participants
     )

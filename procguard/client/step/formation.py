@@ -46,10 +46,10 @@ from procguard.wire.messages import (
 _log = logging.getLogger(__name__)
 
 STALL_FRACTION = 0.5
-"""The fraction of the timeout for which a transfer may stall.
+"""The fraction of the collective timeout for which a state transfer may stall.
 
-Peers wait for a healing replica in a collective, for one timeout. If the transfer stalls, they need the rest
-of that timeout to finish the step without the replica's gradients.
+While a replica heals, its peers wait for it in a collective. A stalled transfer must fail well before that
+collective times out, so that the step can still finish without the healing replica's gradients.
 """
 OBSERVER_STALL = timedelta(seconds=10)
 """How long a source waits for an observer's transfer to begin or continue. The job is paused meanwhile."""
@@ -159,7 +159,11 @@ class Formation:
             self._transfer(current, current.quorum)
 
     def _request_for_step(self, current: Round) -> Quorum:
-        """Request a quorum for this step, first serving any transfer quorums that the lighthouse sends."""
+        """Request a quorum for this step.
+
+        If the lighthouse replies with a transfer quorum (see ``catch_up``), do the transfer and request
+        again.
+        """
         while observers_of(quorum := self._request(current)):
             current.reuses = False
             self._transfer(current, quorum)
@@ -207,7 +211,7 @@ class Formation:
     def _forgo(self, current: Round, error: QuorumForgone) -> None:
         _log.info("%s", error)
         current.fail(error)
-        # Record the stop, which this rank does not know of yet if an operator requested it.
+        # Record the stop. This rank may not know about the stop yet, if an operator requested it.
         self._machine.stop.request(StopScope(error.stops), error.reason)
         knows_peers = error.all_wait and self._membership.can_stand
         self._machine.forgo(
@@ -229,8 +233,8 @@ class Formation:
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
-        # Request no standing quorum while a heal is being verified: an older lighthouse cannot parse this
-        # digest, and would allow one during healing.
+        # Request no standing quorum while state checksums are verifying a heal. An older lighthouse cannot
+        # parse those checksums, so it could grant a standing quorum although a replica must heal again.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,
@@ -269,7 +273,8 @@ class Formation:
                 _log.info("%s; requesting a new quorum", error)
                 return False
             except CollectiveError as error:
-                # The joining replica must exit, or the up-to-date replicas could never continue.
+                # Two replicas use the same device. The one that is behind exits, so that the up-to-date
+                # replicas can continue.
                 if isinstance(error, DeviceConflict) and plan.is_behind:
                     raise UsageError(str(error)) from None
                 self._failed_to_connect(current, quorum, error)

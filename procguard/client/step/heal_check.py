@@ -1,8 +1,8 @@
-"""Decides when replicas compare their states to verify a heal or a resume. Pure.
+"""Decides when replicas compare their states to verify a heal or a resume from a checkpoint. No I/O.
 
 Healing copies only the registered state. Any other state that the script keeps makes the replicas diverge as
 soon as it affects training: within a step or two, or when the next epoch begins. Every member of a quorum
-sees which replicas heal or have resumed in it, so all members derive the same steps at which to compare.
+sees which members are healing or have just resumed, so all members derive the same steps at which to compare.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class HealCheck:
         self._healed_at = 0
         self._has_failed = self._is_harmless = False
         self._has_rechecked = False
-        """A harmless difference was examined again at an epoch boundary."""
+        """Whether a difference that seemed harmless has already been compared again at an epoch boundary."""
 
     def state_loaded(self) -> None:
         """Record that the state was loaded outside a quorum. The next request reports that to the peers."""
@@ -80,7 +80,7 @@ class HealCheck:
         self._is_harmless = True
 
     def found_error(self) -> bool:
-        """Record a difference that affects the training. Returns whether there was one before."""
+        """Record a difference that affects the training. Return whether this is a repeated occurrence."""
         has_failed, self._has_failed = self._has_failed, True
         return has_failed
 

@@ -1,23 +1,24 @@
-"""Derives from a quorum which replica heals from which. Pure, so all replicas get the same result.
+"""Decides which replica heals from which. It uses only the quorum, so all replicas get the same result.
 
-A replica is up to date if it has the greatest ``(step, committed_in)``. The step alone is not enough: a
-replica that committed a step that its peers aborted has different weights than they have after repeating it,
-so one side must heal from the other.
+A replica is up to date if it has the greatest ``(step, committed_in)``. The step alone is not enough. Suppose
+that replica A commits step 10, while its peers abort step 10 and repeat it in a later quorum. All are then at
+step 10, but A has different weights and must heal. ``committed_in``, the quorum of the last commit, shows the
+difference.
 
-A replica whose state differs from the majority's (``divergence``) is not up to date, whatever its step,
-provided that it has requested to heal on divergence.
+A replica can request to heal if its state differs from the majority's (see ``divergence``). If its state does
+differ, that replica is not up to date, whatever its step.
 
 Healing replicas are spread over the sources. A replica whose steps keep failing rotates to the next source,
 because the network path to the previous one may be broken.
 
-One source cannot serve a thousand replicas within a step. Single-rank replicas that heal become sources in
-the next step, but a multi-rank group heals only if all its ranks do, which is unlikely under contention. The
-number of groups that heal at a time therefore shrinks with each failed step, and the other groups wait for
-their turn.
+One source cannot serve a thousand replicas within a step. Single-rank replicas need no limit: some transfers
+succeed, and those replicas become sources in the next step. A multi-rank group heals only if the transfers of
+all its ranks succeed, which is unlikely when the source is overloaded. Each failed step therefore lowers the
+number of groups that may heal at a time, and the other groups wait.
 
 With an asynchronous quorum, a rank can send or load a state only if it has read its own state before the
-step. It does so when it expects healing. Otherwise its request is marked ``DEFERRED``, and healing waits for
-the next step.
+step. A rank reads its state in advance only when it expects healing. Otherwise its quorum request is marked
+``DEFERRED``, and healing waits for the next step.
 """
 
 from __future__ import annotations

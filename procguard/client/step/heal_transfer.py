@@ -13,7 +13,10 @@ from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum
 SHARING_RANKS_MAX = 16
 """The maximum number of ranks that fetch together. Each of them connects to all the others."""
 SEPARATE_EVERY = 3
-"""In every third consecutive attempt the ranks fetch separately, in case they cannot reach one another."""
+"""How often the ranks fetch separately while healing keeps failing: in every third attempt.
+
+The cause of the failures may be that the ranks cannot reach one another.
+"""
 
 
 def fetch_state(
@@ -30,7 +33,7 @@ def fetch_state(
 
 
 def sharing_ranks(replica: Participant, rank: int) -> list[int]:
-    """Return the ranks that fetch together with this one. All of them get the same result."""
+    """Return the ranks that fetch together with this one. Each of those ranks computes the same list."""
     if (replica.commit_failures % BROKEN_QUORUM + 1) % SEPARATE_EVERY == 0:
         return [rank]
     hosts = [urlsplit(each.checkpoint_metadata).hostname for each in replica.ranks]

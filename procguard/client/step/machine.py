@@ -28,9 +28,9 @@ from procguard.wire.divergence import StateSum
 from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum, QuorumId, StopScope
 
 MISMATCHES_MAX = 3
-"""Raise ``UsageError`` once this many steps have had mismatched collectives since the last commit."""
+"""The number of steps with mismatched collectives, since the last commit, that raises ``UsageError``."""
 LOADS_MAX = 3
-"""Consecutive failures of the user's ``load_state_dict``, after which the error is raised."""
+"""The number of consecutive failures of the user's ``load_state_dict`` at which its error is raised."""
 
 _FORMED: Future[None] = Future()
 _FORMED.set_result(None)
@@ -83,9 +83,9 @@ class Round:
     state_sum: StateSum | None = None
     """The checksum of this replica's state, if a comparison is due."""
     reuses: bool = False
-    """This rank can reuse the last quorum. The ranks of a group must still agree on that."""
+    """Whether this rank can reuse the last quorum. A group reuses it only if all of its ranks can."""
     may_stand: bool = True
-    """The last step does not rule out a standing quorum.
+    """Whether this round may use a standing quorum, which is a quorum that is reused across steps.
 
     False if the last step committed without an all-reduce, in a quorum of several replicas.
     """
@@ -94,12 +94,16 @@ class Round:
     may_read_state: bool = True
     """The quorum thread may read the state: the training loop is blocked, or locks the state itself."""
     expects_healing: bool = False
-    """The last quorum had a replica that was behind, or this replica's state is new or under comparison."""
+    """Whether some replica is likely to heal in this round.
+
+    True if a replica was behind in the last quorum, this replica has just loaded a state, or the replicas
+    compare their states in this round.
+    """
     began_at: float = 0.0
     is_rehearsal: bool = False
     """The step runs outside any quorum, and does not commit."""
     is_held: bool = False
-    """The round began before the training loop called ``start_quorum``. That call continues this round."""
+    """Whether the round was started early, so that the next ``start_quorum`` call continues it."""
     queued: Any = None
     """The ``QueuedWork`` that must finish before the state is read."""
 
@@ -148,7 +152,7 @@ class Round:
 
     @property
     def failed_while_behind(self) -> bool:
-        """The training loop failed before it had healed, perhaps because of its old state."""
+        """Whether user code failed before this replica healed. The outdated state may be the cause."""
         return self.behind and self.error is not None and not isinstance(self.error, ProcGuardError)
 
     def fail(self, error: Exception) -> bool:
@@ -270,7 +274,7 @@ class StepMachine:
     def plan(self, current: Round, quorum: Quorum, own: tuple[int, int]) -> RecoveryPlan:
         """Return the recovery plan for a quorum, given this rank's ``(step, committed_in)``."""
         if self._last is not None and is_same_formation(quorum, self._last[0]):
-            return self._last[1]  # the quorum is being reused, so its step numbers are outdated
+            return self._last[1]  # a reused quorum has outdated step numbers, so keep its plan
         me, size = self._replica_id, self._group_size
         for participant in quorum.participants:
             if len(participant.ranks) != size:
@@ -301,15 +305,16 @@ class StepMachine:
     def forgo(self, current: Round, ours: Participant, failures: Sequence[Notice] | None) -> None:
         """Make this round the last one, because a stop was requested and no quorum formed in time.
 
-        The round gets a local placeholder quorum, whose members determine which replica saves the final
-        checkpoint.
+        The round gets a local placeholder quorum, whose first member saves the final checkpoint. By default
+        this replica is the only member, because a duplicate checkpoint is better than none.
+
+        If ``failures`` is given and only this group is stopping, the placeholder also includes the peers that
+        contributed to the last step and have not failed. They have the same state, so one checkpoint is
+        enough.
 
         Args:
-            failures: the failure notifications so far, or None unless all live peers are known to be waiting
-                for a quorum too. If given, and only this group is stopping, the surviving peers that have the
-                last step's state count as members, so that only the first member saves that state. Otherwise
-                this replica is the only member and saves its own state: a duplicate checkpoint is better than
-                none.
+            failures: the failure notifications received so far. Pass None if a live peer may still be
+                training instead of waiting for a quorum.
         """
         members = [ours]
         if failures is not None and self._last is not None and ours.stops is StopScope.GROUP:
@@ -326,8 +331,8 @@ class StepMachine:
     def adopt_trial(self, current: Round, trial: Quorum) -> None:
         """Run the round as a trial step, which a quarantined replica runs alone and does not commit.
 
-        If it is the last step, the former peers count as members that are ahead, so that this replica does
-        not save its outdated state in their place.
+        If this replica is stopping, its former peers are added to the trial quorum at a higher step. This
+        replica then counts as behind, and does not save its outdated state as the final checkpoint.
         """
         (ours,) = members = trial.participants
         if ours.stops and self._last is not None:
@@ -420,8 +425,9 @@ class StepMachine:
     def abandons(self, current: Round, waited_s: float) -> bool:
         """Return whether a stopping replica should abandon a round after ``waited_s`` in its collectives.
 
-        Replicas wait in a collective for a peer that is saving, evaluating or hung. Abandoning the round
-        moves that wait to a quorum request, which a stop can interrupt.
+        Replicas wait in a collective for a peer that is saving, evaluating or hung. A stop request cannot
+        interrupt a collective. After abandoning the round, the replica waits for a quorum instead, and a stop
+        request can interrupt that wait.
         """
         awaits_peer = not any(work.done() for work in tuple(current.pending))
         return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
