@@ -1,12 +1,14 @@
 """The launcher's state machine: tracks commands, events and results, and decides on local restarts.
 
-While the guard is reachable and has recovery enabled, it alone handles failures, because it may have to stop
-other workers or move tasks first. After the heartbeat timeout, or if the guard has recovery disabled, the
-launcher restarts the worker by the same rules. The worker therefore restarts even if the guard dies between a
-failure and its command, and only one side decides at a time.
+While the guard is reachable and has recovery enabled, only the guard handles failures, because it may have to
+stop other workers or move tasks first. If the guard has not responded within the heartbeat timeout, or has
+recovery disabled, the launcher restarts the worker itself, with the same restart policy. The worker therefore
+restarts even if the guard dies before it sends the start command. The guard and the launcher never both
+decide on a restart.
 
-To avoid losing or repeating commands, each is saved before it is acknowledged, and its result is kept until
-the guard confirms it. ``Save`` precedes the effects that depend on it. This module does no I/O.
+Commands must not be lost or repeated. The launcher therefore saves each command before acknowledging it, and
+keeps the result until the guard confirms receipt. A ``Save`` effect comes before the effects that rely on the
+saved record. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -36,10 +38,12 @@ from procguard.process.remote_messages import (
 from procguard.process.restart_policy import RestartHistory, RestartPolicy, decide_restart
 
 EVENTS_WAITING_MAX = 1_000
-"""Events buffered while the guard is unreachable. Beyond this, the oldest are dropped."""
+"""The maximum number of events buffered while the guard is unreachable. The oldest are dropped first."""
 GUARD_DECIDES_S = 300.0
-"""If a reachable guard has not restarted a failed worker after this long, the launcher assumes that the guard
-wants the worker to stay down."""
+"""How long the launcher waits for a reachable guard to restart a failed worker.
+
+After that, the launcher assumes that the guard wants the worker to stay down.
+"""
 INTERRUPTED = "the launcher was restarted; the signal may not have been sent"
 _FINAL_STOP_REASONS = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
 """A worker that is stopped for these reasons stays down."""
@@ -57,7 +61,7 @@ class LauncherRecord(BaseModel):
     """The worker exited with code 0 and has not been started since."""
     next_event: int = 1
     epoch: int = 0
-    """Identifies the current start of the guard. Command numbers begin again with each epoch."""
+    """A number that changes whenever the guard restarts. Each epoch has its own command numbers."""
     received: int = 0
     """The greatest command number that has arrived."""
     pending: tuple[RemoteCommand, ...] = ()
@@ -68,7 +72,7 @@ class LauncherRecord(BaseModel):
     """``environment`` and ``tasks`` come from the guard's last start command."""
     tasks: tuple[dict[str, object], ...] = ()
     restarts_due: tuple[float, ...] = ()
-    """When recent restarts were due, in monotonic seconds of the boot ``boot_id``."""
+    """The scheduled times of recent restarts, in monotonic seconds. A reboot invalidates them."""
     failures_in_a_row: int = 0
     boot_id: str = ""
 
@@ -155,7 +159,7 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class StartWorker:
-    """Start the worker. ``number`` identifies the guard's command, and is None for a local decision."""
+    """Start the worker. ``number`` identifies the guard's command, or is None if the guard sent none."""
 
     delay_s: float
     environment: Mapping[str, str]
@@ -203,7 +207,7 @@ class _Failure:
     delay_s: float | None
     """The restart delay, or None if the restart limit has been reached."""
     hung: str = ""
-    """If not empty, the worker is hung for this reason and must be stopped first."""
+    """Why the worker counts as hung, or empty if it does not. A hung worker is stopped before its restart."""
     stopped_by_guard: bool = False
     """The guard stopped the worker in order to restart it. A reachable guard then sends the start command
     even if it has recovery disabled."""
@@ -284,7 +288,7 @@ class LauncherCore:
 
     @property
     def stays_down(self) -> bool:
-        """Whether only a command can start the worker once it is down."""
+        """Whether the worker, once it is down, stays down until the guard sends a start command."""
         return self._shutting_down or not self.record.wanted or self.record.finished
 
     def is_connected(self, now: float) -> bool:

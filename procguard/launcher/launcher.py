@@ -1,9 +1,9 @@
 """``Launcher``: runs one worker and communicates with the guard.
 
 Three threads each have their own connection: one long-polls for commands, one reports events immediately, and
-one uploads the worker's output. None can block the others or the worker. ``core`` processes one event at a
-time, and its effects run on the thread that delivered the event. Starts and stops do not block; their results
-arrive as later events.
+one uploads the worker's output. No thread can block the other threads or the worker. ``core`` processes one
+event at a time, and its effects run on the thread that delivered the event. Starts and stops do not block;
+their results arrive as later events.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ FIRST_ANSWER_S = 1.0
 RETRY_S = 0.1
 RETRY_S_MAX = 2.0
 REJECTED_RETRY_S = 5.0
-"""Maximum retry delay after a rejection, which is unlikely to change without an operator."""
+"""The maximum retry delay after the guard rejects a request. An operator usually has to fix the cause."""
 TIMEOUT_S_MAX = 120.0
 """The heartbeat timeout to assume before the guard has reported one."""
 SHUTDOWN_FLUSH_S = 2.0
@@ -70,7 +70,10 @@ SHUTDOWN_FLUSH_S = 2.0
 TERMINAL_CHECK_INTERVAL_S = 5.0
 SHUTDOWN_REASON = "its launcher is shutting down"
 SHORT_WAIT_S = 0.01
-"""Minimum delay after an empty long-poll response. Only a server that is shutting down responds faster."""
+"""The pause after a long poll that returned immediately and without a command, to avoid a busy loop.
+
+This happens only while the guard's server is shutting down.
+"""
 _CHARS_MAX = 2_000
 _REASONS_COUNT_MAX = 20
 _SETTINGS = {
@@ -85,7 +88,7 @@ class Launcher:
 
     Args:
         config: the worker's settings.
-        directory: the state directory, through which a restarted launcher adopts its worker.
+        directory: the state directory. A restarted launcher uses it to find and adopt its running worker.
         autostart: start the worker immediately, unless it was stopped earlier.
         zombie_detection: treat a worker that is idle for too long as failed.
         exit_reporter: reports the worker's exits to the lighthouse.
@@ -266,7 +269,7 @@ class Launcher:
             self._report_result_when_done(future, start.epoch, start.number)
 
     def _start_done(self, future: Future[bool]) -> None:
-        """Report a failed start that the guard did not request.
+        """Report the error if a start that the launcher initiated itself has failed.
 
         Such a start has no command result, so the error is sent as a failure event.
         """
@@ -423,7 +426,7 @@ class Launcher:
                 return
 
     def _ship_logs(self) -> None:
-        """Upload the worker's output. At shutdown, continue until the guard has it all or accepts no more."""
+        """Upload the worker's output. At shutdown, send the remaining output while the guard accepts it."""
         known, pause_s, is_done = None, 0.0, False
         while not is_done:
             is_last = self._shutting_down.wait(pause_s)
@@ -453,7 +456,7 @@ class Launcher:
             self.stop()
 
     def _log_error_once(self, error: ProcGuardError) -> None:
-        """Log an error unless it repeats the last one. All network errors count as the same."""
+        """Log an error unless it equals the previous error. All network errors count as equal."""
         error_key = type(error).__name__ if isinstance(error, GuardUnreachable) else str(error)
         if error_key != self._last_error:
             self._last_error = error_key

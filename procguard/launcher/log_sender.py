@@ -30,12 +30,13 @@ class LogSender:
         self._link = link
         self._followers: dict[str, LogFollower] = {}
         self.can_send_more = False
-        """Whether a stream whose last chunk the guard accepted still has unsent output."""
+        """Whether any stream has more output to send, and the guard accepted that stream's last chunk."""
 
     def registered(self, ends: Mapping[str, int]) -> None:
         """Continue each stream at the offset where the guard's copy ends.
 
-        If the local log ends before that offset, it was recreated, and is renumbered to start there.
+        A local log that ends before that offset must have been recreated. Its offsets are then shifted so
+        that it starts where the guard's copy ends.
         """
         for stream, end in ends.items():
             self._manager.advance_log(self._worker_id, stream, end)

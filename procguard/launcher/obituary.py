@@ -1,8 +1,8 @@
 """Reports the worker's exit to the lighthouse in ``PROCGUARD_LIGHTHOUSE``, if that is set.
 
-A trainer's listener (its monitor process) reports the exit sooner, so this is a fallback for when the
-listener dies with the trainer. The lighthouse identifies the member by its process, and ignores the report if
-there is no match.
+A trainer's listener (its monitor process) reports the exit sooner, so this module is a fallback for when the
+listener dies together with the trainer. The lighthouse identifies the member by its process, and ignores the
+report if there is no match.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Admission rules: decide the result of a Hello from its sender and the current holder of its ID. Pure.
 
-A Hello *without* a claim is a request to join and may get a new incarnation. A Hello *with* a claim asserts
-an existing incarnation and never gets a new one. A listener repeats its trainer's claim after a reconnect or
-a lighthouse restart. If that could start a new incarnation, a hung trainer would count as alive because its
-listener is.
+A Hello may carry a *claim*, which names the incarnation that the sender already has. A Hello without a claim
+is a request to join, and may get a new incarnation. A Hello with a claim never gets a new one. A listener
+repeats its trainer's claim after a reconnect or a lighthouse restart. If a repeated claim could start a new
+incarnation, a hung trainer would count as alive as long as its listener runs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from procguard.wire.snapshot_messages import MemberState
 JOBS_MAX = 1_000
 MEMBERS_MAX = 10_000
 RANKS_MAX = 1_024
-"""Per replica group. A group's quorum request lists all of its ranks and must fit into one frame."""
+"""The maximum ranks per replica group. A quorum request lists every rank and must fit in one frame."""
 
 
 class Admission(Enum):
@@ -34,7 +34,8 @@ class Admission(Enum):
     SUPERSEDE_AND_JOIN = auto()
     """Mark the current holder of the ID as failed, and assign the sender a new incarnation.
 
-    The holder is suspect, or is a rejoining group that still lacks the sender's rank.
+    This applies if the holder is suspect, or if it is a rejoining group in which the sender's rank is
+    missing.
     """
     SUPERSEDE_AND_ADOPT = auto()
     """Fail the holder, which is an earlier incarnation of the sender, and accept the claim.
@@ -61,7 +62,8 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     claimed = hello.claim.incarnation
     if live is not None and _has_its_slot(hello, live) and claimed <= live.incarnation:
         return Admission.RESUME if claimed == live.incarnation else Admission.REJOIN
-    is_from_this_epoch = claimed.epoch >= epoch  # assigned in this epoch but no longer known, so it has ended
+    # An incarnation from this epoch that the lighthouse no longer knows must have ended.
+    is_from_this_epoch = claimed.epoch >= epoch
     if is_from_this_epoch or (last_notice is not None and claimed <= last_notice.incarnation):
         return Admission.REJOIN
     if live is None:
@@ -84,8 +86,8 @@ def _admit_without_claim(hello: Hello, live: Member | None) -> Admission:
     )  # a group requests a quorum only after all of its ranks have joined
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
-        # Ranks that have already trained must not form a group with a newly started process. The ranks of one
-        # group differ by at most one quorum request.
+        # Ranks that have already trained must not form a group with a newly started process. ``rounds``
+        # counts a rank's quorum requests, and differs by at most one within a group.
         if live.rounds and not hello.rounds and (live.rounds > 1 or not is_same_run):
             return Admission.SUPERSEDE_AND_JOIN
         if is_same_run and (live.rounds or hello.rounds <= 1):
@@ -115,7 +117,7 @@ def rejection(admission: Admission, hello: Hello, holder: Member | None) -> Reje
 def id_in_use(hello: Hello, holder: Member) -> Rejected:
     """Reject a duplicate replica ID, and name the process that holds it.
 
-    If the holder is a group, name its process with the sender's group rank, if it has one.
+    If the holder has several ranks, prefer the process that has the same group rank as the sender.
     """
     slot = holder.slots.get(hello.group_rank) or next(iter(holder.slots.values()))
     which = f"rank {slot.group_rank} of " if holder.group_world_size > 1 else ""

@@ -165,7 +165,8 @@ def _serve(config: LighthouseConfig) -> None:
         )
         core = Core(options, epoch, time.monotonic())
         stay_in_memory()
-        # A lighthouse that an agent started must still relay the exit report if that agent is killed.
+        # If the agent that started this lighthouse is killed, keep running long enough to relay the exit
+        # report.
         linger_after_parent_exit(0.2)
         alert = None
         if config.webhook_url:

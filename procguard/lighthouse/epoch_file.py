@@ -1,8 +1,8 @@
 """The lighthouse's state directory, which stores the epoch so that it increases with every start.
 
-``epoch = max(stored + 1, wall clock in ms)``. The file protects against a clock that was set back, and the
-clock against a lost file. The epoch is on disk before the ports are bound, so no message carries an epoch
-that a crash could lose.
+``epoch = max(stored + 1, wall clock in ms)``. The stored value keeps the epoch increasing if the clock is set
+back. The clock keeps it increasing if the file is lost. The epoch is on disk before the ports are bound, so
+no message carries an epoch that a crash could lose.
 
 The directory is locked while the lighthouse runs, because two lighthouses that shared it would assign the
 same incarnation to different processes.
@@ -11,8 +11,8 @@ An unparsable file is renamed, never overwritten, and the start counts as a rest
 version is left untouched, and the lighthouse does not start.
 
 If the disk is full on a restart, the lighthouse continues without storing its epoch, and the wall clock keeps
-the next start from reusing that epoch. It still treats the start as a restart, because after a first start,
-new replicas could form a quorum without waiting for the previous members.
+the next start from reusing that epoch. The lighthouse still treats this start as a restart. Otherwise, new
+replicas could form a quorum without waiting for the previous members.
 """
 
 from __future__ import annotations

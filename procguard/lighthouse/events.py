@@ -119,7 +119,7 @@ class Outbox:
             self.effects.append(SendMessage((peer,), message))
 
     def acknowledge(self, peer: bytes, message: Message) -> None:
-        """Send a message after this batch's notifications, because notifying the survivors is more urgent."""
+        """Send a message after this batch's failure notifications, which are more urgent."""
         self._acks.append(SendMessage((peer,), message))
 
     def log(self, text: str, job_id: str = "", replica_id: str = "", level: int = logging.INFO) -> None:
@@ -142,7 +142,7 @@ class Outbox:
     def defer(self, work: Callable[..., None], *arguments: Any) -> None:
         """Defer work until the next call of ``Core.step``, so that it delays no reply to a member.
 
-        If that call publishes the results of a message batch, the work runs in the call after it.
+        If the next call publishes the results of a message batch, the work is deferred by one more call.
         """
         self.deferred.append((work, arguments))
 

@@ -1,6 +1,6 @@
 """Generates incarnations and quorum IDs, which are unique ``(epoch, number)`` pairs.
 
-Each lighthouse start has a greater epoch than any before, and counts from 1 within it.
+The epoch increases each time the lighthouse starts. Within each epoch, the numbers start at 1.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from procguard.lighthouse.events import Outbox, PersistEpoch
 from procguard.wire.messages import EPOCH_MAX, QUORUM_NUMBER_BITS
 
 EPOCHS_RESERVED = 1 << 32
-"""An epoch reported by a member is ignored if accepting it would leave fewer than this many unused epochs."""
+"""The number of epochs that must remain unused. A member's epoch is ignored if it would leave fewer."""
 NUMBER_MAX = (1 << QUORUM_NUMBER_BITS) - 1
 
 

@@ -57,7 +57,10 @@ class JoinRequests:
         self._subscribed: dict[bytes, None] = {}
         """Topics that have a subscriber."""
         self._welcomes: dict[bytes, tuple[bytes, Hello]] = {}
-        """The connection and Hello of each listener whose Welcome waits for its subscription, by topic."""
+        """The connection and Hello of each listener that has not subscribed yet, by topic.
+
+        The Welcome is sent when the listener subscribes.
+        """
 
     # --- joining
 
@@ -130,7 +133,7 @@ class JoinRequests:
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
         self._update(slot, hello, peer)
         self._leases.grant(slot, now)
-        # A job's only member also resets the ``min_replicas`` that an earlier run has left.
+        # If this is the job's only member, overwrite any ``min_replicas`` left over from an earlier run.
         if hello.min_replicas or len(job.members) == 1:
             job.min_replicas = self._min_replicas(hello)
         if hello.claim and hello.claim.quorum:
@@ -194,8 +197,8 @@ class JoinRequests:
         """Restore an earlier listener of a rank, if one is still subscribed.
 
         When a listener dies, the trainer replaces it with a temporary thread and then with a new process. If
-        the thread's Hello arrives last, the thread is recorded as the listener, so the process must be
-        restored when the thread exits.
+        the thread's Hello arrives after the new process's Hello, the thread is recorded as the listener. When
+        the thread exits, the process must be recorded as the listener again.
         """
         while slot.earlier:
             listener = slot.earlier.pop()
@@ -289,8 +292,8 @@ class JoinRequests:
     ) -> None:
         """Record a member that another member lists in its claimed quorum.
 
-        If a later incarnation has the replica ID, the listed one is reported as superseded. If the listed one
-        has not reconnected yet, it is added as suspect until it does.
+        If a later incarnation has the replica ID, the listed member is reported as superseded. If the listed
+        member has not reconnected yet, it is added and stays suspect until it reconnects.
         """
         holder = job.members.get(replica_id)
         superseded = Cause(CauseKind.SUPERSEDED)

@@ -21,9 +21,12 @@ from procguard.wire.snapshot_messages import MemberState
 
 _SUSPECT = MemberState.SUSPECT
 RETURN_S_MAX = 12.0
-"""The maximum extra time to reconnect. A listener that receives nothing reconnects at least every 10 s."""
+"""The maximum extra time that a rank gets to reconnect after a network outage.
+
+A listener that receives nothing reconnects at least every 10 s.
+"""
 INTERVALS_TOGETHER = 2
-"""Members count as silent together if their last heartbeats are at most this many intervals apart."""
+"""How many heartbeat intervals apart members may go silent and still count as going silent together."""
 RECHECK_S = 1.0
 """How often a postponed eviction is reconsidered."""
 
@@ -96,8 +99,8 @@ class Leases:
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
         """Fail the member of a rank that was silent, disconnected, stopped or stalled for too long."""
         text = ""
-        # Check the stall again: another rank may have paused or made progress, or this rank may be suspect,
-        # so that its heartbeats may have been lost.
+        # Check that the rank is still stalled. Another rank of the member may have paused or made progress. A
+        # suspect rank may only appear stalled because its heartbeats were lost.
         if timer is Timer.STALLED:
             due = None if slot.suspect else slot.member.watchdog.deadline(slot.progress_timeout_s)
             if due is None or due > now:
@@ -134,7 +137,7 @@ class Leases:
     def _is_quorum_unreachable(self, slot: Slot, now: float) -> bool:
         """Return whether all members of a standing quorum went silent together.
 
-        That indicates a network partition, so they may still be training.
+        Simultaneous silence indicates a network partition, so the members may still be training.
         """
         job = self._members.jobs[slot.member.job_id]
         standing = job.standing

@@ -41,7 +41,7 @@ ENDED_KEPT_MAX = 1_000
 ENDED_KEPT_S = 3600.0
 """How many failed or departed members are kept per job, and for how long."""
 ENDED_JOBS_MAX = 100
-"""Above this number of jobs, a job without members is not kept for its incident history."""
+"""The number of jobs above which a job without members is deleted, even if it has incidents to show."""
 DEAD_TOKENS_MAX = 1_000
 TEXT_MAX = 4096
 
@@ -117,7 +117,7 @@ class MemberList:
                 # Peers interpret a departure without a text as the end of training.
                 text = text or "before the end of training"
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
-        elif slot is not None and not slot.member.live:  # it was evicted after its last step
+        elif slot is not None and not slot.member.live:  # the member was evicted after its last step
             slot.member.step = max(slot.member.step, leave.step)
             self.launches.departed(slot.member, leave.reason)
             self.changed(slot.member.job_id)
@@ -154,7 +154,7 @@ class MemberList:
         self._outbox.acknowledge(peer, Ack(KIND_OF[Obituary], exit_report.token))
 
     def _named_by(self, exit_report: Obituary) -> list[Slot]:
-        """Return the ranks that an exit report refers to, by its token or else by its process.
+        """Return the ranks that an exit report refers to. Match by token, or by process if there is no token.
 
         A process can match several ranks, because it can join as another member after an exec.
         """

@@ -43,9 +43,10 @@ if TYPE_CHECKING:
 
 LISTENERS_KEPT_MAX = 8
 STEPS_OVERDUE = 10
-"""A member is overdue after this many times its longest step without a quorum request or a new step.
+"""How long a member may be idle before it is overdue, as a multiple of its longest step time.
 
-The limit is at least ``join_timeout``.
+A member is idle while it neither requests a quorum nor takes a step. The limit is never shorter than
+``join_timeout``.
 """
 
 
@@ -88,7 +89,8 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
     (_SUSPECT, Trigger.STOPPED): _FAILED,
     (_ALIVE, Trigger.STALLED): _FAILED,
     (_SUSPECT, Trigger.STALLED): _FAILED,
-    # Caused by the claim of a later incarnation, or by a new process for a rank that a rejoining group lacks.
+    # A member is superseded when a later incarnation claims its replica ID. A rejoining group is also
+    # superseded when a newly started process sends a Hello for one of its missing ranks.
     (_ALIVE, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.NOT_RETURNED): _FAILED,
@@ -156,12 +158,14 @@ class Slot:
         self.step = 0
         self.heartbeat_at = now
         self.returned_at = -inf
-        """When its heartbeats last resumed after a silence, or its process was last stopped or continued."""
+        """When the rank's heartbeats last resumed after a silence, or its process was last stopped or
+        continued.
+        """
         self.compute_us = self.nonfinite_steps = 0
         self.saved: tuple[SavedState, float] | None = None
         """The last reported snapshot and checkpoint state, and when it was received."""
         self.healed_at = -inf
-        """When its state transfer last made progress."""
+        """When the rank's state transfer last made progress."""
 
     def update(self, hello: Hello, peer: bytes) -> None:
         """Record the process details from a Hello and, if a listener sent it, the listener's address."""
@@ -234,21 +238,21 @@ class Member:
         self.group_address = ""
         """The address of rank 0's group server, or empty until it is reported."""
         self.step = 0
-        """The step in its last heartbeat or request."""
+        """The step in the member's last heartbeat or request."""
         self.step_seen = 0
-        """The value of ``step`` at the last check."""
+        """The value of ``step`` when ``idle_since`` was last reset."""
         self.cause: Cause | None = None
-        """Why it failed or left."""
+        """Why the member failed or left."""
         self.request: Participant | None = None
         """The pending quorum request."""
         self.request_peer = b""
         """The connection of the last quorum request, to which the answer is sent."""
         self.has_requested = False
-        """Whether it has requested a quorum at least once."""
+        """Whether the member has requested a quorum at least once."""
         self.idle_since = now
-        """When it last had a pending request or was seen to take a step. Only valid without a request."""
+        """When the member last had a pending request or took a step. Valid only while ``request`` is None."""
         self.longest_step_s = 0.0
-        """Its longest time per step: the time without a pending request, divided by the steps taken."""
+        """The member's longest step time, excluding the time that it spent waiting for a quorum."""
         self.answered_round = 0
         self.answer: Quorum | None = None
         self.answered_at = now
@@ -258,31 +262,37 @@ class Member:
         A member that has seen a later epoch ignores that answer.
         """
         self.stops = StopScope.NONE
-        """Whether the member or the whole job stops after the next step, at its request or an operator's."""
+        """What stops after the next step: nothing, this member, or the whole job.
+
+        The member or an operator can request a stop.
+        """
         self.stop_reason = ""
         self.stop_sent_step: int | None = None
-        """The step at which a quorum told all its ranks to stop, or at which it stopped without a quorum."""
+        """The step at which all of the member's ranks were told to stop, in the answer to a quorum request.
+
+        If the member stopped without a quorum, this is the step at which it stopped.
+        """
         self.health = MemberHealth()
         self.watchdog = Watchdog(now)
         self.has_auto_timeout = False
         self.request_expires_at = inf
         self.rounds = 0
-        """The number of quorum requests that its first rank had made when it sent its ``Hello``."""
+        """The number of quorum requests that the first rank to join had made before its ``Hello``."""
         self.provenance: Provenance | None = None
         self.launch: Launch | None = None
         self.has_exited = False
         """Whether a rank is known to have exited or left. An evicted member may still hold its state."""
         self.is_restarting = False
-        """Whether one of its nodes was evicted, so that its agents are about to restart it."""
+        """Whether the member's agents are about to restart it, because one of its nodes was evicted."""
 
     @property
     def group(self) -> str:
-        """Its name in the job's record, which stays the same across restarts."""
+        """The member's name in the job's record, which stays the same across restarts."""
         return (self.provenance and self.provenance.group) or self.replica_id
 
     @property
     def is_regathering(self) -> bool:
-        """Whether it is rejoining without a restart, and some of its ranks are still missing."""
+        """Whether the member is rejoining without a restart, and some of its ranks are still missing."""
         return self.rounds > 0 and not self.has_requested and not self.complete
 
     @property
@@ -324,7 +334,7 @@ class Member:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether it knows that it has taken its last step. It may still be saving a checkpoint."""
+        """Whether the member knows that it has taken its last step. It may still be saving a checkpoint."""
         return self.stops is not StopScope.NONE and self.stop_sent_step is not None and self.request is None
 
     def end_request(self, now: float) -> None:
@@ -338,7 +348,7 @@ class Member:
             self.idle_since, self.step_seen = now, self.step
 
     def overdue(self, now: float, join_timeout_s: float) -> bool:
-        """Return whether it has been idle for so long that it no longer counts toward a majority."""
+        """Return whether the member has been idle for so long that it no longer counts toward a majority."""
         limit_s = max(join_timeout_s, STEPS_OVERDUE * self.longest_step_s)
         return self.request is None and now - self.idle_since > limit_s
 
@@ -360,9 +370,11 @@ class Job:
         self.claimed = False
         """Whether ``previous`` was learned from members' claims after a lighthouse restart."""
         self.claim_invalidated = False
-        """Whether ``previous`` was invalidated for those of its members that had not requested a quorum."""
+        """Whether the members of ``previous`` without a pending request were told that this quorum is
+        invalid.
+        """
         self.formed_at = 0.0
-        """When ``previous`` was formed or, if claimed, learned."""
+        """When ``previous`` was formed, or when a restarted lighthouse learned of it from a member."""
         self.standing: StandingQuorum | None = None
         """The state of ``previous`` if it is a standing quorum, which members reuse without requests."""
         self.formations = 0
@@ -377,8 +389,7 @@ class Job:
         self.requests_missing = 0
         """The number of further requests that must arrive before the quorum is decided again.
 
-        A thousand requests that arrive one by one therefore cause three evaluations of the quorum rules
-        instead of a thousand.
+        This avoids evaluating the quorum rules once per request in a large job.
         """
         self.join_timeout_expired = False
         """Whether ``join_timeout`` has just expired. Applies to the next decision only."""

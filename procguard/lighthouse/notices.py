@@ -1,9 +1,9 @@
 """The log of a job's failure notifications, from which a listener can recover those that it missed.
 
 PUB sockets can drop messages, so each batch has a sequence number, and the log can replay the batches after a
-given number. A listener that is further behind than the log reaches gets the last notification of every
-replica ID instead. Duplicates are harmless, because a listener applies each ``(replica_id, incarnation)``
-once.
+given number. If the log no longer has all the batches that a listener missed, the listener gets the last
+notification of every replica ID instead. Duplicates are harmless, because a listener applies each
+``(replica_id, incarnation)`` once.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class NoticeLog:
         self._regroup: Regroup | None = None
         """The latest ``Regroup``, which supersedes all earlier ones."""
         self._regroup_seq = 0
-        """The sequence number of the batch that carried it, or 0 until it is published."""
+        """The sequence number of the batch that carried ``_regroup``, or 0 if it is not published yet."""
 
     def add(self, notice: Notice) -> None:
         """Add a notification to the next batch."""

@@ -59,7 +59,8 @@ def page_process(config: LighthouseConfig, port: int, folder: Path | None) -> It
         }
         dashboard = HelperProcess(MODULE, json.dumps(options), pass_fds=[listener.fileno()])
         with contextlib.closing(dashboard):
-            # If it exits with a code, it has logged why and would only exit again.
+            # Restart the dashboard only if a signal killed it. After any other exit, it has logged the cause
+            # and would fail again.
             dashboard.keep_running("the dashboard", RESTART_DELAY_S, only_if_killed=True)
             yield
 

@@ -38,8 +38,9 @@ class PeerLevels:
     def for_job(self, job_id: str) -> int:
         """Return the level for a broadcast.
 
-        An older subscriber that has not sent ``Hello`` yet may drop the frame. It then detects the gap and
-        receives the notifications in a direct reply.
+        The level of a subscriber is unknown until it sends ``Hello``, so a subscriber from an older release
+        may drop the broadcast. It then detects the gap in the sequence numbers and receives the notifications
+        in a direct reply.
         """
         levels = [level for job, level in self._older_subscribers.values() if job == job_id]
         return min(levels, default=CAPABILITY_LEVEL)

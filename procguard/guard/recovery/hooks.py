@@ -12,11 +12,11 @@ from procguard.guard.recovery.workers import Clock, EnvironmentOf
 _log = logging.getLogger(__name__)
 
 HOOK_TIME_FRACTION = 0.5
-"""The fraction of the time until the deadline that a hook may use."""
+"""A hook's timeout, as a fraction of the time that remains until the recovery's deadline."""
 READY_CHECK_S = 1.0
 """Timeout of one readiness check, so that new failures are noticed between checks."""
 READY_GRACE_S = 5.0
-"""How far an adapter may exceed that timeout before it is considered hung."""
+"""Seconds by which a readiness check may exceed ``READY_CHECK_S`` before it counts as hung."""
 READY_POLL_S = 0.05
 
 

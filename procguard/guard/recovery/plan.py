@@ -6,8 +6,8 @@ twice but completes only once. That is safe because stops and starts are idempot
 write that completes the step.
 
 Ordering keeps a task from running on two workers: every worker that loses or gains a task has exited before
-the move, and none starts until the move is saved. A failure before the move is saved is added to the running
-recovery. A later failure begins the next recovery.
+the move, and none starts until the move is saved. If another worker fails before the move is saved, the
+running recovery handles that failure too. A failure after that point begins the next recovery.
 """
 
 from __future__ import annotations
@@ -65,21 +65,21 @@ class WorkerView(NamedTuple):
 
     state: WorkerState
     wanted: bool | None = None
-    """True if it should run, False if an operator stopped it, or None to let ``state`` decide."""
+    """True if the worker should run, and False if an operator stopped it. If None, ``state`` decides."""
     out: bool = False
-    """An earlier recovery left the worker stopped until an operator starts it."""
+    """Whether an earlier recovery left the worker stopped, so that only an operator can start it."""
     takes_tasks: bool = True
-    """It may receive other workers' tasks."""
+    """Whether the worker may receive other workers' tasks."""
     may_restart: bool = True
-    """False with ``restart: never``."""
+    """False if the worker is configured with ``restart: never``."""
     runs_always: bool = False
-    """It also restarts after a clean exit."""
+    """Whether the worker restarts even after a clean exit."""
     policy: RestartPolicy = RestartPolicy()
     restarts: RestartHistory = RestartHistory()
     start_due: float | None = None
     """The time of a pending start, in monotonic seconds."""
     failed_permanently: bool = False
-    """``out`` is set for a reason other than a successful exit."""
+    """Whether a recovery left the worker stopped for a reason other than a successful exit."""
 
     @property
     def living(self) -> bool:
@@ -87,7 +87,10 @@ class WorkerView(NamedTuple):
 
     @property
     def can_move_tasks(self) -> bool:
-        """Whether it may lose or gain tasks. An unreachable worker may still be processing its tasks."""
+        """Whether the worker may lose or gain tasks.
+
+        False for an unreachable worker, because it could still be processing its tasks.
+        """
         return self.state is not WorkerState.UNREACHABLE
 
     @property
@@ -108,7 +111,7 @@ class Journal:
     failed: tuple[str, ...]
     """The workers whose failures this recovery handles."""
     stop: tuple[str, ...]
-    """The workers that must exit before any starts, including the failed ones."""
+    """The workers that must exit before any worker is started. Includes the failed workers."""
     steps: tuple[Step, ...]
     at: int = 0
     """Index of the current step, which may have begun. Earlier steps are complete."""
@@ -123,7 +126,7 @@ class Journal:
     left_out: tuple[tuple[str, str], ...] = ()
     """The workers that will not restart, with the reason for each."""
     counted: tuple[str, ...] = ()
-    """The workers whose failure has been counted. Later attempts restart them without counting it again."""
+    """The workers whose failure is already in their restart history. Later attempts do not add it again."""
     trouble: str = ""
     """Why the last attempt failed."""
     hopeless: str = ""
@@ -131,7 +134,10 @@ class Journal:
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """The workers in ``failed`` exited cleanly and only need a restart. No failures can be added."""
+    """Whether the workers in ``failed`` exited cleanly and only need a restart.
+
+    Failures cannot be added to such a recovery.
+    """
 
     @property
     def step(self) -> Step | None:
@@ -186,7 +192,7 @@ def new_journal(
 def with_failures(
     journal: Journal, failed: Iterable[str], views: Mapping[str, WorkerView], table: TaskTable
 ) -> Journal:
-    """Return the journal with these failures added. Valid only before ``restarts_decided``.
+    """Return the journal with these failures added. Call it only while ``restarts_decided`` is False.
 
     Workers that will receive a failed worker's tasks are stopped too, because tasks are passed at startup.
     """

@@ -1,9 +1,9 @@
 """Applies a changed configuration file to the workers of a running guard.
 
 New workers start, removed ones stop, changed ones restart, and the rest keep running. If a guard is killed
-during a reload, the next guard repeats the stops. It needs no record of the progress: the process records
-show which workers are outdated or no longer configured, and the state shows which should start. This works
-even if the file has changed again.
+during a reload, the next guard repeats the stops. The next guard does not need to know how far the reload
+got. The process records show which workers are outdated or no longer configured, and the state file shows
+which workers should start. This works even if the file has changed again.
 
 A stop for a reload is not a failure, and a reload clears the failure history of the workers that it starts. A
 removed worker's tasks go to the worker whose configuration now lists them, or else to the next worker that
@@ -96,7 +96,8 @@ class Reload:
     def apply(self, before: GuardConfig, after: GuardConfig) -> ReloadResult:
         """Make the running workers match ``after``. Stopped workers stay stopped unless they changed.
 
-        Call ``finish`` afterward, unless the guard is shutting down and the next guard must continue.
+        Call ``finish`` afterward. Skip that call if the guard is shutting down, so that the next guard
+        continues the reload.
         """
         fixed = [config.model_dump(exclude={"workers"}) for config in (before, after)]
         self._state.update_anyway(lambda document: replace(document, reloading=True), durable=True)
@@ -134,7 +135,8 @@ class Reload:
     def resume(self, desired: DesiredState) -> None:
         """Continue a killed guard's reload, or just forget removed workers if no reload was in progress.
 
-        Call this after adopting running workers. The normal startup then starts the missing ones.
+        Call this after adopting running workers. The normal startup then starts the workers that are not
+        running.
         """
         if not self._state.document.reloading:
             self._forget_removed()
@@ -171,7 +173,10 @@ class Reload:
     def _apply_change(
         self, desired: DesiredState, change: Change, after: Mapping[str, WorkerConfig]
     ) -> set[str]:
-        """Stop removed and changed workers and register the new settings. Returns those that did not stop."""
+        """Stop removed and changed workers, and register the new settings.
+
+        Returns the workers that could not be stopped.
+        """
         unkillable = desired.stop_for_reload(change.stopped, change.to_start)
         for worker_id in change.stopped:
             self._unregister(worker_id)
@@ -186,7 +191,7 @@ class Reload:
     def _unregister(self, worker_id: str) -> None:
         try:
             self._manager.unregister_worker(worker_id)
-        except UsageError as error:  # it survived SIGKILL, so it stays listed with its tasks
+        except UsageError as error:  # the worker survived SIGKILL, so it stays registered with its tasks
             _log.error("%s", error)
             return
         self._monitor.unregister_worker(worker_id)

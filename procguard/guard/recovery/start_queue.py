@@ -1,10 +1,11 @@
 """Workers that are due to start but may have to wait for their ``depends_on``.
 
-Nothing here waits. Whichever thread holds the recovery lock calls ``advance``, so a slow dependency delays
-only the workers that depend on it.
+No method blocks on a dependency. Whichever thread holds the recovery lock calls ``advance``, so a slow
+dependency delays only the workers that depend on it.
 
 A worker is skipped if a dependency fails permanently while the worker is waiting for it. A dependency that
-had failed earlier does not prevent a start, so that a running job survives the loss of a helper process.
+failed before the wait began does not prevent the start, so that a running job survives the loss of a helper
+process.
 """
 
 from __future__ import annotations
@@ -71,13 +72,16 @@ class StartQueue:
         return worker_id in self._pending
 
     def add(self, due: Mapping[str, float], deadline: float, on_error: OnError) -> None:
-        """Queue workers with their earliest start times. After ``deadline`` they start regardless."""
+        """Queue workers with their earliest start times.
+
+        After ``deadline``, the workers start even if their dependencies are not ready.
+        """
         depends_on = self._workers.dependencies()
         self.cancel(due)
         unordered = set(due)
         for group in plan.start_order(due, depends_on):
             for worker_id in group:
-                # Ignore dependencies in the same or a later group, which occur only in a cycle.
+                # Ignore dependencies that do not come earlier in the start order. They occur only in a cycle.
                 predecessors = plan.all_dependencies(worker_id, depends_on) - unordered
                 self._pending[worker_id] = _PendingStart(
                     due[worker_id], deadline, on_error, depends_on.get(worker_id, ()), predecessors
@@ -125,7 +129,7 @@ class StartQueue:
             if not ready:
                 return
             for worker_id in ready:
-                # A worker leaves the queue early if its dependency has just failed to start.
+                # This loop may already have removed the worker, because its dependency failed to start.
                 if worker_id in self._pending:
                     self._release(worker_id, views)
 

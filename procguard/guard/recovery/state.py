@@ -1,11 +1,12 @@
 """The guard's persistent state: the desired workers, task assignments and recovery progress.
 
-Thread-safe. Memory and the file have separate locks, so that readers normally do not wait for the disk.
-Changes that arrive during a write are batched into the next one. Each call returns once its change is saved,
-unless ``auto_save`` is off. No callback is notified while a lock is held.
+Thread-safe. The in-memory state and the file have separate locks, so that readers normally do not wait for
+the disk. Changes that arrive during a write are saved together in the next write. Each call returns once its
+change is saved, unless ``auto_save`` is off. No callback is notified while a lock is held.
 
 A full disk raises ``StateError`` once. The state then continues in memory, and each change retries the write.
-Changes that are unsafe unless saved, such as task moves, are written before they take effect.
+Some changes, such as task moves, must not be lost in a crash. They take effect only after they have been
+written.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _log = logging.getLogger(__name__)
 OWN_FIELDS = frozenset({"wanted", "left_out", "exhausted", "start_due", "restarts", "tasks", "worker_id"})
 """Reserved fields that ``get_worker_state`` returns in addition to the custom ones."""
 NESTING = 16
-"""The maximum number of JSON levels that enclose a custom value in the file."""
+"""An upper bound on how deeply the state file nests a custom value inside its own JSON objects."""
 
 
 class StateManager:
@@ -331,7 +332,8 @@ class StateManager:
     def _write_up_to(self, change: int, always_raise: bool) -> None:
         """Save the state, unless the change with this number is already saved.
 
-        Of consecutive failed writes, only the first raises ``StateError``, unless ``always_raise`` is set.
+        If several writes in a row fail, only the first one raises ``StateError``. With ``always_raise``,
+        every failed write does.
         """
         if self._file is None:
             return
@@ -377,7 +379,8 @@ class StateManager:
         if found.boot_id == self._boot_id:
             return found
         workers = {
-            # The reboot killed all workers. For those that should run, mark a start as due at boot (0.0).
+            # The reboot killed all workers. Workers that should run get ``start_due=0.0``, so that they start
+            # immediately.
             worker_id: replace(
                 record,
                 start_due=0.0 if record.wanted and not record.left_out else None,

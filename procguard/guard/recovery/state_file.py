@@ -2,11 +2,12 @@
 
 Workers, tasks, the queue and the journal share one file, so that a single rename both moves tasks and
 completes the journal's step. The content is always synced before the rename. The rename is synced only on
-request, because that costs twenty times as much. Task assignments are synced, because they must survive a
-power failure. A recovery's progress is not synced, because a power failure also kills the workers.
+request, because syncing it makes a write twenty times as slow. Task assignments are synced, because they must
+survive a power failure. A recovery's progress is not synced, because a power failure also kills the workers.
 
 An invalid file is renamed, never overwritten. A file from a newer version is left untouched. A separate lock
-file admits one guard at a time; the state file cannot be the lock because each write replaces it.
+file ensures that only one guard uses the state file. The state file itself cannot be locked, because each
+write replaces it.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ FILE_BYTES_MAX = 256 << 20
 LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
 """Prefix of ``left_out`` for a worker that was not started. The dependency's ID follows."""
 LEFT_OUT_FINISHED = "it has finished"
-"""The ``left_out`` value after a clean exit. If this guard is killed, the next one does not restart it."""
+"""The ``left_out`` value of a worker that exited cleanly.
+
+If this guard is killed, the next guard does not restart such a worker.
+"""
 WRITE_HINT = "state_file must be a file in a writable directory with free space"
 
 
@@ -45,13 +49,13 @@ class WorkerRecord:
     """The persistent state of one worker. Immutable."""
 
     wanted: bool | None = None
-    """True if it should run, False if an operator stopped it, or None if unspecified."""
+    """True if the worker should run, False if an operator stopped it, or None if unspecified."""
     left_out: str = ""
     """Why the worker is not restarted until an operator starts it. Empty for an active worker."""
     exhausted: bool = False
     """The worker has reached its restart limit."""
     start_due: float | None = None
-    """The time of a pending start, in monotonic seconds of the boot ``Document.boot_id``."""
+    """The time of a pending start, in monotonic seconds. A reboot invalidates it."""
     restarts: RestartHistory = field(default_factory=RestartHistory)
     fields: Mapping[str, Any] = field(default_factory=dict)
     """Custom fields from ``update_worker_state``."""

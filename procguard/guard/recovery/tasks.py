@@ -4,7 +4,8 @@ A task that is not completed always belongs to exactly one worker or to the queu
 table, so the state file never holds an intermediate state.
 
 A task that was queued because its worker failed is an *orphan*. Orphans are reassigned at the next worker
-start, preferably to their original worker. Tasks that a user queued stay there until they are taken.
+start, preferably to their original worker. Tasks that a user queued stay in the queue until they are
+explicitly assigned.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, NamedTuple
 from procguard.errors import UsageError
 
 COMPLETED_COUNT_MAX = 10_000
-"""How many completed tasks are kept, so that a configuration that still lists one does not rerun it."""
+"""How many completed tasks are remembered. A remembered task does not run again, even if it is configured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ class Move:
     task_id: str
     source: str
     target: str | None
-    """None moves the task to the queue."""
+    """The worker that receives the task, or None to move the task to the queue."""
 
 
 def tasks_of(table: TaskTable, worker_id: str) -> list[str]:
@@ -100,7 +101,10 @@ def complete(table: TaskTable, task_id: str) -> TaskTable:
 
 
 def dequeue(table: TaskTable, worker_id: str) -> tuple[TaskTable, str | None]:
-    """Assign the first queued task to a worker. Returns the new table and the task ID, or None for the ID."""
+    """Assign the first queued task to a worker.
+
+    Returns the new table and the task's ID. The ID is None if the queue is empty.
+    """
     if not table.queue:
         return table, None
     return assign(table, table.queue[0], worker_id), table.queue[0]

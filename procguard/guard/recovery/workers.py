@@ -3,8 +3,8 @@
 A worker receives its tasks only at startup, in ``PROCGUARD_TASKS`` (a JSON list of task IDs) and in the file
 named by ``PROCGUARD_TASKS_FILE`` (a JSON list of objects with ``task_id`` and ``payload``). A task moves only
 between one process's exit and another's start, so two workers never own it at once. To keep that guarantee,
-workers are stopped with signals, which target a process. An adapter command targets a worker ID and could
-reach the replacement process.
+workers are stopped with signals, which target a process. A stop command sent through the communication
+adapter would target a worker ID, and could reach the worker's next process instead.
 
 This module combines the process manager's state and the monitor's readiness into one state. It makes no
 decisions, and returns worker errors as values instead of raising them.
@@ -44,8 +44,10 @@ _NOT_READY = (
     HealthStatus.DEAD,
     HealthStatus.ZOMBIE,
 )
-"""Health statuses with which a running worker is not ready yet. All except ``STARTING`` mean that the monitor
-has not processed the worker's start yet."""
+"""The health statuses of a worker that is running but not ready yet.
+
+For a running worker, any of them other than ``STARTING`` means that the monitor has not seen the start yet.
+"""
 
 
 class ManagesProcesses(Protocol):
@@ -88,8 +90,8 @@ class Workers:
     Args:
         config_of: returns a worker's settings, or None to use the defaults.
         environment_of: returns additional environment variables for a worker's start.
-        health_of: a running worker counts as starting until this reports it ready. If None, every running
-            worker is ready.
+        health_of: returns a worker's health. A running worker counts as starting until its health shows that
+            it is ready. If None, every running worker is ready.
     """
 
     def __init__(
@@ -213,8 +215,8 @@ class Workers:
             while blockers or running:
                 ready = [worker_id for worker_id, dependents in blockers.items() if dependents <= exited]
                 blockers = {w: dependents for w, dependents in blockers.items() if w not in ready}
-                # ``stop`` returns only when its entire batch has exited, so each worker that other workers
-                # wait for gets its own batch.
+                # ``stop`` returns only when its entire batch has exited, so a worker is stopped in a separate
+                # call if other workers wait for its exit.
                 batches = [[w] for w in ready if w in blocking] + [[w for w in ready if w not in blocking]]
                 running |= {pool.submit(self.stop, batch, reason): batch for batch in batches if batch}
                 for future in wait(running, return_when=FIRST_COMPLETED).done:

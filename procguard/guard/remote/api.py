@@ -33,7 +33,7 @@ class RemoteApi(Protocol):
 
         Raises:
             Conflict: a connected launcher or a local worker already uses this worker ID.
-            UsageError: its settings are invalid.
+            UsageError: the worker's settings are invalid.
         """
         ...
 
@@ -46,7 +46,10 @@ class RemoteApi(Protocol):
         ...
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:
-        """Return the commands after ``received``, for a long-polling heartbeat. Raises ``NotRegistered``."""
+        """Return the commands whose number is greater than ``received``, for a long-polling heartbeat.
+
+        Raises ``NotRegistered`` if the launcher must register.
+        """
         ...
 
     def append_log(self, worker_id: str, launcher_id: str, stream: str, offset: int, content: bytes) -> int:
@@ -55,7 +58,7 @@ class RemoteApi(Protocol):
         Duplicate bytes are dropped. If ``offset`` is beyond the end of the guard's copy, the copy has a gap.
 
         Raises:
-            NotRegistered: as ``heartbeat``.
+            NotRegistered: the launcher must register, or register again.
             UsageError: there is no such stream.
         """
         ...

@@ -1,4 +1,4 @@
-"""Persists the known launchers (``procguard-worker``), so that a restarted guard expects them back.
+"""Persists the known launchers (``procguard-worker``), so that a restarted guard waits for them to reconnect.
 
 The file is replaced atomically but not synced, because launchers simply register again after a power failure.
 An invalid file is treated as empty.
@@ -27,9 +27,9 @@ class KnownLauncher(BaseModel):
 
     registration: Registration
     lost: bool = False
-    """Its heartbeat had already timed out."""
+    """Whether the launcher's heartbeat had timed out when the file was written."""
     commands: tuple[RemoteCommand, ...] = ()
-    """The commands to deliver when it reconnects."""
+    """The commands to deliver when the launcher reconnects."""
 
 
 class _Content(BaseModel):

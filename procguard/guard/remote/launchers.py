@@ -37,7 +37,10 @@ _log = logging.getLogger(__name__)
 WORKERS_COUNT_MAX = 10_000
 HEARTBEATS_PER_TIMEOUT = 4
 STALL_S = 1.0
-"""If the timer fires this late, the guard itself stalled, so heartbeat deadlines are reset."""
+"""The delay of the heartbeat check above which the guard assumes that its own process stalled.
+
+The guard then resets all heartbeat deadlines.
+"""
 LOGS = "logs"
 WORKER_KEYS = frozenset(
     {
@@ -45,7 +48,7 @@ WORKER_KEYS = frozenset(
         *("stop_signal", "stop_timeout", "start_period", "takes_tasks", "tasks", "log_rotation"),
     }
 )
-"""The worker keys that the guard uses. Other keys affect only the launcher's machine and are ignored."""
+"""The worker settings that the guard uses. It ignores the others, which matter only to the launcher."""
 
 
 class Launchers:
@@ -333,7 +336,7 @@ class Launchers:
             self._loop.call_at("silence", self._next_check_at, self._check_timeouts)
 
     def _reaches_any_worker(self, now: float) -> bool:
-        """Return whether a local worker runs, or any launcher reported within half a timeout."""
+        """Return whether a local worker runs, or a launcher reported within half of the heartbeat timeout."""
         recently = now - self._timeout_s / 2
         return self._has_local() or any(session.heard_at > recently for session in self._sessions.values())
 

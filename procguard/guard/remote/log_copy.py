@@ -69,7 +69,10 @@ class LogCopy:
             return self._end()
 
     def read(self, offset: int | None, bytes_max: int) -> LogPart:
-        """Read from ``offset`` or the next retained byte. If None, read the last ``bytes_max`` bytes."""
+        """Read up to ``bytes_max`` bytes from ``offset``, or the last bytes of the log if ``offset`` is None.
+
+        If the data at ``offset`` is no longer stored, start at the next byte that is stored.
+        """
         with self._lock:
             return read_part(self._path, self._position, offset, bytes_max)
 

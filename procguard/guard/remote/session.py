@@ -6,8 +6,8 @@ are waiting for a command then get a result immediately, but start and stop comm
 launcher reconnects.
 
 A lost launcher counts as a failure only if the guard can still reach other workers. Otherwise, the guard
-assumes that its own network is down (it is *isolated*). It then waits until any launcher has reconnected, and
-for one more heartbeat timeout, before it reports the failure.
+assumes that its own network is down (it is *isolated*). An isolated guard waits until some launcher
+reconnects. The other launchers then have one more heartbeat timeout to reconnect before they count as failed.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class WorkerFailed:
     """Unix seconds on the launcher's machine, or 0 for a lost launcher."""
     report: Mapping[str, Any] | None = None
     silent: bool = False
-    """The only evidence of failure is that the launcher is lost."""
+    """Whether the failure is only assumed, because the launcher stopped sending heartbeats."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class CommandDone:
 
 @dataclass(frozen=True, slots=True)
 class LauncherConnected:
-    """The launcher has connected or reconnected, so pending decisions can be applied."""
+    """The launcher has connected or reconnected, so it can receive commands."""
 
     worker_id: str
 
@@ -108,7 +108,8 @@ class RemoteSession:
     Args:
         registration: the launcher's registration.
         now: monotonic seconds, as in every later call.
-        lost: the launcher was already lost under the previous guard, so this is not reported again.
+        lost: whether the previous guard had already marked the launcher as lost. If so, the failure is not
+            reported again.
         commands: the commands that the previous guard queued for the lost launcher.
     """
 
@@ -137,7 +138,7 @@ class RemoteSession:
         self._lost_while_isolated = False
         """Whether the launcher was lost while the guard could reach no other worker."""
         self._fails_at = inf
-        """When a launcher that was lost during the guard's isolation counts as failed."""
+        """The deadline for reconnecting, if the launcher was lost while the guard was isolated."""
 
     @property
     def worker_id(self) -> str:
@@ -247,7 +248,10 @@ class RemoteSession:
         return tuple([command for number, command in self._commands.items() if number > received])
 
     def _forget_superseded(self, verb: CommandVerb) -> None:
-        """Drop superseded commands. A stop replaces earlier starts and stops; a start replaces starts."""
+        """Drop the queued commands that a new command replaces.
+
+        A new stop replaces earlier starts and stops. A new start replaces only earlier starts.
+        """
         gone = (CommandVerb.START, CommandVerb.STOP) if verb is CommandVerb.STOP else (CommandVerb.START,)
         for number in [n for n, command in self._commands.items() if command.verb in gone]:
             del self._commands[number]
@@ -262,7 +266,7 @@ class RemoteSession:
     def _unreachable(self, number: int, command: RemoteCommand) -> CommandDone:
         """Return the result of a command for a lost launcher.
 
-        A start succeeds, like a delayed start, because the launcher executes it when it reconnects. A stop
+        A start is reported as successful, because the launcher will execute it after reconnecting. A stop
         succeeds only if the worker is already down.
         """
         ok = command.verb is CommandVerb.START or (command.verb is CommandVerb.STOP and self._is_down)
@@ -275,7 +279,11 @@ class RemoteSession:
         return self._fails_at if self.lost else self.heard_at + self._timeout_s
 
     def isolation_ended(self, now: float) -> None:
-        """End the guard's isolation, and give a launcher lost during it one more timeout to reconnect."""
+        """Record that the guard can reach other workers again.
+
+        If this launcher was lost while the guard was isolated, it gets one more heartbeat timeout to
+        reconnect.
+        """
         if self._lost_while_isolated and self._fails_at == inf:
             self._fails_at = now + self._timeout_s
 

@@ -13,7 +13,7 @@ from procguard.wire.messages import STOP_DEADLINE_S, Excluded, Failure, QuorumId
 
 
 def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
-    """Abort a step that is stuck on a broken link, if the job can continue without the blamed members."""
+    """Abort a step that is stuck on a broken link, if the job can continue without the members at fault."""
     blamed = explain(job, members, {}) if job.health.cut else {}
     cleared = [member for name in blamed for member in cleared_by(job, name)]
     if blamed and can_continue(job, [*[m for m in members if m.replica_id not in blamed], *cleared]):
@@ -39,10 +39,10 @@ def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outb
 
 
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
-    """Abort the step of drained members that wait for a busy peer, such as one that is saving.
+    """Abort the step on members that are being drained and have waited too long for a busy peer.
 
-    This is needed only for an operator's drain. A replica that requested its own stop enforces the same
-    deadline itself.
+    The peer may be saving a checkpoint, for example. The abort is needed only if an operator requested the
+    drain. A replica that requested its own stop enforces ``STOP_DEADLINE_S`` itself.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
     drained = [m for m in members if m.stops and m.watchdog.waited_s(now) >= limit_s]

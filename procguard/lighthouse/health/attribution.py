@@ -1,8 +1,13 @@
 """Explains a failed step: names the smallest set of replicas that accounts for all the evidence.
 
 One fault makes the step fail on every replica, so most reports describe a consequence. The evidence is
-therefore ranked. A local error explains everything else. Next come links that failed a probe, a replica that
-arrived after its peers had timed out, peers that did not respond, and failed healing.
+therefore ranked, from strongest to weakest:
+
+1. A replica reported a local error.
+2. A link failed a probe.
+3. A replica was still computing when its peers timed out.
+4. A replica did not respond to a peer.
+5. A replica failed to heal.
 """
 
 from __future__ import annotations
@@ -17,9 +22,16 @@ from procguard.system.text import listed, span
 from procguard.wire.messages import NAMED_MAX, Failure, StepReport
 
 LATE_SHARE = 0.75
-"""A replica is late if its compute time exceeds a timed-out peer's by this fraction of the peer's timeout."""
+"""The fraction of a peer's timeout by which a replica must be slower than that peer to count as late.
+
+For example, if a peer computed for 1 s and then timed out after 8 s, replicas that computed for more than 7 s
+are late.
+"""
 EXACT_COVER_MAX = 12
-"""Above this number of replicas on failed links, the set is chosen greedily and may not be minimal."""
+"""The maximum number of replicas for which ``smallest_cover`` searches exhaustively.
+
+With more replicas, it uses a greedy search, whose result may not be the smallest.
+"""
 
 Link = tuple[str, str]
 """A replica, and a peer that it could not reach."""
@@ -40,11 +52,11 @@ class Blame(NamedTuple):
     fault: Fault
     reason: str
     peers: tuple[str, ...] = ()
-    """The other ends of its failed links."""
+    """The peers with which the replica could not exchange data."""
     compute_limit_s: float | None = None
-    """The compute time below which it would no longer delay its peers."""
+    """The compute time below which the replica would no longer delay its peers."""
     is_confirmed: bool = False
-    """Whether a probe has confirmed the fault, so that one occurrence is enough."""
+    """Whether a probe has confirmed the fault. If so, one failed step is enough for a quarantine."""
 
 
 def attribute(
@@ -60,7 +72,8 @@ def attribute(
         replicas: all members of the step's quorum. If several sets explain the evidence equally well,
             replicas later in this list are blamed.
         failed_probes: links on which a probe failed.
-        up_to_date: replicas that hold the current state. Failed links are never blamed on all of them.
+        up_to_date: replicas that hold the current state. At least one of them is left unblamed for failed
+            links.
     """
     errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
     if errors:

@@ -29,7 +29,7 @@ class Findings:
 
     bad: list[BadBatch] = field(default_factory=list)
     at_fault: set[str] = field(default_factory=set)
-    """Replicas that failed on a batch which succeeded in another attempt."""
+    """Replicas that failed on a batch, although that batch succeeded in another attempt."""
     excused: set[str] = field(default_factory=set)
     """Replicas that failed on a bad batch."""
 

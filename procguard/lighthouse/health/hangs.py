@@ -32,7 +32,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
     late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= FLOOR_S]
     live = [member for member in job.live() if member.health.quarantine is None] if late else []
     for member in late:
-        # Only an up-to-date peer can replace the member. Within a quorum, heartbeats may lag by one step.
+        # Consider only up-to-date peers, since the job must continue from their state. A peer in the same
+        # quorum may report one step less, because heartbeats lag.
         lowest = max(member.step - 1, min(member.step, 1))
         peers = [
             peer for peer in live if peer.step >= (lowest if peer.answer is member.answer else member.step)
@@ -42,14 +43,16 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         limit_s = max(progress.pace.limit_s(FLOOR_S), progress.shared_delay_s)
         if is_starting := progress.commits < member.health.first_commit + FIRST_STEPS:
             limit_s = max(limit_s, member.health.first_steps_s)
-        # If the job has fewer than ``min_replicas`` without this member, an eviction helps only by restarting
-        # it before its peers time out. Wait at least half of its progress timeout.
+        # Without this member, the job would have fewer than ``min_replicas`` and could not continue. The only
+        # benefit of an eviction is then that the member restarts before its peers time out. So wait for at
+        # least half of the member's progress timeout.
         if len(live) - 1 < job.min_replicas:
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
         first = member.slots[0]
         is_awaited = any(peer.watchdog.is_waiting for peer in live)
         if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
-            waited_s, limit_s = first.progress_timeout_s, 0.0  # its state can be restored from its snapshot
+            # The member can restore its state from a snapshot.
+            waited_s, limit_s = first.progress_timeout_s, 0.0
         if member.has_auto_timeout and waited_s >= limit_s:
             # Allow more time after each eviction, or slow first steps might never complete.
             member.health.first_steps_s *= 2 if is_starting else 1
@@ -64,8 +67,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
 def _update_healing_watchdogs(job: Job, now: float) -> None:
     """Update the watchdogs of the ranks that are in a state transfer.
 
-    Such a rank counts as waiting, rather than hung, only while another replica may be receiving state from
-    it.
+    While such a rank may be sending its state to another replica, it counts as waiting and cannot be
+    considered hung. Otherwise, its watchdog runs as usual.
     """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)

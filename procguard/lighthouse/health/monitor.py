@@ -50,9 +50,12 @@ from procguard.wire.messages import (
 from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 
 BLOCKED_S = 0.4
-"""The data path is probed when all replicas are waiting and nothing has happened for this long."""
+"""How long all replicas must be waiting without progress before the data path is probed."""
 OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
-"""The data path is also probed when a step is overdue, since a rank that waits for its GPU appears busy."""
+"""How long a step must take, in seconds and in usual step times, before the data path is probed anyway.
+
+``BLOCKED_S`` alone is not enough, because a blocked rank appears busy while it waits for its GPU.
+"""
 PROBE_ROUNDS_MAX = 8
 """The maximum number of probe rounds per step.
 
@@ -60,10 +63,11 @@ A rank accepts no connections during a collective, so more probes could fill its
 """
 PROBE_PAUSE_S = 0.5
 TRANSFER_S = 1.0
-"""No probes start if a state transfer made progress within this time, since it may saturate the network."""
+"""How long probes pause after a state transfer makes progress, since a transfer may saturate the network."""
 STRAGGLING_S, STRAGGLING_STEPS = 5.0, 30
-"""A replica must be a straggler for this long before it is evicted."""
+"""For how many seconds and how many steps a replica must be a straggler before it is evicted."""
 STACK_REQUEST = 0
+"""The ``Diagnose`` number that requests a rank's stack instead of a probe."""
 _ALERTING = (HealthState.STALLED, HealthState.DEGRADED)
 
 
@@ -134,7 +138,7 @@ class HealthMonitor:
     def admit(
         self, job: Job, participants: Sequence[Participant], now: float
     ) -> list[Participant] | Waiting | Deferral:
-        """Return the participants of the quorum that is about to form, or what it has to wait for first."""
+        """Return the participants of the next quorum, or the reason why that quorum cannot form yet."""
         health = job.health
         members = [job.members[participant.replica_id] for participant in participants]
         holder = only_holder(job, participants)
@@ -206,7 +210,8 @@ class HealthMonitor:
     def extends_join_timeout(self, job: Job, now: float) -> bool:
         """Return whether to restart the join timeout for members that have not requested the next quorum.
 
-        It restarts if a member is healing, or if this call aborts the failed step that they are blocked in.
+        The timeout restarts if a member is healing. It also restarts if the missing members are blocked in a
+        failed step, and this call aborts that step.
         """
         members = quorum_members(job)
         if healing(job, members, now):

@@ -40,7 +40,7 @@ def can_probe(member: Member) -> bool:
 
 
 def ring_pairs(members: Sequence[Member]) -> list[tuple[Member, Member]]:
-    """Pair each member with its nearest neighbors in the ring, which in a small job are all others."""
+    """Pair each member with up to four neighbors on each side, treating the list as a ring."""
     pairs = [(a, members[(i + step) % len(members)]) for i, a in enumerate(members) for step in _DISTANCES]
     return [(a, b) for a, b in dict.fromkeys(pairs) if a is not b]
 
@@ -49,7 +49,8 @@ def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozens
     """Return the failed links that are reliable enough to blame a replica for.
 
     Ranks do not probe at exactly the same time. A network outage that begins or ends during a round can look
-    like one bad link, so an isolated one-way failure counts only if it occurs in two consecutive rounds.
+    like one bad link, so a single link that fails in only one direction must fail in two consecutive rounds
+    to count.
     """
     peers: dict[str, set[str]] = defaultdict(set)
     for a, b in failed:
@@ -71,7 +72,7 @@ class Probes:
         self._rounds: dict[int, _ProbeRound] = {}
 
     def start(self, pairs: Iterable[tuple[Member, Member]], finished: Finished, now: float) -> None:
-        """Probe from the first member of each pair to the second, where both support it."""
+        """Probe from the first member of each pair to the second. Skip pairs that do not support probes."""
         probe_round = _ProbeRound(set(), finished, now + ROUND_TIMEOUT_S)
         for source, target in pairs:
             if not (can_probe(source) and can_probe(target) and target.health.request):

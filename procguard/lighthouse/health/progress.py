@@ -27,7 +27,7 @@ class _Interval(NamedTuple):
 
 
 class History:
-    """Steps per interval. The intervals double in length whenever there are too many."""
+    """The job's throughput as steps per time interval. Adjacent intervals are merged to save memory."""
 
     def __init__(self) -> None:
         self._intervals: list[_Interval] = []
@@ -68,8 +68,8 @@ class Progress:
         failed_steps: attempts that did not commit.
         failed_in_a_row: failed attempts since the last commit.
         replicas: size of the current quorum.
-        full_size: replicas that the job has when none is missing.
-        joined_at: ``commits`` when a replica last joined.
+        full_size: the number of replicas when none is missing.
+        joined_at: the value of ``commits`` when a replica last joined.
         shared_delay_s: the longest period in the current step in which no replica made progress.
     """
 
@@ -143,7 +143,7 @@ class Progress:
 
     @property
     def stall_after_s(self) -> float:
-        """The gap above which the job is stalled."""
+        """The time without a commit after which the job counts as stalled."""
         if self._fixed_s:
             return self._fixed_s
         if self.step_s is None:

@@ -1,16 +1,18 @@
 """Keeps replicas that prevent commits out of quorums, and readmits them once they pass a probe.
 
-A replica is only quarantined at the moment a quorum forms, by leaving it out. All other members are waiting
-for that same quorum, so a quarantine cannot create a second one. The remaining replicas must number at
-least ``min_replicas`` and include one with the current state. If that stops being true, the quarantine ends.
+A quarantine begins only when a quorum forms, by leaving the replica out of that quorum. All other members are
+waiting for the same quorum at that moment, so a quarantine cannot split the job into two quorums. The
+remaining replicas must number at least ``min_replicas`` and include one with the current state. If that stops
+being true, the quarantine ends.
 
-A quarantined replica keeps requesting quorums and is told to run *trial steps*: on its own, without
-committing. Their reports, and a probe of the data path, decide whether it is readmitted. Each failed probe
-doubles the wait for the next one. If the last allowed probe fails, the replica is told to exit.
+A quarantined replica keeps requesting quorums and is told to run *trial steps*, which it runs alone and does
+not commit. The lighthouse decides on readmission from the reports about these steps and from a probe of the
+data path. Each failed probe doubles the wait for the next one. If the last allowed probe fails, the replica
+is told to exit.
 
 A training loop may report errors to skip batches. A replica quarantined for errors therefore needs only one
-clean trial step, and must exit only if it fails all probes of one quarantine period and fails again after
-healing.
+trial step without an error. If it fails all probes of one quarantine period, it first heals from a peer. It
+must exit only if it then fails again.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from procguard.wire.snapshot_messages import HealthIncidentKind
 
 CLEAN_STEPS_MIN = 2
 FORGET_STRIKES_S = 600.0
-"""A replica's strikes (quarantines and failed probes) are reset once it has trained for this long."""
+"""How long a replica must train before its strikes are reset. A strike is a quarantine or a failed probe."""
 BACKOFF_S_MAX = 600.0
 FORCED_HEAL_INTERVAL_S = 60.0
 
@@ -66,8 +68,8 @@ def can_continue(job: Job, members: Sequence[Member]) -> bool:
 def can_force_heal(member: Member, blame: Blame, sources: Sequence[Member], now: float) -> bool:
     """Return whether to force ``member`` to heal.
 
-    This requires a fault that a corrupt state may explain, an up-to-date member in ``sources``, and no other
-    forced heal within ``FORCED_HEAL_INTERVAL_S``.
+    The member's fault must be one that a corrupt state could cause. ``sources`` must include an up-to-date
+    member. Forced heals of one member must be at least ``FORCED_HEAL_INTERVAL_S`` apart.
     """
     is_due = now - member.health.forced_heal_at >= FORCED_HEAL_INTERVAL_S
     is_own = blame.fault in (Fault.ERROR, Fault.NONFINITE)
@@ -86,8 +88,8 @@ def in_quarantine(job: Job) -> list[Member]:
 def cleared_by(job: Job, name: str) -> list[Member]:
     """Return the members that are in quarantine only because they cannot exchange data with this replica.
 
-    A single bad link can be blamed on either end. If the end that stayed in the quorum then fails with
-    another peer, the wrong end was quarantined.
+    A bad link between replicas A and B can be blamed on either of them. If A is quarantined and B then also
+    fails to reach C, the fault is B's, and A should not be in quarantine.
     """
     return [
         member
@@ -100,7 +102,7 @@ def cleared_by(job: Job, name: str) -> list[Member]:
 def explain(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Return which members caused a failed step, given their reports, probes and earlier bad links."""
     cleared = {member.replica_id: cleared_by(job, member.replica_id) for member in members}
-    names = sorted(cleared, key=lambda name: len(cleared[name]))  # among ties, the last is blamed
+    names = sorted(cleared, key=lambda name: len(cleared[name]))  # in a tie, the last name is blamed
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
     return attribute(
         reports, names, [link for link in job.health.cut if set(link) <= set(names)], _names(current)
@@ -154,7 +156,7 @@ class Quarantines:
         self._strike(job, member, now)
 
     def _strike(self, job: Job, member: Member, now: float) -> None:
-        """Count a strike and schedule the next probe. After too many, the member must exit."""
+        """Count a strike and schedule the next probe. After too many strikes, the member must exit."""
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
         record.strikes += 1
@@ -174,7 +176,8 @@ class Quarantines:
     def release(self, job: Job, member: Member, why: str, now: float) -> None:
         """Readmit a member.
 
-        Unless it was quarantined for reported errors, one or two more faults quarantine it again.
+        The member is quarantined again after only one or two more faults. This stricter limit does not apply
+        if it was quarantined for errors that it reported.
         """
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
@@ -236,10 +239,14 @@ class Quarantines:
     def _may_be_corrupt(self, job: Job, member: Member) -> bool:
         """Return whether a member should heal instead of failing its probe, because its state may be corrupt.
 
-        Trial steps use the member's own state. Non-finite gradients are excluded from the average and cost no
-        steps, so a member quarantined for them heals at every probe. Errors do cost steps, so a member
-        quarantined for errors heals only once: at its last probe, or at the first if its gradients are also
-        non-finite.
+        Trial steps use the member's own state, so a corrupt state makes all of them fail. To heal, the member
+        must be readmitted to a quorum.
+
+        A member quarantined for non-finite gradients heals at every probe. Readmitting it is harmless,
+        because such gradients are excluded from the average.
+
+        A member quarantined for errors heals only once, because each error makes the whole quorum lose a
+        step. It heals at its last probe, or at its first probe if its gradients are also non-finite.
         """
         quarantine = member.health.quarantine
         assert quarantine is not None
@@ -262,7 +269,7 @@ class Quarantines:
             self.release(job, member, "it passed a probe", now)
 
     def release_for_shared_error(self, job: Job, now: float) -> None:
-        """Readmit members that were quarantined for an error which all others now have too."""
+        """Readmit members that were quarantined for an error, if all other members now report that error."""
         for member in in_quarantine(job):
             quarantine = member.health.quarantine
             assert quarantine is not None
@@ -291,7 +298,11 @@ def _is_final(member: Member) -> bool:
 
 
 def _has_finished_without(job: Job, member: Member) -> bool:
-    """Return whether all others are gone, and one of them left gracefully with a later step."""
+    """Return whether the job has finished without ``member``.
+
+    That is the case if no member outside quarantine is live, and one of them left gracefully at a later step
+    than ``member``.
+    """
     others = [other for other in job.members.values() if other.health.quarantine is None]
     is_over = not any(other.live for other in others)
     return is_over and any(left_gracefully(other) and other.step > member.step for other in others)

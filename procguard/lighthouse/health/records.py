@@ -58,7 +58,7 @@ class Quarantine:
     blame: Blame
     incident: HealthIncident
     backoff_s: float
-    """The wait before the first probe. It doubles with each strike."""
+    """The wait before the first probe. It doubles with each strike (a quarantine or a failed probe)."""
     probe_at: float
     clean_steps: int = 0
     """Consecutive trial steps without a fault."""
@@ -70,6 +70,7 @@ class Quarantine:
     """Whether the most recent trial step showed a fault."""
     is_probing: bool = False
     is_final: bool = False
+    """Whether the member has failed too many probes and must exit."""
 
 
 @dataclass(eq=False)
@@ -77,44 +78,51 @@ class MemberHealth:
     """The record of one incarnation. A restarted replica starts with a clean one."""
 
     request: Participant | None = None
-    """Its most recent quorum request."""
+    """The member's most recent quorum request."""
     report: StepReport | None = None
     """The report in ``request``. A replica of an earlier release sends none, and is never quarantined."""
     asked_at: float = 0.0
     is_current: bool = False
-    """Whether it holds the job's newest state, or is one step behind because only some peers committed."""
+    """Whether the member holds the job's newest state.
+
+    Also True if it is one step behind because only some of its peers committed the last step.
+    """
     score: float = 0.0
-    """Rises with each failed step that it causes without reporting an error, and falls with each commit."""
+    """The member's blame score, which leads to a quarantine when it reaches the limit.
+
+    The score rises when the member causes a step to fail without reporting an error. It falls with each
+    commit.
+    """
     errors: int = 0
-    """The number of errors that it has reported since its last commit."""
+    """The number of errors that the member has reported since its last commit."""
     extra_errors: int = 0
-    """The number of additional errors that are tolerated, because it has recovered from errors before."""
+    """How many errors above the usual limit are tolerated, because the member has recovered before."""
     is_at_fault: bool = False
-    """Whether its errors are known not to be caused by the data."""
+    """Whether the member itself, rather than its training data, is known to cause its errors."""
     missed: tuple[int, StepReport] | None = None
-    """The packed ID of a quorum whose step it missed, and the report of a peer that timed out waiting."""
+    """The packed ID of a quorum whose step the member missed, and the report of a peer that timed out."""
     strikes: int = 0
     has_error_strikes: bool = False
-    """Whether its last quarantine was for reported errors, in which case a commit clears its strikes."""
+    """Whether the member's last quarantine was for reported errors. If so, a commit resets ``strikes``."""
     has_healed_for_errors: bool = False
-    """Whether it was readmitted in order to heal, and has not committed a step since."""
+    """Whether the member was readmitted in order to heal, and has not committed a step since."""
     must_heal: bool = False
-    """Whether the next quorum forces it to load a peer's state.
+    """Whether the next quorum forces the member to load a peer's state.
 
-    This replaces a quarantine if the job cannot continue without this member.
+    A forced heal is used instead of a quarantine if the job cannot continue without the member.
     """
     forced_heal_at: float = -inf
     readmitted_at: float = -inf
     quarantine: Quarantine | None = None
     straggler: StragglerView | None = None
     straggler_since: tuple[float, int] = (0.0, 0)
-    """The time and the job's commit count when it became a straggler."""
+    """The time and the job's commit count when the member became a straggler."""
     eviction: Blame | None = None
-    """Why it is to be quarantined when the next quorum forms."""
+    """Why the member will be quarantined when the next quorum forms."""
     first_commit: float = -inf
     """The job's commit count when the member entered its first quorum, if this lighthouse formed it."""
     first_steps_s: float = FIRST_STEPS_S
-    """How long it may take for each of its first steps before it is evicted as hung.
+    """How long the member may take for each of its first steps before it is evicted as hung.
 
     The value is kept when the member rejoins without a restart.
     """
@@ -124,9 +132,9 @@ class MemberHealth:
 class Stall:
     incident: HealthIncident
     observed_s: float
-    """``CostView.observed_s`` when it began."""
+    """The value of ``CostView.observed_s`` when the stall began."""
     seconds_lost: float
-    """The part of ``CostView.seconds_lost`` that was final by then."""
+    """The part of ``CostView.seconds_lost`` that was already final when the stall began."""
     stack: str = ""
     stack_of: str = ""
 
@@ -148,12 +156,14 @@ class JobHealth:
     """Whether the members of ``quorum`` were told to abort because one of them failed the step."""
     reviewed_commits: int = 0
     form_at: float = -inf
-    """The earliest time for the next quorum, which is delayed if steps keep failing without a quarantine."""
+    """The earliest time for the next quorum. Used to back off if steps keep failing but no member is
+    quarantined.
+    """
     failure: str = ""
     """Why the last failed step failed."""
     failed_links: frozenset[Link] = frozenset()
     probed_commits: int = 0
-    """The commit count to which ``failed_links`` applies."""
+    """The job's commit count when ``failed_links`` was measured."""
     stall: Stall | None = None
     stalled_s: float = 0.0
     stall_cost_s: float = 0.0

@@ -1,9 +1,9 @@
 """Reviews the previous quorum just before the next one forms, and decides which replicas to exclude.
 
-At that point every member's request has arrived, with its report about the last step. Each failed step adds
-one point to the replicas that ``attribution`` blames, and each commit subtracts a fraction of a point.
-Reported errors count separately, and only until the replica commits a step, because a training loop may
-report errors to skip batches.
+At that point every member's request has arrived, with its report about the last step. Each replica has a
+score. A failed step adds one point for every replica that ``attribution`` blames, and a commit subtracts a
+fraction of a point. Errors that a replica reports itself have a separate count. Each commit resets that
+count, because a training loop may report errors to skip batches.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ _NO_STEP = StepReport()
 
 
 def nonfinite_blames(streaks: Mapping[str, int], limit: int) -> dict[str, Blame]:
-    """Blame replicas with ``limit`` non-finite steps in a row, if at least half of the replicas have none."""
+    """Blame the replicas whose gradients were non-finite for ``limit`` steps in a row.
+
+    No replica is blamed unless at least half of the replicas have finite gradients.
+    """
     if 2 * sum(not streak for streak in streaks.values()) < len(streaks):
         return {}
     return {
@@ -53,7 +56,7 @@ class Review:
         assert last is not None
         returned = [member for member in members if member.answer is last]
         self._credit_commits(job, returned)
-        reports = {  # a report about an earlier quorum means that no step ran in this one
+        reports = {  # a member that reports on an earlier quorum ran no step in the last quorum
             member.replica_id: report if report.quorum == last.quorum_id.packed else _NO_STEP
             for member in returned
             if (report := member.health.report) is not None
@@ -97,8 +100,8 @@ class Review:
     def _reset_errors(self, record: MemberHealth) -> None:
         """Reset a member's error count after a commit.
 
-        From then on, the member may report twice that many errors on top of the usual limit, up to
-        ``EXTRA_ERRORS_MAX``.
+        A member that recovered after N errors may from then on exceed the usual error limit by 2 * N, but by
+        no more than ``EXTRA_ERRORS_MAX``.
         """
         if record.has_error_strikes:
             record.errors += self._limit + record.extra_errors
@@ -107,7 +110,7 @@ class Review:
         record.errors, record.has_healed_for_errors = 0, False
 
     def _late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
-        """Score members that were so late for a step that the next quorum formed without them."""
+        """Raise the score of members that were so late that the next quorum formed without them."""
         over_limit = {}
         for member in members:
             record = member.health
@@ -128,7 +131,7 @@ class Review:
         assert last is not None
         excused = self._review_batches(job, reports, can_rotate=len(reports) == len(returned), now=now)
         blamed = explain(job, returned, reports)
-        # If a member is missing, its absence explains its peers' failures, except for local errors.
+        # A missing member explains why the step failed on its peers. Blame only those that had a local error.
         if len(returned) < len(last.participants):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)

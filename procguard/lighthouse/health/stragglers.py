@@ -10,7 +10,7 @@ from procguard.wire.snapshot_messages import StragglerView
 FACTOR_MIN = 1.25
 FACTOR_TO_RECOVER = 1.15
 EXCESS_S_MIN = 0.002
-"""Smaller differences are scheduling noise."""
+"""The minimum time by which a straggler exceeds the median. Smaller differences are scheduling noise."""
 COST_MIN = 0.02
 SPEEDUP_MIN = 1.1
 
@@ -20,7 +20,8 @@ def find_stragglers(
 ) -> dict[str, StragglerView]:
     """Return the stragglers, given each replica's compute time.
 
-    Replicas in ``known`` are already stragglers, and remain so down to a lower threshold.
+    A replica becomes a straggler at ``FACTOR_MIN`` times the median compute time. For the existing stragglers
+    in ``known``, the lower threshold ``FACTOR_TO_RECOVER`` applies.
     """
     if len(compute_s) < 2:
         return {}
@@ -38,7 +39,7 @@ def find_stragglers(
 def worth_evicting(
     compute_s: Mapping[str, float], stragglers: Collection[str], step_s: float, evictable: int
 ) -> list[str]:
-    """Return the stragglers without which the job would process the most batches per second.
+    """Return the stragglers to evict so that the job processes the most batches per second.
 
     At most ``evictable`` are returned, and none unless the job gets noticeably faster.
     """

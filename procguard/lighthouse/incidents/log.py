@@ -8,18 +8,18 @@ and its own clock, the lighthouse derives:
   it. It counts once, regardless of how many replicas discarded it. When the job resumes from an earlier step,
   such as a checkpoint, all steps in between are lost.
 - **Seconds lost.** This is the time spent on lost steps plus the time until the next quorum. If no step was
-  lost, it is the time that the other replicas' quorum requests waited for the member that ended.
+  lost, it is the time that the other replicas' quorum requests waited for the member that failed or left.
 - The **effective training time ratio**, which is the fraction of time since the first quorum that was not
   lost.
 
-Losses are charged to an incident while it is open, that is, until the first step without its member is
-committed. Overlapping incidents share their losses, and the job counts them once. No loss is charged for a
+An incident is *open* until the job commits a step without the member that failed or left. Lost steps and
+seconds are charged to every open incident, but count only once in the job's total. No loss is charged for a
 member that was not in the last quorum. Steps that are slower because a replica is healing or missing do not
 count as a loss.
 
 While a job has no members, its observed time does not advance. When the next quorum forms, the time without
-members is added as lost time, unless all members left gracefully, in which case the job had ended and a new
-run begins.
+members is added as lost time. If all members left gracefully, however, the job had ended, so nothing is added
+and a new run begins.
 
 In a standing quorum, steps are reported by heartbeats, so times are accurate to one heartbeat interval.
 Nothing is persisted, so the counts start over when the lighthouse restarts.
@@ -116,7 +116,7 @@ class IncidentLog:
         self._steps = 0
         """Steps that have been committed by now."""
         self._done = self._first_done = 0
-        """Like ``_steps`` and ``_first_step``, but repeated steps count again."""
+        """Like ``_steps`` and ``_first_step``, but including the steps repeated after a rollback."""
         self._progress_at = 0.0
         """When the last step was reported or the last quorum formed."""
         self._asked_at: float | None = None
@@ -281,7 +281,7 @@ class IncidentLog:
     # --- queries
 
     def observed_s(self, at: float) -> float:
-        """``CostView.observed_s`` as it was at an earlier time of the current run."""
+        """Return the value that ``CostView.observed_s`` had at the time ``at`` in the current run."""
         return self._observed_s + (0.0 if self._since is None else min(at, self._clock(at)) - self._since)
 
     def is_worth_keeping(self, now: float) -> bool:

@@ -1,8 +1,9 @@
 """``StepTimes``: the cumulative time that a job has spent on its steps. Pure and bounded.
 
-When a job rolls back to a checkpoint, this gives the time spent on the lost steps. Initially every step gets
-a mark. Whenever there are too many, every other mark is dropped and the stride doubles. The marks therefore
-cover the whole run, with an error that is a small fraction of its length.
+When a job rolls back to a checkpoint, this gives the time spent on the lost steps. A *mark* stores the
+cumulative time at one step, and initially every step gets one. When there are more than ``MARKS_MAX``, every
+second mark is dropped, and the distance between marks doubles. The marks therefore cover the whole run, and
+the interpolation error is a small fraction of the run's length.
 """
 
 from __future__ import annotations

@@ -12,9 +12,9 @@ from procguard.wire.outcome_messages import OutcomeView
 from procguard.wire.snapshot_messages import MemberState
 
 LAUNCHER_SILENCE_S = 15.0
-"""The groups of a launcher that has been silent for this long no longer count as running."""
+"""How long a launcher may be silent before its replica groups no longer count as running."""
 SUSPICION_S = 600.0
-"""For this long, an evicted replica that may hold the newest state counts as running."""
+"""How long an evicted replica still counts as running if it may hold the job's newest state."""
 
 
 class Node(NamedTuple):
@@ -22,7 +22,7 @@ class Node(NamedTuple):
 
     reported_at: float
     running: tuple[str, ...]
-    """Its groups that are running or may be restarted."""
+    """The node's replica groups that are running or may be restarted."""
 
 
 class Launch:
@@ -30,17 +30,18 @@ class Launch:
 
     Attributes:
         members: the latest member of each replica group.
-        holders: the members of the last quorum by replica ID, or the members that they rejoined as.
+        holders: the members of the last quorum, which hold the training state, by replica ID. If one of them
+            rejoins without a restart, its new ``Member`` replaces the old one.
         synced: the holders that were up to date at some point and have been in every quorum since.
         synced_at_finish: the value of ``synced`` when a replica finished. These holders may still repeat the
             finished replica's last steps.
         nodes: the last report of each launcher, by node rank.
-        informed: the (node rank, group) pairs whose launcher exits knowing that the job has ended.
+        informed: the (node rank, group) pairs whose launcher learned that the job has ended before it exited.
         has_trained: whether this lighthouse has formed a quorum for the launch.
-        previous_step: the step at which the previous launch finished. Reset to 0 when this one forms a
+        previous_step: the step at which the previous launch finished. Reset to 0 when this launch forms a
             quorum.
-        previous_phase: the record of the previous launch, if the same processes began this one, as in a
-            script that trains in several phases.
+        previous_phase: the record of the previous launch, if both launches ran in the same processes. This
+            happens when a script trains in several phases.
     """
 
     def __init__(self, previous: Launch | None = None) -> None:
@@ -84,10 +85,10 @@ class Launch:
         )
 
     def replaceable_below(self, member: Member) -> int:
-        """Return a step limit. If this replica's step is below it, a peer can restore the replica's state.
+        """Return the lowest step at which ``member`` would have state that no peer can restore.
 
-        A peer at the same step counts only if all of its ranks are requesting a quorum. Otherwise it may be
-        blocked just like this replica.
+        A peer at the same step as ``member`` can restore the state only if all of the peer's ranks are
+        requesting a quorum. Otherwise, the peer may be blocked too.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and _is_safe(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)
@@ -107,8 +108,8 @@ class Launch:
     def awaits_finisher(self, now: float, apart_from: int) -> bool:
         """Return whether a node other than ``apart_from`` has yet to report the exit of a finished group.
 
-        The job's result depends on that exit. A silent launcher counts for ``SUSPICION_S``, because it may
-        only be paused or disconnected.
+        The job's result depends on that exit. A launcher that has stopped reporting is awaited for up to
+        ``SUSPICION_S``, because it may only be paused or disconnected.
         """
         return any(
             rank != apart_from

@@ -62,8 +62,8 @@ class Launchers:
     def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
         """Return the launch that a launcher belongs to.
 
-        Return None while it is unclear whether the launcher is late for a finished launch or starts a new
-        one.
+        Return None if that is not clear yet. The launcher could be a late part of a finished launch, or the
+        first part of a new launch.
         """
         launches, latest = self._launches, self._launches.latest.get(report.job_id)
         named = launches.find(report.job_id, report.launch_id)
@@ -91,12 +91,12 @@ class Launchers:
         # A group that has not joined may still be starting. It gets ``JobFinished`` when it joins.
         if member is None:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        # A replica outside the last quorum is obsolete, unless it resumed at the job's last step and no
-        # quorum has formed.
+        # A replica outside the last quorum is obsolete. The exception is a live replica that resumed at the
+        # job's last step, if this launch has not formed a quorum yet.
         if not launch.is_holder(member):
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > SUSPICION_S:
-            return True  # it was evicted at the last step, and has had time to save
+            return True  # the replica was evicted at the last step, and has had time to save its state
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
@@ -117,7 +117,7 @@ def is_concluded(view: OutcomeView) -> bool:
 
 
 def is_idle_restart(view: OutcomeView, group: GroupReport) -> bool:
-    """Return whether a group is obsolete, judging only by the steps that its launcher has seen."""
+    """Return whether the job has ended successfully, and this group has restarted but reported no step."""
     has_succeeded = any(each.exit_code == DONE for each in view.departures)
     return view.is_final and has_succeeded and group.is_restart and group.step is None
 
@@ -131,9 +131,10 @@ def _has_left(record: JobRecord, group: GroupReport) -> bool:
 
 
 def _exits_informed(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
-    """Return whether a launcher exits knowing that the job has ended.
+    """Return whether a launcher is about to exit and knows that the job has ended.
 
-    Otherwise, a launcher that replaces it is treated as late, rather than as the start of a new launch.
+    If so, the next launcher on its node may start a new launch. If not, the next launcher is treated as a
+    late part of the old launch.
     """
     is_settled = not others_run or any(each.exit_code == DONE for each in view.departures)
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)

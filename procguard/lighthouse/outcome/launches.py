@@ -1,12 +1,13 @@
 """Assigns members and quorums to launches, and detects when a job rolls back. Pure.
 
 A member with an unknown launch ID is assigned to the job's latest launch, unless that launch has ended. The
-nodes of one launch therefore need not agree on an ID. It also means that a job relaunched after a failure
-keeps its record, so that lost steps are detected.
+nodes of one launch therefore need not agree on an ID. A job that is relaunched after a failure also keeps its
+record, so that lost steps are detected.
 
-Without launch IDs, there is one ambiguous case. If all trainers that request a quorum missed the end of a
-finished job, they are either late or the first trainers of a second run. They wait for the other replicas of
-a second run, and are rejected as late if those do not arrive.
+Without launch IDs, there is one ambiguous case. Suppose that a job has finished, and trainers that did not
+take part in its last steps request a quorum. They could be late trainers of the finished run, or the first
+trainers of a second run. The lighthouse waits for the remaining replicas of a second run. If none arrive, it
+rejects the trainers as late.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ RECONNECT_S = 12.0
 """How long a disconnected member may take to return. Its listener retries at least every 10 s."""
 _UNKNOWN = Provenance()
 _UNSTATED = (LeaveReason.FINISHED, LeaveReason.STOPPED, LeaveReason.JOB_STOPPED)
-"""The reason assumed for a replica that states none, indexed by its ``StopScope``."""
+"""The default ``LeaveReason`` for each ``StopScope``, used if a replica leaves without giving a reason."""
 
 
 class Start(NamedTuple):
@@ -160,7 +161,8 @@ class Launches:
         launch = self._launch_for(job, members)
         step, reached = max([each.step for each in participants]), launch.current_record().step
         if launch.has_trained and launch is job.launch:
-            # If the script loaded an earlier state, heartbeats no longer show the step that it had reached.
+            # If the script loaded an earlier state, heartbeats no longer show the highest step that the job
+            # reached.
             reached = max(reached, job.health.progress.step)
         is_retry = step == reached - 1 and any(map(launch.is_holder, members))
         if launch.record.is_final and step < reached:
@@ -264,10 +266,11 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
 
 
 def _is_phase_behind(launch: Launch, last: Departure) -> bool:
-    """Return whether a restarted script healed from its first training phase into a later one.
+    """Return whether a restarted script is behind its peers by a training phase.
 
-    The phase that the script starts next has then already finished, so it must not begin a new launch. Only a
-    replica that also finished the previous phase may begin one.
+    A script with several training phases restarts in its first phase, but may heal from peers that are in a
+    later phase. The job has then already finished the script's next phase, so that phase must not begin a new
+    launch. Only a replica that also finished the previous phase may begin a new launch.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [
@@ -300,7 +303,9 @@ def _may_return(member: Member, now: float) -> bool:
 
 
 def _may_wait(launch: Launch, members: Sequence[Member], limit_s: float, now: float) -> bool:
-    """Return whether these members can keep waiting, up to ``limit_s`` and half of their quorum timeout."""
+    """Return whether these members have waited for less than both ``limit_s`` and half of their quorum
+    timeout.
+    """
     asked_at = min([member.health.asked_at for member in members])
     launch.waiting_since = max(asked_at, min(launch.waiting_since, now))
     left_s = min([member.request_expires_at for member in members]) - now

@@ -1,7 +1,7 @@
 """Derives a job's outcome from the reasons for which its replicas left. Pure.
 
-A departure only counts while no later step has been committed. If a replica finishes early, the job therefore
-counts as finished only until its peers commit their next step.
+A departure affects the outcome only until the job commits a later step. If a replica finishes early, the job
+therefore counts as finished only until its peers commit their next step.
 
 The lighthouse keeps this record. A launcher evaluates a copy if it cannot reach the lighthouse.
 """
@@ -60,7 +60,7 @@ class JobRecord:
             self._stopped_at = self.step
 
     def returned(self, group: str, *, retracts: bool = False) -> None:
-        """Record that new processes have joined for a group, so its earlier ones did not succeed.
+        """Record that a group has restarted. The restart implies that its previous processes did not succeed.
 
         Args:
             retracts: change a ``FINISHED`` departure to ``FAILED``, because the script deliberately exited
@@ -115,7 +115,7 @@ class JobRecord:
             self.last_loss = clipped(f"went back from step {step + lost} to step {step}: {why}")
 
     def restore(self, known: OutcomeView, *, has_trained: bool = False) -> None:
-        """Merge an earlier copy of the record. Ignore the copy's step if a quorum has formed since."""
+        """Merge an earlier copy of the record. With ``has_trained``, keep the current step."""
         if not has_trained:
             self.step = max(self.step, known.step)
         if known.lost_steps > self.lost_steps:
@@ -139,7 +139,7 @@ class JobRecord:
 
     @property
     def is_final(self) -> bool:
-        """Whether replicas that come back must not train.
+        """Whether the job has ended permanently, so that restarted replicas must not train.
 
         A stop is final only if a launcher runs the job. Without one, a scheduler resumes a stopped job by
         restarting its replicas.
@@ -149,7 +149,7 @@ class JobRecord:
         return self.replicas > 0 and self._is_stopped
 
     def awaits_exit_of(self, group: str) -> bool:
-        """Return whether this group has finished training, and no finisher has exited successfully yet."""
+        """Return whether this group has finished training, and no such group has exited with code 0 yet."""
         exit_codes = {each.group: each.exit_code for each in self.finishers}
         return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()
 
@@ -180,7 +180,7 @@ class JobRecord:
         return [each for each in self.departures.values() if each.reason in STOPS and self._is_decisive(each)]
 
     def _all_stop(self) -> bool:
-        """Return whether the job was asked to stop, or each of its replicas was."""
+        """Return whether a stop was requested for the whole job, or separately for every replica."""
         reasons = {each.reason for each in self._stoppers}
         stopped = sum(each.reason in STOPS and not each.has_returned for each in self.departures.values())
         return LeaveReason.JOB_STOPPED in reasons or (bool(reasons) and 0 < self.replicas <= stopped)

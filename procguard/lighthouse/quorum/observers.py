@@ -1,8 +1,9 @@
 """Lets a starting replica fetch the job's state without becoming a member of a quorum. Pure.
 
-An observer's request is kept apart from the quorum rules, so no quorum ever waits for it or counts it. When
-the replicas that are ahead reach a step boundary, they and the observers get a transfer quorum, in which no
-step runs. The replicas that served their state then request their regular quorum again.
+Such a replica is an *observer*. The quorum rules never see its request, so no quorum waits for an observer or
+counts it. When the replicas that are ahead reach a step boundary, they and the observers get a *transfer
+quorum*, which only transfers state and runs no step. The replicas that served their state then request their
+regular quorum again.
 """
 
 from __future__ import annotations
@@ -50,8 +51,8 @@ class Observers:
     """The observers of all jobs.
 
     Args:
-        wait_s: how long an observer waits for a step boundary. ``WAIT_STEP_TIMES`` step times are added, and
-            declared pauses do not count.
+        wait_s: how long an observer waits for a step boundary. The wait is extended by ``WAIT_STEP_TIMES``
+            times the usual step time, and by any declared pauses.
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
@@ -59,9 +60,9 @@ class Observers:
         self._records: WeakKeyDictionary[Job, _Record] = WeakKeyDictionary()
 
     def take(self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float) -> bool:
-        """Handle a request if it is from an observer or repeats one answered by a transfer quorum.
+        """Handle an observer's request, or a repeat of a request that a transfer quorum has answered.
 
-        Return whether it was such a request.
+        Return False for any other request, which the caller must handle.
         """
         participant = request.participant
         observes = participant.report is not None and participant.report.observes
