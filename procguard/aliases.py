@@ -28,7 +28,7 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "supervisor.monitor": _MONITOR,
     "supervisor.recovery": _RECOVERY,
     "supervisor.state": _STATE,
-    # Release 25e89d7. Its installed console scripts import ctrl_c.
+    # Release 25e89d7. Console scripts installed by that release import ctrl_c.
     "ctrl_c": ("entrypoints", "system.ctrl_c"),
     # ProcGuard 0.x
     "adapters.base": ("adapters.communication.base", "transport.base"),

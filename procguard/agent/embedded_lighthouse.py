@@ -1,7 +1,8 @@
-"""``EmbeddedLighthouse``: the lighthouse that node 0 runs for a job that specifies none.
+"""``EmbeddedLighthouse``: the lighthouse that node 0 runs if the job specifies no lighthouse.
 
-It is a separate process that exits whenever the agent does. As with torchrun's store, any client that can
-reach its port can join the job, so an untrusted network needs a separate lighthouse with keys.
+The lighthouse is a separate process that exits whenever the agent does. As with torchrun's store, any client
+that can reach the port can join the job. On an untrusted network, start a lighthouse yourself, with
+authentication keys.
 """
 
 from __future__ import annotations
@@ -24,16 +25,18 @@ RESTART_DELAY_S = 0.2
 """The delay before the lighthouse is restarted."""
 START_TIMEOUT_S = 60.0
 LEAVE_TIMEOUT_S = 10.0
-"""How long the other nodes get to learn that the run has ended, and to leave."""
+"""How long node 0 waits for the other nodes to disconnect after the run has ended."""
 POLL_S = 0.05
 _LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
 class EmbeddedLighthouse:
-    """Listens on ``bind`` until its context exits or it is closed. It is restarted whenever it exits.
+    """Runs a lighthouse on the address ``bind`` until ``close`` is called or the ``with`` block exits.
+
+    If the lighthouse process exits before then, it is restarted.
 
     Raises:
-        UsageError: it cannot be started. The message includes the lighthouse's own error.
+        UsageError: the lighthouse cannot be started. The message includes the lighthouse's own error.
     """
 
     def __init__(self, port: int, bind: str) -> None:

@@ -99,7 +99,7 @@ def resolve(job: RendezvousOptions, *, has_keys: bool = False) -> Plan:
 
 
 def may_be_shared(job: RendezvousOptions) -> bool:
-    """Whether the options allow for a separately started lighthouse at the endpoint."""
+    """Whether, given these options, the endpoint could be a lighthouse that was started separately."""
     return bool(job.endpoint) and job.run_id not in ("", NO_ID) and "is_host" not in job.conf
 
 
@@ -112,10 +112,11 @@ def split(endpoint: str, default_port: int) -> tuple[str, int]:
 
 
 def lighthouse_ports(port: int) -> tuple[int, ...]:
-    """The ports at which a job's own lighthouse may listen, in order of preference.
+    """Return the two candidate ports for a job's embedded lighthouse, the preferred one first.
 
-    A lighthouse uses two consecutive ports, so the first choices of two jobs conflict if their values of
-    ``port`` differ by 1. The second choices are distinct even numbers, so they do not conflict.
+    A lighthouse uses two consecutive ports. If ``port`` differs by 1 between two jobs, their preferred ports
+    therefore conflict. The fallback port is always even and differs between such jobs, which avoids the
+    conflict.
     """
     offsets = PORT_OFFSET, 2001 if port % 2 else 1000
     return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

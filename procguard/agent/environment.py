@@ -1,4 +1,4 @@
-"""Builds a worker's environment variables: its ranks, the address of rank 0, and the attempt. Pure.
+"""Builds a worker's environment variables: its ranks, rank 0's address, and the restart count. Pure.
 
 The variables are the same as torchrun's.
 """

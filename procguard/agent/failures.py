@@ -1,8 +1,8 @@
 """Finds the first failure, and formats the report at the end of a run. Pure.
 
-Unless the diagnosis names another rank, the first failure is the root cause. A failure's time is when the
-worker wrote its error, or else when it exited, because the worker that raised first may exit last, or only on
-the agent's signal.
+Unless the diagnosis names another rank, the first failure is the root cause. Failures are ordered by the time
+at which each worker wrote its error file. The exit time is used only if there is no error file. Exit order is
+unreliable: the worker that raised first may exit last, or may keep running until the agent terminates it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ def exit_code_of(exit_: Exit) -> int:
 
 
 def root_cause(failures: Sequence[ProcessFailure]) -> ProcessFailure:
-    """Return the earliest failure that another rank did not cause, or else the earliest one."""
+    """Return the earliest failure that was not caused by another rank.
+
+    If every failure was caused by another rank, return the earliest of all.
+    """
     return min(failures, key=lambda failure: (failure.is_secondary, failure.timestamp))
 
 

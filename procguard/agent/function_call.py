@@ -29,13 +29,16 @@ PROGRAM = (
     "spawn.prepare({**setup, 'authkey': bytes.fromhex(setup['authkey'])}); "
     "from procguard.agent.function_call import run; run(folder, int(rank))"
 )
-"""Restores ``sys.path`` before importing ProcGuard, because the parent may have added its location."""
+"""The worker's startup code.
+
+It restores the parent's ``sys.path`` first, because ProcGuard may be importable only through that path.
+"""
 
 _SPAWNING: Any = SimpleNamespace(duplicate_for_child=lambda fd: fd, DupFd=resource_sharer.DupFd)
-"""Queues and locks can be pickled only while a process is being spawned.
+"""A substitute for the ``Popen`` object of ``multiprocessing``, used while the call is pickled.
 
-This object replaces the ``Popen`` object of ``multiprocessing`` for that process. It makes the worker fetch
-the file descriptors of queues and locks from the agent.
+``multiprocessing`` pickles queues and locks only while it has such an object. This substitute makes the
+worker fetch the file descriptors of queues and locks from the agent.
 """
 
 

@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 5.0
 STARTUP_GRACE_S = 3.0
-"""A launch script may have started a lighthouse in the background just before this agent."""
+"""How long to wait for a lighthouse that a launch script may have just started in the background."""
 RETRY_S = 0.2
 LOG_INTERVAL_S = 10.0
 ZMQ_GREETING = b"\xff"
@@ -38,10 +38,10 @@ ZMQ_GREETING = b"\xff"
 def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
     """Decide how to meet the other nodes. A lighthouse that listens at the endpoint takes precedence.
 
-    A static endpoint is ambiguous: it may be a lighthouse that has not started yet or, as in torchrun, the
-    address of rank 0. Node 0 treats it as the address of rank 0 if it can bind that address after
-    ``STARTUP_GRACE_S``. The other nodes wait for either a lighthouse at the endpoint or the one that node 0
-    starts.
+    A static endpoint is ambiguous. It may be a lighthouse that has not started yet, or the address of rank 0,
+    as in torchrun. Node 0 waits for ``STARTUP_GRACE_S``. If it can then bind the endpoint, it treats the
+    endpoint as the address of rank 0 and starts an embedded lighthouse. The other nodes wait until they find
+    a lighthouse at the endpoint, or the embedded lighthouse of node 0.
     """
     plan = endpoints.resolve(job, has_keys=bool(environment.get(KEYS_VARIABLE)))
     if plan.mode is Mode.EXTERNAL or not job.endpoint:
@@ -70,7 +70,7 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
 def joined(
     job: RendezvousOptions, plan: Plan, environment: Mapping[str, str]
 ) -> Iterator[LighthouseRendezvous]:
-    """Join the job's lighthouse for the duration of the context, starting it if that is this node's task.
+    """Join the job's lighthouse for the ``with`` block. If this node must host it, start it first.
 
     Raises:
         UsageError: an option is invalid, or the lighthouse cannot be started.
@@ -84,8 +84,8 @@ def joined(
             port = find_or_host(job, plan, found.join_timeout_s, stack)
             where_set = "--rdzv-endpoint" if job.endpoint else "--master-addr and --master-port"
             found = found._replace(lighthouse=str(Address(plan.host, port)), where_set=where_set)
-            # On the endpoint's host, advertise the endpoint's name. The name may resolve to loopback here,
-            # although other nodes can reach this host by it.
+            # If this node is the endpoint's host, advertise the endpoint's hostname instead of an IP address.
+            # Other nodes can reach this host by that name, even if it resolves to a loopback address here.
             if not address and _can_bind(plan.host):
                 address = plan.host
         rendezvous = connect(
@@ -116,7 +116,10 @@ def joined(
 
 
 def find_or_host(job: RendezvousOptions, plan: Plan, timeout_s: float, stack: ExitStack) -> int:
-    """Return the port of the job's own lighthouse. One that this node starts runs until ``stack`` closes."""
+    """Return the port of the job's embedded lighthouse.
+
+    If this node starts the lighthouse, the lighthouse runs until ``stack`` closes.
+    """
     ports = _ports(job, plan)
     target = f"the job's lighthouse on {plan.host}, port {' or '.join(map(str, ports))}"
     attempts = _attempts(target, timeout_s)

@@ -42,7 +42,8 @@ class Preparation:
         self.hook = hook
         self._spec, self._logs, self.directory, self._run_id = spec, logs, directory, run_id
         self._reified: dict[int, dict[str, str]] = {}
-        """The workers' environments, which a torch ``LogsSpecs`` may have added to."""
+        """The workers' environment variables by local rank, including any that a torch ``LogsSpecs`` added.
+        """
         self._call: FunctionCall | None = None
         if callable(function := spec.entrypoint):
             private = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_call_")))

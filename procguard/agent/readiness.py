@@ -18,7 +18,7 @@ from procguard.system.fork_lock import fork_lock
 _log = logging.getLogger(__name__)
 
 OUTPUT_BYTES_MAX = 2_000
-"""Only the end of the output is kept."""
+"""How many bytes to keep from the end of a program's output."""
 PROGRAM = "nvidia-smi"
 QUERY = ("--query-gpu=index,memory.used", "--format=csv,noheader,nounits")
 QUERY_TIMEOUT_S = 10.0
@@ -105,7 +105,8 @@ class GpuMemory:
                 _log.warning(
                     "GPU memory from the previous attempt is still in use after %.0f s: %s", TIMEOUT_S, held
                 )
-                # Assume that an unrelated process holds the memory, and use this as the new baseline.
+                # Assume that an unrelated process holds the memory. Use the current usage as the new
+                # baseline.
                 self._before = used
                 return
             self._commands.sleep(INTERVAL_S)
@@ -143,7 +144,7 @@ class Commands:
             OSError: it cannot be started.
             TimeoutError: it timed out, and its process group was killed.
         """
-        with TemporaryFile() as output:  # not a pipe, which its children could keep open
+        with TemporaryFile() as output:  # the program's children could keep a pipe open
             with fork_lock:
                 self._process = process = subprocess.Popen(
                     words,

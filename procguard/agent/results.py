@@ -31,15 +31,15 @@ _ENDED_BY_AGENT = "raised an exception and was terminated by the agent while exi
 @dataclass
 class _ExitRecord:
     hung: str = ""
-    """The timeout for which the agent terminated it, if any."""
+    """A description of the timeout that made the agent terminate the worker, or an empty string."""
     has_own_signal: bool = False
-    """Whether it was sent the signal that its own timer specified."""
+    """Whether the worker was sent the signal that it specified when it set its timer."""
     exit: Exit | None = None
     at: float = inf
 
 
 class RoundState:
-    """The workers of the current round, by local rank. Round 0 means that none has started yet."""
+    """The workers of the current round, by local rank. The round number is 0 before the first round."""
 
     def __init__(self, group: WorkerGroup) -> None:
         self.group, self.hostname = group, socket.gethostname()
@@ -111,9 +111,10 @@ class RoundState:
         return {rank for rank, end in enumerate(self._exits) if end.hung}
 
     def _failure(self, worker: Worker) -> ProcessFailure | None:
-        """Return a worker's failure, or None if it has not failed or was only terminated with the others.
+        """Return a worker's failure, or None if it has not failed.
 
-        A worker that wrote an error before the agent terminated it has failed, and may have been the first.
+        Being terminated by the agent at the end of a round is not a failure. However, a worker that had
+        already written its error file has failed, and its error may be the root cause.
         """
         end, files = self._exits[worker.local_rank], self.files[worker.local_rank]
         error = read_error(files.error_file) if files.error_file else None

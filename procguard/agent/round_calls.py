@@ -40,7 +40,7 @@ class RoundCalls:
         self._others_run = False
         """Whether other nodes were still running when the exit barrier timed out."""
         self.error: Exception | None = None
-        """The error that prevented a round or broke the exit barrier."""
+        """The error that occurred while joining a round or waiting in the exit barrier."""
         self.failure_reason = ""
         """If the run has failed, the reason for which its last round was canceled on all nodes."""
         rendezvous.on_called_off(lambda: post(core.RoundCanceled(rendezvous.called_off())))
@@ -91,8 +91,8 @@ class RoundCalls:
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
             self._post(core.Joined(joined))
-            # AgentCore ignores cancellations while it is joining. If this round has already been canceled,
-            # post the cancellation again.
+            # AgentCore ignores RoundCanceled events until it receives Joined. If this round has already been
+            # canceled, post RoundCanceled again.
             if why := self._rendezvous.called_off():
                 self._post(core.RoundCanceled(why))
         except RendezvousClosed as error:

@@ -22,7 +22,7 @@ OnAgentDeath = Literal["keep", "kill"]
 
 
 class WorkerState(str, Enum):
-    """The state of a worker group, which changes as a unit."""
+    """The state of a worker group as a whole."""
 
     UNKNOWN = "UNKNOWN"
     """The agent cannot determine the state."""
@@ -99,7 +99,7 @@ class AgentOptions(NamedTuple):
     signal_names: str
     diagnoses: bool
     preload: tuple[str, ...] | None
-    """Additional packages for the standby. None disables warm restarts."""
+    """Additional packages to preload for warm restarts. None disables warm restarts."""
 
 
 @dataclass
@@ -173,7 +173,8 @@ class Diagnosis:
         summary: One line. Empty if there is nothing to report.
         culprits: The blamed global ranks. Empty if the evidence is insufficient.
         details: The culprit's traceback, or the stacks of all ranks.
-        is_failure: The culprit raised or exited, rather than hung or mismatched.
+        is_failure: True if the culprit raised an exception or exited. False for a hang or for mismatched
+            collectives.
     """
 
     summary: str = ""

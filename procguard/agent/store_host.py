@@ -1,7 +1,7 @@
 """Serves torch's default store on request from rank 0. See ``procguard.agent.hook.default_store``.
 
 The store is torch's own ``TCPStore``, in a separate process, because the agent does not import torch. That
-process is reused, so only the first attempt waits for its imports.
+process is reused across restarts, so it imports torch only once.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class StoreHost:
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket | None = None
         self._lock = threading.Lock()
-        """Held during a request to the process."""
+        """Held during a request to the store process."""
         self._is_closed = False
         self._listener = socket.socket(socket.AF_UNIX)
         try:
@@ -101,7 +101,8 @@ class StoreHost:
         return self._call({key: request[key] for key in ("path", "port", "use_libuv")}, OPEN_TIMEOUT_S)
 
     def _start(self, python: str, environment: dict[str, str]) -> None:
-        # With the agent's process tag, the store is not terminated with the worker.
+        # Give the store process the agent's process tag instead of the worker's. Otherwise, the store would
+        # be terminated along with the worker.
         environment[START_VARIABLE] = str(Variable(START_VARIABLE, str).read(os.environ) or "")
         self._control, theirs = socket.socketpair()
         with theirs, fork_lock:

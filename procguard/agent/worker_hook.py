@@ -23,7 +23,7 @@ STORE = "store.sock"
 
 
 class WorkerHook:
-    """Owns the directory of the workers' sockets, which only this user can enter.
+    """Owns the directory of the workers' sockets, which only this user can access.
 
     Args:
         diagnose: Whether workers report collectives, stacks and exceptions.
@@ -60,7 +60,7 @@ class WorkerHook:
                 self._directory.mkdir(0o700, parents=True)
 
     def is_running_in(self, pid: int) -> bool:
-        """Return False if a process has lost the hook, for example by closing its descriptors."""
+        """Return False if a process's hook has stopped, for example because the script closed its socket."""
         for path in self._directory.glob(f"*-{pid}.sock") if self._directory else ():
             try:
                 query_hook(path, "import count", 0.1)

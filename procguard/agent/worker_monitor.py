@@ -29,6 +29,7 @@ _log = logging.getLogger(__name__)
 NOTE = struct.Struct(">Qd?")
 """The round number, the node's idle time, and whether it requests the other nodes' idle times."""
 INTERVALS = 2
+"""The time between exchanges with the other nodes, in multiples of ``StepWatch.interval_s``."""
 
 
 class WorkerMonitor:
@@ -100,7 +101,10 @@ class WorkerMonitor:
         return core.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_stuck=hang.is_stuck)
 
     def on_stall(self, stall: Stall) -> core.WorkerHangs | None:
-        """Log an expired progress timeout, and mark the culprits as hung. Return None if it is outdated."""
+        """Log an expired progress timeout, and mark the culprits as hung.
+
+        Return None if ``stall`` is outdated.
+        """
         running, workers = self._state.pids, self._state.group.workers
         if stall.round is not self._state.round or not running:
             return None
@@ -121,10 +125,10 @@ class WorkerMonitor:
 
 
 class OtherNodes:
-    """Shares progress and pauses among the nodes of a round, through notes on the lighthouse.
+    """Exchanges the nodes' idle times through the lighthouse, so that progress on any node counts for all.
 
-    A node posts a note only while some node has been idle for a quarter of the progress timeout. The notes
-    are therefore usually empty, and the total traffic is linear in the node count.
+    Each node publishes a small message (``NOTE``). The message is empty unless some node has been idle for a
+    quarter of the progress timeout. Total traffic is therefore usually linear in the number of nodes.
     """
 
     def __init__(self, steps: StepWatch, share: Share) -> None:
@@ -146,8 +150,8 @@ class OtherNodes:
         note = NOTE.pack(round_number, idle_s, is_requesting) if is_requesting or self._is_requested else b""
         values = self._share("progress", note)
         if values is None:
-            # The lighthouse is unreachable. Another node may be paused without this one knowing, so do not
-            # count this time as idle.
+            # The lighthouse is unreachable, so this node cannot see whether another node has paused the
+            # timeout. Do not count this time as idle.
             if self._was_answered:
                 self._steps.on_other_nodes(0.0)
             return

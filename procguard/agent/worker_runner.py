@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class WorkerRunner:
-    """Performs the agent's effects on the worker processes until ``stack`` closes.
+    """Starts and stops the worker processes for the agent until ``stack`` closes.
 
     Args:
         post: Passes an event to the agent's main thread.
@@ -62,7 +62,7 @@ class WorkerRunner:
         """When the stopping workers get SIGKILL, in monotonic seconds."""
 
     def adopt(self, record: RunRecord) -> frozenset[int]:
-        """Adopt the workers of a crashed agent if they still fit this job, or else terminate them.
+        """Adopt the workers of a crashed agent if the job's settings allow it, or else terminate them.
 
         Return the local ranks that have not succeeded yet, or an empty set if nothing was adopted.
         """

@@ -23,7 +23,7 @@ from procguard.system.signals import signal_name
 
 _NAME = "local-rank-"
 _ADOPTED = ("-",)
-"""The placeholder command of an adopted worker. It gets a real one when it is restarted."""
+"""The placeholder command of an adopted worker. The real command is set when the worker is restarted."""
 _NO_ROTATION = LogRotation(max_bytes=1 << 62, backups=0)
 """Disables log rotation, so that the job's full output is kept, as under torchrun."""
 

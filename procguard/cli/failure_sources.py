@@ -1,8 +1,8 @@
 """Selects and queries the sources of failure data: a guard for workers, and a lighthouse for jobs.
 
-By default, both the local guard and the lighthouse in ``PROCGUARD_LIGHTHOUSE`` are queried. If there is
-neither, the lighthouse on localhost is used. If options are passed for only one source, the other source is
-not queried.
+By default, both the local guard and the lighthouse in ``PROCGUARD_LIGHTHOUSE`` are queried. If no guard is
+running and that variable is unset, the lighthouse on localhost is used. If options are passed for only one
+source, the other source is not queried.
 
 With ``--config``, the reports of a guard that has exited are read from its state directory.
 """

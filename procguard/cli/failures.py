@@ -1,4 +1,4 @@
-"""``procguard failures`` and ``procguard report``: show what failed, why, and at what cost.
+"""``procguard failures`` and ``procguard report``: show failures, their causes, and the lost time.
 
 ``failure_sources`` runs the queries. ``incidents`` formats job failures, ``worker_failures`` formats worker
 failures, and ``report`` builds the Markdown report.

@@ -4,9 +4,10 @@
 the registry of running guards (``guard.control.registry``) is used. If several guards are running, the error
 lists them with the option that selects each one.
 
-A guard is matched by its configuration *path*, so it stays reachable after an edit breaks the file. Several
-guards can share a file whose ``state_file`` contains an environment variable. In that case, ``state_file`` is
-expanded in the current environment, and the guard that uses the resulting path is selected.
+``--config`` selects a guard by the path of its configuration file, so it works even if an edit has made the
+file invalid. Several guards can share one file if its ``state_file`` setting contains an environment
+variable. In that case, ``state_file`` is expanded in the current environment, and the guard that uses the
+resulting path is selected.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ def _select_by_state_file(guards: Sequence[Entry], config: Path) -> Entry | None
     """Choose among the guards that use ``config``. Return None if none matches.
 
     Raises:
-        UsageError: There are several, and the file does not identify one.
+        UsageError: Several guards use the file, and its ``state_file`` does not identify one of them.
     """
     from procguard.config.loader import ConfigLoader  # imported lazily, because only --config needs it
 

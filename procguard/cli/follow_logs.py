@@ -1,11 +1,11 @@
 """``procguard logs``: tails and follows a worker's log files across rotations.
 
 The CLI reads the files directly, which puts no load on the guard. A log can be rotated in three ways: its
-oldest part is moved to ``x.log.1``, the whole file is copied and truncated, or it is renamed and replaced. A
-rename changes the inode. In the other two cases, concatenating the new backups and the log file reproduces
-the old content, so reading continues at the same offset in that concatenation. The last bytes read are
-compared to confirm the position. If they differ, because the needed backups were deleted between two polls,
-reading restarts at the top of the file.
+oldest part is moved to ``x.log.1``, the whole file is copied and truncated, or the file is renamed and
+replaced. A rename is detected by the changed inode. In the other two cases, the new backups followed by the
+log file contain the same bytes as the old file, so reading continues at the old offset within those files. To
+verify the offset, the reader checks that the bytes before it are the last bytes that it read. The check fails
+if the needed backups were deleted between two polls. Reading then restarts at the top of the file.
 
 Only regular files are read, so reading never blocks.
 """
@@ -105,7 +105,7 @@ class RotatingFile:
         self._last_bytes = b""
         """The bytes just before the read position."""
         self._known_backup: object = None
-        """The identity of the newest backup that the read position accounts for."""
+        """The ``_identity`` of the newest backup seen so far. A different value indicates a rotation."""
         self._lost_polls = 0
         self._open()
 
@@ -259,7 +259,7 @@ class LogPrinter:
             while content := follower.poll(flush=not self._follows):
                 sys.stdout.buffer.write(self._format(stream, content) if self._by_line else content)
                 sys.stdout.buffer.flush()
-                if self._follows:  # one chunk per call, so that a flood cannot starve the other stream
+                if self._follows:  # one chunk per call, so that a busy stream cannot block the other one
                     break
 
     def close(self) -> None:

@@ -50,7 +50,7 @@ _STATE_STYLES = {
     **dict.fromkeys(("stopped", "finished"), Style.DIM),
 }
 _NORMAL_HEALTH = {"healthy", "starting", "stopped", "unknown", ""}
-"""Health values that indicate no problem. Any other value is shown in place of the state ``running``."""
+"""Health values that indicate no problem. Any other value replaces ``running`` in the state column."""
 _UP = {"running", "starting", "stopping"}
 _ORDER = {Style.BAD: 0, Style.BUSY: 1, Style.GOOD: 2, Style.DIM: 3}
 _STATE_WORDS = {"exhausted": "gave up", "gave_up": "gave up"}

@@ -113,7 +113,7 @@ def _change(verb: str, done: str, not_done: str, options: dict[str, Any], **how:
 
 
 def _stop_details(client: ControlClient, since: float) -> dict[str, str]:
-    """Return details of the stops after ``since`` by worker ID, such as that SIGKILL was needed."""
+    """Map each worker that was stopped after ``since`` to a remark, for example that it needed SIGKILL."""
     try:
         workers = client.ask("status")["workers"]
     except GuardError:  # the command succeeded even if the guard has since exited

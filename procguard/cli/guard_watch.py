@@ -1,8 +1,9 @@
 """``procguard status --watch`` for a guard.
 
-On a terminal it draws on the alternate screen, so that Ctrl-C restores the shell's display. Otherwise, or
-with ``--json``, it prints the status whenever something other than ages and resource usage changes. If the
-guard stops responding, that is reported and polling continues, because it may be restarting.
+On a terminal, the status is drawn on the alternate screen, so that Ctrl-C restores the shell's display.
+Without a terminal, or with ``--json``, the status is printed whenever it changes. Changes in elapsed times
+and resource usage are ignored. If the guard stops responding, the command reports the outage and keeps
+polling, because the guard may be restarting.
 
 ``rich`` is imported only when the live screen is used.
 """

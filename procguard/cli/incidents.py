@@ -19,7 +19,7 @@ UNLABELED_CELLS = 3
 NUMBERS = (3, 4)
 """Columns that are aligned to the right."""
 DEPARTURE_COST_S_MIN = 0.1
-"""A graceful departure that delayed the other replicas for less than this is not shown."""
+"""A graceful departure is shown if it delayed the other replicas by at least this many seconds."""
 
 
 def notable_incidents(incidents: Sequence[IncidentView]) -> list[IncidentView]:
@@ -76,7 +76,7 @@ def rejoined(incident: IncidentView) -> str:
 
 
 def lost(steps: int, seconds: float, separator: str = ", ") -> str:
-    """Format a loss, for example as ``2 steps, 1.3 s``."""
+    """Format the lost steps and time, for example as ``2 steps, 1.3 s``."""
     if not steps and seconds < 0.001:
         return "nothing"
     return f"{counted(steps, 'step')}{separator}{span(seconds)}" if steps else span(seconds)

@@ -1,7 +1,7 @@
 """``procguard drain``: stops a replica gracefully and waits until it has left.
 
-Unlike an eviction, a drain loses no step. The next quorum carries the request to the replica, whose training
-loop sees it through ``should_stop()``.
+Unlike an eviction, a drain loses no step. The lighthouse sends the request with the next quorum, and
+``should_stop()`` then returns True in the replica's training loop.
 
 A lighthouse that restarts forgets the request, so it is sent again when the replica reconnects.
 """
@@ -31,7 +31,7 @@ from procguard.wire.messages import Drain, Incarnation, StopScope
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot
 
 HINT_S = 30.0
-"""A replica that is still running after this long probably does not check ``should_stop()``."""
+"""Seconds to wait before printing a hint that the replica's script may not check ``should_stop()``."""
 
 
 class DrainTarget(NamedTuple):
@@ -42,7 +42,7 @@ class DrainTarget(NamedTuple):
     incarnation: Incarnation
 
     def seen_in(self, snapshot: Snapshot) -> MemberView | None:
-        """Return this incarnation's view, or None if the lighthouse has forgotten or replaced it."""
+        """Return this incarnation's entry in the snapshot, or None if it was removed or replaced."""
         for job in snapshot.jobs:
             for member in job.members:
                 if (job.job_id, member.replica_id, member.incarnation) == self:

@@ -1,7 +1,8 @@
 """Builds the Markdown failure report, for readers who did not watch the job.
 
-The report covers the cost, the incidents, their causes, the most frequent failures, the last output of failed
-workers, and definitions. Names, causes, and output are untrusted, so Markdown and HTML are escaped.
+The report covers the lost steps and time, the incidents, their causes, the most frequent failures, the last
+output of failed workers, and a glossary. Names, causes, and output are untrusted, so Markdown and HTML are
+escaped.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ CLASSES = {
     "not_ready": "Startup timed out",
     "not_stopping": "Did not stop",
 }
-"""Labels for worker failures, by exit kind or, if the process was still running, by cause."""
+"""Labels for worker failures. The key is the exit kind, or the failure cause if the worker had not exited."""
 
 DEFINITIONS = """\
 ## Definitions
@@ -130,7 +131,7 @@ def _current_state(job: JobView) -> str:
 
 
 def _causes(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
-    """Group failures by cause, ignoring its details, most frequent first."""
+    """Group failures by cause, ignoring the cause's free-form text. The most frequent cause comes first."""
     by_cause: dict[str, Counter[str]] = {}
     for incident in failed:
         by_cause.setdefault(str(incident.cause._replace(text="")), Counter())[incident.replica_id] += 1

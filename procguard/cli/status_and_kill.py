@@ -1,8 +1,8 @@
 """``procguard status`` and ``procguard kill``, which work with either a guard or a lighthouse.
 
-The target is the lighthouse in ``--lighthouse`` or ``PROCGUARD_LIGHTHOUSE``, else the local guard, else the
-lighthouse on localhost. ``--guard`` forces the guard. The first word of the status output identifies the
-target. See docs/decisions/guard.md.
+The target is the lighthouse in ``--lighthouse`` or ``PROCGUARD_LIGHTHOUSE``. If neither is set, it is the
+local guard. If no guard is running, it is the lighthouse on localhost. ``--guard`` always selects the guard.
+The first word of the status output identifies the target. See docs/decisions/guard.md.
 
 The code for the guard or the lighthouse is imported only after that target is selected.
 """
@@ -45,7 +45,8 @@ def choose_guard(
 ) -> GuardLocation | None:
     """Return the guard to use, or None to use a lighthouse.
 
-    ``for_guard`` and ``for_lighthouse`` map the options that apply to only that target to their values.
+    ``for_guard`` holds the values of the guard-only options, and ``for_lighthouse`` holds the values of the
+    lighthouse-only options.
     """
     guard = [flag for flag, value in for_guard.items() if value]
     lighthouse = [flag for flag, value in for_lighthouse.items() if value]

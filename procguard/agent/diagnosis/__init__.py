@@ -1,8 +1,9 @@
 """Finds the rank that caused a hang or failure.
 
-``evidence`` describes a rank's state, ``probe`` obtains it from a worker, ``collector`` exchanges it with the
-other nodes, and ``investigator`` decides when. Without I/O, ``blockages`` finds which ranks wait for which,
-``root_cause`` draws the conclusion, and ``wording`` formats it.
+``evidence`` describes a rank's state, and ``probe`` obtains that state from a worker. ``collector`` exchanges
+the states with the other nodes. ``investigator`` decides when to collect them. The remaining modules do no
+I/O: ``blockages`` finds the ranks that other ranks wait for, ``root_cause`` selects the ranks to blame, and
+``wording`` formats the diagnosis.
 """
 
 from __future__ import annotations

@@ -13,12 +13,16 @@ States = Mapping[int, RankState]
 
 
 class Blockage(NamedTuple):
-    """A collective (``call``), the creation of a group (``new_group``), or else a send or receive."""
+    """An operation in which some ranks wait for others.
+
+    It is a collective if ``call`` is set, the creation of a process group if ``new_group`` is set, and
+    otherwise a send or receive.
+    """
 
     name: str
     members: frozenset[int]
     present: frozenset[int]
-    """The ranks that are blocked in it, or failed in it."""
+    """The ranks that are blocked in the operation, or that failed in it."""
     absent: frozenset[int]
     call: Call | None = None
     new_group: str = ""
@@ -82,7 +86,11 @@ def blocked_calls(states: States) -> Iterator[tuple[int, str, Call]]:
 
 
 def is_in_cycle(start: Blockage, blockages: Sequence[Blockage]) -> bool:
-    """Whether ``start`` is part of a deadlock: its absent ranks transitively wait for its present ones."""
+    """Whether ``start`` is part of a deadlock.
+
+    In a deadlock, the ranks that have not entered ``start`` wait, directly or indirectly, for the ranks that
+    have entered it.
+    """
     awaited, remaining = set(start.absent), [blockage for blockage in blockages if blockage is not start]
     while reached := [blockage for blockage in remaining if blockage.present & awaited]:
         remaining = [blockage for blockage in remaining if not blockage.present & awaited]
@@ -110,5 +118,5 @@ def _lacks_group(state: RankState, wait: Wait) -> bool:
 
 
 def _is_not_waiting(state: RankState) -> bool:
-    """Whether a rank whose collectives are unknown is evidently not waiting for other ranks."""
+    """Whether a rank is clearly not waiting for other ranks, even without a record of its collectives."""
     return not (state.is_waiting or state.exit) and bool(state.stack or state.condition or state.has_departed)

@@ -68,7 +68,7 @@ class Collector:
         return states
 
     def withdraw(self) -> bool:
-        """Discard the states of a stall that has ended, and return whether there were any."""
+        """Discard the rank states captured during a stall that has ended. Return whether there were any."""
         with self._lock:
             if self._is_stopping or not self._states:
                 return False
@@ -92,7 +92,7 @@ class Collector:
             }
 
     def stop_ends(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
-        """Add how the workers exited. Both arguments use local ranks."""
+        """Record how the workers exited. Both arguments use local ranks."""
         states = {}
         for local_rank, blank in self._blank.items():
             failure = failures.get(local_rank)
@@ -115,7 +115,7 @@ class Collector:
     def diagnose(
         self, *, wait: bool = True, should_stop_waiting: Callable[[], bool] = lambda: False
     ) -> Diagnosis:
-        """Diagnose the round from the notes of all nodes.
+        """Diagnose the round from the evidence of all nodes, one ``NodeNote`` per node.
 
         With ``wait``, missing notes are awaited for up to ``OTHER_NODES_S``, or until
         ``should_stop_waiting()`` returns True.
@@ -132,8 +132,8 @@ class Collector:
             pause_s = min(2 * pause_s, LAST_PAUSE_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
-        # The progress timeout expires for all ranks together, so describe the stall if no rank was blamed. A
-        # worker timer or an exit already identifies one rank.
+        # The progress timeout does not point to a particular rank. If no rank was blamed, describe where the
+        # ranks are stalled. This is not needed after a worker's own timer or exit, which identifies the rank.
         has_timed_out = self._is_late and (self._is_stalled or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found

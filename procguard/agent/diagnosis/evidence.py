@@ -1,4 +1,4 @@
-"""What is known about each rank, and its encoding for other nodes. Pure."""
+"""The data types that describe a rank's state, and their encoding for transfer to other nodes. Pure."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ Stack = tuple[Frame, ...]
 class Call(msgspec.Struct, frozen=True):
     """One collective, as one rank called it.
 
-    ``is_unusual`` means that its name and tensors match none of the rank's earlier recorded calls in the
-    group.
+    ``is_unusual`` means that the rank made no earlier recorded call in this process group with the same
+    collective name and the same tensors.
     """
 
     number: int
@@ -80,8 +80,8 @@ class Group(msgspec.Struct, frozen=True):
 class Wait(msgspec.Struct, frozen=True):
     """A wait for other ranks outside a collective.
 
-    ``members`` are those of the group being created, or the peer of a send or receive. They are unknown in
-    ``Work.wait()`` and in a store.
+    ``members`` holds the ranks of the process group being created, or the peer of a send or receive. It is
+    empty if the rank waits in ``Work.wait()`` or for a store, because the awaited ranks are then unknown.
     """
 
     members: tuple[int, ...] = ()
@@ -100,9 +100,9 @@ class Caught(msgspec.Struct, frozen=True):
     """An exception that did not reach the top of the main thread.
 
     Attributes:
-        when: ``now`` if the rank is handling it or exited in its handler. ``recently`` if the rank logged it
-            and has not continued to train.
-        thread: The name of the thread that it terminated, if any.
+        when: ``now`` if the rank is handling the exception, or exited while handling it. ``recently`` if the
+            rank logged the exception and has not trained since.
+        thread: The name of the thread that the exception terminated, if any.
     """
 
     error: str
@@ -118,9 +118,9 @@ class RankState(msgspec.Struct, frozen=True):
 
     Attributes:
         groups: Its process groups by name. None if its collectives are unknown.
-        condition: Why it did not answer, such as "is suspended".
+        condition: Why it did not answer the agent's query, such as "is suspended".
         error: Its uncaught exception, or the communication error that stopped it, as "Type: message".
-        exit: How it failed, unless the agent terminated it.
+        exit: How the process failed. Empty if the agent terminated the process.
         failed_at: Unix time of the exception or exit.
         aborted_in_background: A native thread, such as Gloo's or NCCL's, aborted the process.
         exit_call: Where it called an exit function.
@@ -163,7 +163,10 @@ class RankState(msgspec.Struct, frozen=True):
 
     @property
     def has_departed(self) -> bool:
-        """Whether it has finished, is exiting or has destroyed its groups, so that no collective follows."""
+        """Whether the rank has finished, is exiting, or has destroyed its process groups.
+
+        Such a rank will not call another collective.
+        """
         return self.has_succeeded or self.is_exiting or self.has_left
 
     @property
@@ -209,15 +212,15 @@ class RankState(msgspec.Struct, frozen=True):
         has_ended = self.has_departed or bool(self.exit)
         if caught.thread:
             return caught if self.waits_for_thread or (has_ended and caught.when == "recently") else None
-        # Libraries handle exceptions internally during normal work, so an exception that is being handled
-        # counts only with further evidence.
+        # Libraries handle exceptions internally during normal work. An exception that is being handled
+        # therefore counts only if the rank is exiting or waiting, or if the traceback includes user code.
         if caught.when == "now":
             return caught if has_ended or self.is_waiting or has_own_code(caught.stack) else None
         return caught if caught.when == "recently" and (self.has_departed or self.is_waiting) else None
 
 
 class NodeNote(msgspec.Struct, frozen=True):
-    """The ranks of one node. ``is_final`` means that they have all exited."""
+    """The states of one node's ranks. ``is_final`` means that all of these ranks have exited."""
 
     ranks: tuple[RankState, ...]
     is_final: bool = False
@@ -244,7 +247,7 @@ def location(stack: Stack) -> Frame | None:
 
 
 def encode(note: NodeNote) -> bytes:
-    """Encode a note, dropping detail if it exceeds the size of a store value."""
+    """Encode a note. Details are dropped if the note is too large for one value in the store."""
     data = zlib.compress(msgspec.json.encode(note))
     if len(data) <= DATA_BYTES_MAX:
         return data

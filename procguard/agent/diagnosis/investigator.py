@@ -1,4 +1,4 @@
-"""Decides when the agent collects evidence, and does the slow parts on a separate thread."""
+"""Decides when the agent collects evidence for a diagnosis. Slow operations run on a separate thread."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 HUNG = "hung: "
-"""Prefix of the failure text of a hang.
+"""The prefix of the failure message for a hang.
 
-When a round is canceled, the other nodes receive only this text, so they recognize a hang by the prefix.
+When a round is canceled, the other nodes receive only the failure message. They recognize a hang by this
+prefix.
 """
 FAILED_ELSEWHERE = "workers failed on"
 CLOSE_TIMEOUT_S = 1.0
@@ -61,9 +62,9 @@ class Investigator:
         self._is_closed = False
 
     def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
-        """Start collecting for new workers, and log why the previous ones failed."""
+        """Start collecting evidence for a new round. If the previous round failed, log the cause."""
         previous = self._collector
-        # The restart count reveals a failure on another node even if this node's workers succeeded.
+        # A higher restart count means that the previous round failed, possibly only on another node.
         if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
             self._thread.call(lambda: self._log_cause(previous))
         self._collector = Collector(self._hook, self._share, round_, workers, self._host)
@@ -82,9 +83,9 @@ class Investigator:
             self._examining.add_done_callback(Future.result)  # logs an internal error
 
     def stop_begins(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
-        """After a failure on any node, query the workers before they are signaled.
+        """After a failure on any node, query the workers' states before the agent terminates them.
 
-        The query is skipped if a worker was killed by SIGKILL, because it would only delay the restart.
+        The query is skipped if a worker was killed by SIGKILL, because querying would delay the restart.
         """
         if self._collector and (has_failed or FAILED_ELSEWHERE in because):
             self._has_failed = True

@@ -31,7 +31,7 @@ from procguard.system import proc, stacks
 
 ANSWER_TIMEOUT_S = 2.0
 USUAL_EXIT_S = 1.0
-"""A process that has been exiting for less time than this is not examined."""
+"""The time that a normal exit may take. The stack of an exiting process is dumped only after this time."""
 CHILDREN_MAX, CHILDREN_TIMEOUT_S = 64, 2.0
 ERROR_CHARS_MAX = 1_000
 _CONDITIONS = {"T": "is suspended", "t": "is suspended", "D": "is blocked in a system call"}
@@ -43,13 +43,16 @@ _FROM_DATA_LOADER = re.compile(r"\A\w+: Caught \w+ in DataLoader worker process 
 def live_state(
     hook: WorkerHook, local_rank: int, root: int, blank: RankState, *, may_signal: bool
 ) -> RankState:
-    """Query a running worker. Behind a wrapper script, prefer the Python process that runs collectives.
+    """Query the state of a running worker.
+
+    A worker that is started through a wrapper script may have several Python processes. The process that runs
+    collectives is preferred.
 
     Args:
-        root: The worker's first process.
-        may_signal: Whether any process may be signaled for a stack dump, because the worker is about to be
-            terminated. If False, only blocked processes are signaled, because a stack dump can crash an
-            interpreter that is executing Python code.
+        root: The PID of the worker's first process.
+        may_signal: Whether every process may be signaled to dump its stack. A dump can crash an interpreter
+            that is executing Python code, so pass True only if the worker is about to be terminated. If
+            False, only blocked processes are signaled.
     """
     found = []
     for pid, path in hook.processes(local_rank).items():
@@ -65,7 +68,7 @@ def live_state(
 def final_state(
     hook: WorkerHook, local_rank: int, known: RankState, *, may_have_crashed: bool = False
 ) -> RankState:
-    """Add what a worker wrote when it raised an exception, exited or crashed."""
+    """Return ``known``, updated with the state that the worker saved on an exception, exit or crash."""
     for path in list(hook.processes(local_rank).values())[:1]:
         known = _recorded(path, known) or known
         with suppress(OSError):
@@ -86,7 +89,10 @@ def final_state(
 
 
 def parse(answer: dict[str, Any], known: RankState) -> RankState:
-    """Convert what the hook reports, and separate the rank's own exception from a communication error."""
+    """Convert the hook's answer to a ``RankState``.
+
+    An exception in the rank's own code is distinguished from a communication error.
+    """
     fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
     if exception := fields.pop("exception", None):
         chain, when = list(_unwrapped(exception.pop("chain"))), exception["when"]
@@ -105,7 +111,7 @@ def parse(answer: dict[str, Any], known: RankState) -> RankState:
 
 
 def _unwrapped(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Add the frames of the child process to an exception that a ``DataLoader`` or a pool passed on."""
+    """Add the child process's frames to an exception that a ``DataLoader`` or process pool re-raised."""
     remote: stacks.Stack = []
     for link in chain:
         error = link["error"]

@@ -1,8 +1,9 @@
 """Names the ranks that caused a hang or failure, from the states of all ranks. Pure.
 
-A rank is blamed only with evidence: it failed for its own reason, disagrees with its peers about the next
-operation, or did not enter one that they are waiting in. Waiting and losing a connection are not evidence.
-If no rank is blamed, the summary contains no rank numbers.
+A rank is blamed only if there is evidence against it: it failed with an error of its own, it called a
+different operation than its peers, or it did not enter an operation in which its peers are waiting. Waiting
+or losing a connection is not evidence against a rank. If no rank is blamed, the summary contains no rank
+numbers.
 """
 
 from __future__ import annotations
@@ -38,13 +39,16 @@ SAME_INPUTS = ("all_reduce", "broadcast", "reduce")
 """Collectives whose input shapes must be equal on all ranks."""
 SAME_INPUTS_IN_GLOO = (*SAME_INPUTS, "all_gather", "gather")
 UNCHECKED_SIZES = ("all_to_all", "all_to_all_single", "scatter", "recv")
-"""Functions in which the records cannot show whether the sender or the receiver has the wrong size."""
+"""Operations for which the flight recorder cannot show which side of a transfer has the wrong size."""
 NEED_ALL_RANKS = ("all_reduce", "all_gather", "barrier")
 """Collectives that cannot succeed on any rank until all have entered."""
 
 
 def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -> Diagnosis:
-    """Find the root cause. ``is_stalled`` means that an absent rank is not merely late."""
+    """Find the root cause.
+
+    ``is_stalled`` means that the job is hung, so a rank that has not entered a collective is not just slow.
+    """
     ordered = sorted(ranks, key=lambda state: state.rank)
     states = _with_unseen_errors({state.rank: state for state in ordered}, world_size)
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
@@ -75,9 +79,10 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
 
 
 def _with_unseen_errors(states: States, world_size: int) -> States:
-    """Treat a rank as waiting if it stopped because of a collective that a member never entered.
+    """Mark a rank as waiting if it stopped because a peer never entered a collective.
 
-    Scripts discard the collective's error, replace it with their own, or enforce a timeout of their own.
+    Such a rank may show no communication error, because its script may discard that error, raise a different
+    one, or enforce its own timeout.
     """
     lowest: dict[str, int] = {}
     abandoned: set[tuple[str, int]] = set()
@@ -88,7 +93,7 @@ def _with_unseen_errors(states: States, world_size: int) -> States:
                 abandoned.add((name, group.last + 1))
 
     def has_failed(name: str, call: Call) -> bool:
-        """Gloo raises before it marks the call as finished, so a failed call may still look pending."""
+        """Whether the call failed. A failed Gloo call may still be recorded as pending."""
         has_ended = not call.is_pending or (name, call.number) in abandoned
         return has_ended and call.backend == "gloo" and call.name in NEED_ALL_RANKS
 
@@ -124,10 +129,13 @@ def _failure(failed: Sequence[RankState]) -> Diagnosis:
 
 
 def _credibility(states: States, ranks: Collection[int], call: Call | None) -> tuple[bool, int, bool]:
-    """Score how likely it is that these ranks are the correct side of a mismatch. Higher is more likely.
+    """Score one side of a mismatch. The side with the higher score is more likely to be correct.
 
-    In order of importance: at least one of them has no exception that explains its behavior, there are more
-    of them, and their call matches one that they made earlier.
+    The criteria, most important first:
+
+    1. The side includes a rank that has not caught a suspicious exception (``RankState.cause``).
+    2. The side has more ranks than the other side.
+    3. The side's call matches a call that it made earlier in the same process group.
     """
     has_raised = all(states[rank].cause for rank in ranks if rank in states)
     return not has_raised, len(ranks), not (call and call.is_unusual)
@@ -138,7 +146,7 @@ def _mismatch(states: States) -> Diagnosis | None:
     members = group_members(states)
     aborted = [state.rank for state in states.values() if state.aborted_in_background]
     blocked = {name for _, name, _ in blocked_calls(states)}
-    # Include the groups of aborted ranks, whose peers may be examined before they detect the abort.
+    # Also check the groups that contain an aborted rank. Its peers may not have noticed the abort yet.
     blocked |= {name for name, ranks in members.items() if not set(aborted).isdisjoint(ranks)}
     for state in states.values():
         for name, group in (state.groups or {}).items():
@@ -151,7 +159,8 @@ def _mismatch(states: States) -> Diagnosis | None:
             same = SAME_INPUTS_IN_GLOO if call.backend == "gloo" else SAME_INPUTS
             tensors = f" with {call.tensors}" if call.name in same else ""
             variants.setdefault(f"{call_name(call, name)}{tensors}", []).append(rank)
-        # Gloo aborts the ranks that receive too much data, so they passed the smaller tensor.
+        # Gloo aborts a rank that receives more data than it expects. Assume that an aborted rank passed the
+        # smaller tensor.
         unrecorded = [rank for rank in aborted if rank in group_ranks and rank not in by_rank]
         smallest = min(variants, key=lambda text: by_rank[variants[text][0]].size)
         is_size = len({call.name for call in by_rank.values()}) == 1
@@ -171,12 +180,12 @@ def _mismatch(states: States) -> Diagnosis | None:
             culprits = sorted(rank for text in others for rank in variants[text])
             summary = f"mismatched collectives: {shortened([called[t] for t in others])}, but {called[usual]}"
             return _explained(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # An aborted rank's own call was not recorded, so there is nothing to compare with. Blame the rank
-        # whose call was recorded if that call differs from its own earlier calls.
+        # The flight recorder has no entry for an aborted rank's call, so that call cannot be compared. Blame
+        # the remaining rank if its call differs from its own earlier calls.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS_IN_GLOO and call.is_unusual
-        # The sender of a gather or broadcast can complete it and enter the next collective.
+        # In a gather or broadcast, the sending rank may already have entered the next collective.
         functions = (frame.function for each in unrecorded for frame in library_frames(states[each].stack))
         may_complete = call.name != "all_reduce" and any(call.name in function for function in functions)
         if is_suspect and not more and unrecorded and group.last - number <= may_complete:
@@ -197,7 +206,7 @@ def _absent(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> 
             if is_stalled or state.has_departed:
                 waiting = f"is keeping {describe_ranks(blockage.present)} waiting"
                 faults.setdefault(state.rank, f"did not enter {blockage.name}" if blockage.name else waiting)
-    # On an overloaded machine, a rank that is merely waiting may fail to respond.
+    # Avoid blaming a rank just for not responding: on an overloaded machine, it may only be waiting.
     proven = {rank: fault for rank, fault in faults.items() if not _is_unknown(states[rank])}
     return _blame(states, proven or faults) if faults else None
 
@@ -218,7 +227,7 @@ def _is_unknown(state: RankState) -> bool:
 
 
 def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
-    """Blame the ranks that are busy while others wait, if the waits do not identify a peer."""
+    """Blame the ranks that are busy while others wait, when it is unknown which peer the others wait for."""
     idle = [state for state in states.values() if not state.is_waiting]
     running = [state for state in idle if not state.has_succeeded]
     if len(idle) == len(states):
@@ -257,9 +266,10 @@ def _aborted_receivers(aborted: Sequence[RankState]) -> Diagnosis | None:
 
 
 def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None:
-    """Blame the side that ``_credibility`` scores lower in the smallest deadlocked process group.
+    """Blame one side of the smallest deadlocked process group.
 
-    That side is usually the minority. Ranks outside the group are not blamed.
+    The blamed side has the lower ``_credibility`` score, and is usually the side with fewer ranks. Ranks
+    outside the group are not blamed.
     """
 
     def order(blockage: Blockage) -> tuple[int, bool, int, int]:
@@ -278,7 +288,8 @@ def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None
         return _blame_callers(
             states, blockage, f"{describe_ranks(blockage.absent)} {verb} waiting {locations(others)}"
         )
-    # A tie is inconclusive, except for new_group(), which every rank must call.
+    # If the scores are equal, neither side is blamed. The exception is new_group(): every rank must call it,
+    # so the ranks that skipped it are at fault.
     if entered == skipped and not blockage.new_group:
         return None
     callers = describe_ranks(blockage.present)
@@ -304,13 +315,13 @@ def _blame_callers(states: States, blockage: Blockage, others: str) -> Diagnosis
 
 
 def _explained(states: States, culprits: Collection[int]) -> Diagnosis | None:
-    """Blame ranks by their exceptions, if they all have one."""
+    """If every culprit has caught a suspicious exception, report those exceptions as the cause."""
     has_causes = all(states[rank].cause for rank in culprits) and _causes(states, culprits)
     return _blame(states, dict.fromkeys(culprits, "raised an exception")) if has_causes else None
 
 
 def _is_shared(states: States, caught: Caught, culprits: Collection[int]) -> bool:
-    """Whether a rank that is not blamed caught the same exception, as all do in a fallback path."""
+    """Whether a rank outside ``culprits`` caught the same exception, which suggests that it is harmless."""
     return any(
         s.caught and s.caught.stack == caught.stack for rank, s in states.items() if rank not in culprits
     )

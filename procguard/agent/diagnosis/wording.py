@@ -39,7 +39,7 @@ def raised(error: str, stack: Stack) -> str:
 
 
 def activity(state: RankState, subject: str = "it") -> str:
-    """Describe what a rank is doing now, beginning with the most relevant line."""
+    """Describe what a rank is doing now, beginning with the most relevant source line."""
     if state.has_succeeded:
         return f"{subject} has exited with code 0{at(state.exit_call)}"
     if blocker := state.blocker:
@@ -60,7 +60,7 @@ def activity(state: RankState, subject: str = "it") -> str:
 
 
 def locations(states: Iterable[RankState]) -> str:
-    """List the lines that the ranks are in, most common first, without naming the ranks."""
+    """List the source lines at which the ranks are, most common first, without rank numbers."""
     stacks = (state.blocker.stack if state.blocker else state.stack for state in states)
     counts = Counter(at(stack).lstrip() for stack in stacks if stack)
     return shortened([text for text, _ in counts.most_common()], " and ")
@@ -83,7 +83,10 @@ def shortened(texts: Sequence[str], separator: str = "; ") -> str:
 
 
 def grouped_stacks(states: Iterable[RankState], culprits: Sequence[int] = ()) -> str:
-    """Format each distinct stack once: the culprits' first, with their other threads, and then the rarest."""
+    """Format each distinct stack once.
+
+    The culprits' stacks come first, including their other threads. The remaining stacks follow, rarest first.
+    """
     states = list(states)
     ranks: dict[Stack, list[int]] = {}
     for state in states:

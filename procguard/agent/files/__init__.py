@@ -1,4 +1,4 @@
-"""The files of a run: worker logs, their console output, and the state that a later agent needs.
+"""The files of a run: worker logs, their console output, and the state for resuming after an agent crash.
 
 Start with ``logs``, which defines the directory layout.
 """

@@ -1,4 +1,7 @@
-"""``Console``: copies the workers' log files to the console, and matching lines to filtered logs."""
+"""``Console``: copies the workers' log files to the console.
+
+Lines that match the user's filters are also copied to separate log files.
+"""
 
 from __future__ import annotations
 

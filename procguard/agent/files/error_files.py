@@ -54,7 +54,7 @@ def record(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def write_error(error: BaseException, began: TracebackType | None) -> None:
-    """Write an exception, with its traceback from ``began``, to the error file if the agent has set one."""
+    """Write an exception to the error file, if the agent has set one. The traceback starts at ``began``."""
     path = os.environ.get(ERROR_FILE)
     if not path:
         return

@@ -53,7 +53,7 @@ class EventLines:
 
     @contextmanager
     def duration(self, state: str) -> Iterator[None]:
-        """Record a status event with the duration of the context."""
+        """Record a status event with the duration of the ``with`` block."""
         began_at = time.monotonic()
         try:
             yield

@@ -66,9 +66,9 @@ class DefaultLogsSpecs:
 
 @dataclass(frozen=True, slots=True)
 class WorkerFiles:
-    """The files of one worker in one round. A stream with None goes to the console.
+    """The files of one worker in one round. If ``stdout`` or ``stderr`` is None, it goes to the console.
 
-    ``shown`` holds the files to copy to the console, by console descriptor.
+    ``shown`` maps a console file descriptor (1 or 2) to the log file that is copied to it.
     """
 
     stdout: Path | None
@@ -76,7 +76,7 @@ class WorkerFiles:
     error_file: Path | None
     shown: Mapping[int, Path]
     filtered: Mapping[int, Path] = field(default_factory=dict)
-    """Overrides where filtered lines are copied, by descriptor."""
+    """Custom paths for the lines that match the user's filters, by console file descriptor."""
 
 
 def directory_prefix(run_id: str) -> str:

@@ -1,7 +1,7 @@
 """The record that lets a new agent resume after a crash: the current round and its successful workers.
 
-It is stored in the run directory next to the process records, and removed when the run ends. The next agent
-with the same run ID and log directory finds it there.
+The record is stored in the run directory and removed when the run ends. After a crash, the next agent with
+the same run ID and log directory reads the record.
 """
 
 from __future__ import annotations
@@ -87,10 +87,13 @@ class RunDirectory:
 def open_run_directory(
     specs: DefaultLogsSpecs, run_id: str, has_failed: Callable[[], bool]
 ) -> Iterator[tuple[RunDirectory | None, RunRecord | None]]:
-    """Lock and yield the directory and record of a crashed agent, or else a new directory and None.
+    """Lock a run directory, and yield ``(directory, record)``.
 
-    The directory is None if log files are disabled. A temporary directory is deleted afterward, unless the
-    run failed, the workers wrote files to it, or its path was logged.
+    If a crashed agent left a directory for this run, that directory and its record are used. Otherwise, a new
+    directory is created and the record is None. The directory is None if log files are disabled.
+
+    A temporary directory is deleted afterward, unless the run failed, the workers wrote files to it, or its
+    path was logged.
     """
     directory, record = next(abandoned_runs(specs, run_id), (None, None))
     if directory is None and (path := create_run_directory(specs, run_id)):
@@ -126,7 +129,7 @@ def abandoned_runs(specs: DefaultLogsSpecs, run_id: str) -> Iterator[tuple[RunDi
 def _is_private(directory: Path) -> bool:
     """Return whether only this user can write to a directory.
 
-    Write access to it controls which processes the agent kills and which files it opens.
+    A user with write access could make the agent kill arbitrary processes and open arbitrary files.
     """
     with contextlib.suppress(OSError):
         found = directory.lstat()

@@ -23,16 +23,17 @@ INTERVAL_S = 0.05
 LINE_BYTES_MAX = 1 << 20
 LAST_LINES_S = 5.0
 PARTIAL_LINE_S = 0.5
-"""An unterminated line, such as a progress bar or a prompt, is shown once it has not grown for this long."""
+"""How long an unterminated line, such as a progress bar, must stay unchanged before it is shown."""
 _LINE_END = re.compile(rb"\r*\n\r*|\r+")
 """A lone carriage return also ends a line, so each update of a progress bar becomes one line."""
 
 
 @dataclass
 class Sink:
-    """A descriptor that receives the lines that contain any of ``filters``, or all lines without filters.
+    """A file descriptor to which lines are copied.
 
-    ``is_gone`` is set once a write has failed.
+    If ``filters`` is not empty, only lines that contain one of its strings are copied. ``is_gone`` is set
+    once a write has failed.
     """
 
     fd: int
@@ -81,7 +82,7 @@ class Tee:
 
     def __init__(self) -> None:
         self._requests: SimpleQueue[_Source | threading.Event] = SimpleQueue()
-        """Files to follow. An event means that all files before it are complete."""
+        """Files to follow. A queued ``Event`` makes the thread flush and close all files so far."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -93,7 +94,7 @@ class Tee:
         self.follow_open(file, prefix, sinks)
 
     def follow_open(self, file: BinaryIO, prefix: str, sinks: Sequence[Sink]) -> None:
-        """Show an unbuffered file or a nonblocking pipe, and close it at the end."""
+        """Follow an open unbuffered file or nonblocking pipe. ``end_all`` closes it."""
         self._requests.put(_Source(file, prefix.encode(), sinks))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="procguard-tee", daemon=True)

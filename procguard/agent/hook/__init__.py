@@ -23,7 +23,7 @@ __path__.append(os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__f
 
 
 def install() -> None:
-    """Start the hook. In a standby, this returns only in the forked workers."""
+    """Start the hook. In the standby process of warm restarts, only the forked workers return from here."""
     if VARIABLE not in os.environ:
         return
     if "standby" in json.loads(os.environ[VARIABLE]):

@@ -1,7 +1,8 @@
-"""Moves torch's default store from rank 0 to the agent, so that it outlives rank 0 as it does under torchrun.
+"""Moves torch's default store from rank 0 to the agent, so that the store outlives rank 0, as in torchrun.
 
-The agent takes the port only when torch is about to serve the store on it. Other programs can therefore use
-``MASTER_PORT`` themselves, and the other ranks and nodes need not know which process serves the store.
+The agent binds ``MASTER_PORT`` only when torch is about to serve the store on that port. A script that does
+not use torch's store can therefore use the port itself. The other ranks and nodes need not know which process
+serves the store.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class DefaultStore:
             spec: Any = importlib.util.find_spec(name)
         finally:
             self._is_searching = False
-        # Patch the loader only if it belongs to this module alone.
+        # Do not patch a loader object that is shared with other modules.
         if spec is not None and getattr(spec.loader, "name", None) == name:
             execute = spec.loader.exec_module
 
@@ -118,9 +119,10 @@ class DefaultStore:
         return False
 
     def _count_use(self, world_size: int) -> int:
-        """Return how often this worker has called ``init_process_group`` before, in any of its processes.
+        """Return the number of earlier ``init_process_group`` calls in all processes of this worker.
 
-        The store still holds the keys of those calls, including addresses at which no rank listens anymore.
+        The store still holds the keys that those calls wrote, including addresses at which no rank listens
+        anymore.
         """
         with suppress(OSError), open(f"{self._prefix}.uses-{world_size}", "ab") as uses:
             count = uses.tell()

@@ -2,7 +2,7 @@
 
 Scripts, and frameworks such as Hydra, print an exception and then exit. Python has no event for either, so
 this module wraps the exit functions, the class that formats tracebacks, and the factory of log records.
-It keeps only text, because an exception would keep the tensors of its frames alive.
+Only text is stored, because an exception object would keep the tensors in its frames alive.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ExceptionLog:
         self._busy = threading.local()
 
     def install(self) -> None:
-        """Wrap the functions. Their behavior does not change."""
+        """Wrap the exit, traceback and logging functions, without changing their behavior."""
         initialize, thread_hook = traceback.TracebackException.__init__, threading.excepthook
         make_record = logging.getLogRecordFactory()
 
@@ -87,8 +87,8 @@ class ExceptionLog:
         if exception is None and (logged := self._logged):
             (exception, then), now = logged, self._position()
             has_continued = any(done > then.get(group, (0, 0))[0] for group, (_, done) in now.items())
-            # Ignore the exception's age if the rank is blocked and has collectives: such a rank is examined
-            # only after the progress timeout, which may exceed RECENT_S.
+            # RECENT_S does not apply to a blocked rank that has run collectives. The agent examines such a
+            # rank only after the progress timeout, which may be longer than RECENT_S.
             if has_continued or ((is_exiting or not now) and time.time() - exception["at"] > RECENT_S):
                 exception = {**exception, "when": "earlier"}
         return {"exit_call": exit_call, "exception": exception}
@@ -119,8 +119,8 @@ class ExceptionLog:
             return
         with suppress(Exception):  # the script's own logging must not fail
             files = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
-            # Unless it terminated a thread, ignore an exception that never reached the user's code. Libraries
-            # format such exceptions internally.
+            # Libraries format their own exceptions internally. Ignore an exception that never reached the
+            # user's code, unless it terminated a thread.
             if (thread or not all(map(is_installed, files))) and (found := self.describe(error, "recently")):
                 self._logged = {**found, "thread": thread}, self._position()
 

@@ -18,7 +18,7 @@ COMPILATION_S_MAX = 600.0
 
 
 class FlightRecorder:
-    """Never imports torch, and reports nothing until the script has created a process group."""
+    """Reads the flight recorder without importing torch. Reports nothing before a process group exists."""
 
     def __init__(self) -> None:
         self._members: dict[str, list[int]] = {}
@@ -66,7 +66,7 @@ class FlightRecorder:
         return hasattr(c10d, "get_rank") and bool(c10d.is_initialized())
 
     def position(self) -> dict[str, tuple[int, int]] | None:
-        """Return the numbers of each group's last enqueued and completed operation, or None if unknown."""
+        """Return each group's last enqueued and last completed sequence number, or None if unknown."""
         c10d = sys.modules.get("torch.distributed.distributed_c10d")
         self._is_active |= hasattr(c10d, "destroy_process_group")
         self._statuses()
@@ -107,7 +107,7 @@ class FlightRecorder:
             return {
                 name: {"members": self._members.get(name, []), **_summarize(entries.get(name, []))}
                 for name in {**self._members, **entries}
-                if name in self._members or name.isdigit()  # a Manager's groups span jobs, and have no name
+                if name in self._members or name.isdigit()  # skip a Manager's unnamed cross-replica groups
             } or None
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._disable(error)

@@ -1,8 +1,10 @@
 """Finds the thread that holds a worker's GIL, which ``faulthandler`` does not show.
 
-The worker locates the GIL in its own memory at startup, and the agent reads it when the worker does not
-respond. CPython's GIL is a struct that begins with the switch interval, the last holder's thread state, a
-flag that is 1 while it is locked, and the number of switches. Both sides only read, through ``/proc``.
+At startup, the worker finds the address of the GIL in its own memory. If the worker stops responding, the
+agent reads the GIL at that address. Both processes use ``/proc`` and never write to the memory.
+
+CPython's GIL is a struct whose first fields are the switch interval, the last holder's thread state, a
+``locked`` flag, and the number of thread switches.
 """
 
 from __future__ import annotations

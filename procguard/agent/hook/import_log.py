@@ -9,7 +9,7 @@ from typing import Any
 from .locations import is_installed
 
 STARTUP_MODULES = ("sitecustomize", "usercustomize")
-"""These run in each worker, after the fork."""
+"""Modules that each worker imports itself, after it is forked from the standby process."""
 GENERATED = "_remote_module_"
 """Prefix of the modules that torch writes to a temporary directory during its own import."""
 SEARCH_PATH = "=sys.path"
@@ -20,11 +20,11 @@ SEEDED = "=random.seed"
 From then on, an import that draws random numbers affects the script's results.
 """
 UNUSED_STATE = 0x80000000, 624
-"""The first word and the position of a Mersenne Twister that has just been seeded."""
+"""The first state word and the index that Python's random generator has immediately after seeding."""
 
 
 class ImportLog:
-    """A meta path finder that only observes."""
+    """A meta path finder that records imports, and leaves the loading to the other finders."""
 
     def __init__(self) -> None:
         self._initial = dict(os.environ)
@@ -45,8 +45,8 @@ class ImportLog:
             self._changes.append({**differences(self._initial, current), SEARCH_PATH: path})
             if self._is_seeded:
                 self._changes[-1][SEEDED] = "1"
-        # Move the name to the end of the import order. An earlier lookup only checked whether the module
-        # exists.
+        # If the name is already recorded, that lookup did not import the module. Record it again at the end
+        # of the import order.
         self._names.pop(name, None)
         self._names[name] = len(self._changes) - 1
 
@@ -68,9 +68,10 @@ class ImportLog:
         return {"modules": modules, "changes": self._changes[:], "own": sorted(own), "command": command}
 
     def _detect_seed(self) -> bool:
-        """Return True once, when the script may have seeded ``random``.
+        """Return True the first time that the script appears to have seeded ``random``.
 
-        Any change of the generator's state counts, unless a package drew numbers during its import.
+        Any change of the generator's state is treated as seeding, except when a package draws random numbers
+        during its import.
         """
         if self._is_seeded or (state := self._random.getstate()) == self._random_state:
             return False
@@ -80,7 +81,7 @@ class ImportLog:
 
     @staticmethod
     def _raw_environment() -> dict[bytes, bytes]:
-        """Return the undecoded variables, which are fast enough to compare on every import."""
+        """Return the environment variables as bytes, which are fast enough to compare on every import."""
         return getattr(os.environ, "_data", {})
 
 
@@ -95,7 +96,7 @@ def _is_importing_package() -> bool:
 
 
 def differences(before: dict[str, str], after: dict[str, str]) -> dict[str, str | None]:
-    """Return the variables that changed. None marks a removed one."""
+    """Return the environment variables that changed. A removed variable has the value None."""
     return {key: after.get(key) for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
 
 

@@ -38,7 +38,10 @@ else:
 LOCK_TIMEOUT_S = 5.0
 THREADS_MAX = 16
 STALLED_S = 1.0
-"""How long collectives must have stalled for an exit by a non-main thread to count as a watchdog exit."""
+"""The minimum time without progress in collectives for a watchdog exit.
+
+If a thread other than the main thread exits the process after such a stall, it is assumed to be a watchdog.
+"""
 ERROR_MARKER = "writtenByHook"
 _REGISTER = """\
 import contextlib, faulthandler, os
@@ -78,8 +81,8 @@ class Inspector:
         config = getattr(multiprocessing.current_process(), "_config", {})
         config["procguard_stacks"] = _RegisterInChild(f"{self._path}.stacks")
         with suppress(OSError), open(self._error_file, encoding="utf-8") as file:
-            # Delete an error file that the hook wrote for an earlier command of a wrapper script, which has
-            # continued after that failure.
+            # A wrapper script may run several Python commands, and continue after one fails. Delete the error
+            # file that the hook wrote for such an earlier command.
             if ERROR_MARKER in file.read():
                 os.unlink(self._error_file)
         previous = sys.excepthook
@@ -93,7 +96,7 @@ class Inspector:
         atexit.register(self._exit)
 
     def attach(self) -> None:
-        """Receive the agent's signal on this thread, where it interrupts no system call of the script."""
+        """Receive ``HOOK_SIGNAL`` on the calling thread, so that no thread of the script is interrupted."""
         if self._threads:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [stacks.HOOK_SIGNAL])
             self._threads.update(monitor=threading.get_ident(), monitor_task=threading.get_native_id())
@@ -101,7 +104,7 @@ class Inspector:
                 _write(f"{self._path}.threads", self._threads)
 
     def reopen(self) -> None:
-        """Create the files, or create them again after they were deleted. Raises ``OSError``."""
+        """Create this process's diagnosis files, or recreate deleted ones. Raises ``OSError``."""
         if not self._threads:
             return
         fd = os.open(f"{self._path}.stacks", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -189,7 +192,7 @@ class Inspector:
         return state
 
     def _record_exit(self, *, is_hard: bool) -> None:
-        """``os._exit`` must not block, so a hard exit does not read the collectives."""
+        """Save the state at exit. For ``os._exit``, which must not block, do not read the collectives."""
         if not self._has_recorded:
             self._has_recorded = True
             with suppress(Exception):  # the process must exit regardless
@@ -218,7 +221,7 @@ class Inspector:
 
 
 class _RegisterInChild:
-    """Installs the stack handler in the process that unpickles it, which may not have ProcGuard."""
+    """Unpickling this object installs the stack dump handler, even in a process without ProcGuard."""
 
     def __init__(self, path: str) -> None:
         self._path = path

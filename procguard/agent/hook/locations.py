@@ -9,7 +9,11 @@ from fnmatch import fnmatchcase
 _INSTALLED = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3\.\d+t?/|^<frozen ")
 _PACKAGE = re.compile(r".*?/(?:site|dist)-packages/([^/.]+)")
 _PROCGUARD = __file__.rpartition("/agent/hook/")[0] + "/"
-"""torch imports ProcGuard's rendezvous plugin, so even an editable install must count as installed."""
+"""ProcGuard's package directory.
+
+torch imports ProcGuard's rendezvous plugin. ProcGuard must therefore count as installed code, even in an
+editable install.
+"""
 
 
 def is_installed(path: str) -> bool:
@@ -18,6 +22,9 @@ def is_installed(path: str) -> bool:
 
 
 def unlisted_package(path: str, patterns: Iterable[str]) -> str:
-    """Return the installed package that contains a file, unless it matches a pattern such as ``torch*``."""
+    """Return the name of the installed package that contains a file.
+
+    Return an empty string if the name matches one of ``patterns``, such as ``torch*``.
+    """
     match = _PACKAGE.match(path)
     return match[1] if match and not any(fnmatchcase(match[1], each) for each in patterns) else ""

@@ -35,13 +35,13 @@ class Monitor:
         """Install the handlers and start the thread."""
         fd = self._listen()
         self._survive_exec()
-        # After an exec, the first report clears the previous program's pauses, so it must be sent before the
-        # script can begin a new pause.
+        # The program that ran before an exec may have paused the progress timeout. The first report cancels
+        # that pause. Send it before the script starts, so that it cannot cancel a pause of the new script.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()
-        # The thread is invisible to the threading module, which scripts use to join all threads. It
-        # inherits a mask that blocks all signals, so that they are delivered to the script's threads.
+        # Hide the thread from the threading module, because some scripts join every thread that it lists. The
+        # thread blocks all signals, so that signals are delivered to the script's threads.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             _thread.start_new_thread(self._serve, (fd,))

@@ -1,10 +1,16 @@
-"""Imports modules in the standby, and finds those that are unsafe to share between workers.
+"""Imports modules in the standby process, and finds those that are unsafe to share between forked workers.
 
-The plan contains only packages that are listed as safe. As a second check, a module is unsafe if its import
-reads a variable that differs between workers, initializes CUDA, leaves a thread, an open file or a temporary
-file behind, has other ``side_effects``, or imports the user's code or an unlisted package. So is every
-module that imports an unsafe one.
-An import cannot be undone, so the agent replaces a standby that found any with one that skips them.
+The agent sends a plan that contains only packages listed as safe. As a second check, a module is marked as
+unsafe if its import does any of the following:
+
+- Reads an environment variable that differs between workers.
+- Initializes CUDA.
+- Leaves behind a thread, an open file or a temporary file.
+- Changes other process state (see ``side_effects``).
+- Imports the user's code, a package that is not listed as safe, or an unsafe module.
+
+An import cannot be undone. If a standby finds unsafe modules, the agent therefore starts a new standby that
+skips those modules.
 """
 
 from __future__ import annotations
@@ -27,7 +33,7 @@ FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """Makes ``torch.cuda.is_available()`` answer without initializing the driver."""
 CODE_GENERATOR = "torch.distributed.nn.jit.instantiator"
-"""In older versions of torch, it creates a directory for generated modules, which workers can share."""
+"""A module that, in older versions of torch, creates a temporary directory that workers can safely share."""
 STANDARD_LIBRARY = getattr(sys, "stdlib_module_names", ())
 
 
@@ -44,9 +50,9 @@ class Preloader:
         self.generators: list[Any] = []
         """``random.Random`` objects that imports seeded from the operating system."""
         self.directories: list[str] = []
-        """Temporary directories that each worker must find, although an earlier one may have removed them."""
+        """Temporary directories that must exist when a worker starts. An earlier worker may delete them."""
         self._temporary: dict[str, str] = {}
-        """The module that created each other temporary file or directory."""
+        """Maps each temporary path that is not in ``directories`` to the module that created it."""
         self._packages: list[str] = []
         self._searched_paths: set[str] = set()
         self._searched_names: set[str] = set()
@@ -102,7 +108,7 @@ class Preloader:
         return importable(self._searched_paths, self._searched_names)
 
     def _import(self, name: str, changes: dict[str, str | None]) -> None:
-        """Import a module with the variables and the search path that the script had when it imported it."""
+        """Import a module with the environment and ``sys.path`` that were in effect in the worker."""
         changes, own_path = dict(changes), sys.path[:]
         given, self._may_draw = changes.pop(SEARCH_PATH, None), not changes.pop(SEEDED, None)
         path = list(dict.fromkeys([*(given.split("\0") if given else ()), *own_path]))
@@ -139,9 +145,10 @@ class Preloader:
             self._importers.setdefault(name, set()).add(self._stack[-1])
 
     def _note_side_effects(self) -> None:
-        """If the process state has changed since the last check, mark the possible causes as unsafe.
+        """If the process state has changed since the last check, mark the suspected modules as unsafe.
 
-        These are the module being imported, and the modules of its package that were loaded since that check.
+        The suspects are the module being imported, and the modules of the same package that were loaded since
+        the last check.
         """
         loaded, self._unchecked = self._unchecked, []
         if (effect := self._side_effects.take(may_draw=self._may_draw)) and self._stack:
@@ -212,7 +219,7 @@ class Preloader:
             return original(name, *args)
         self._importers.setdefault(name.rpartition(".")[0], set()).add(name)
         self._note_resources()
-        # Side effects are slow to check, so that happens only when an import enters or leaves a package.
+        # Checking for side effects is slow, so check only when an import enters or leaves a package.
         package, importer = name.partition(".")[0], self._stack[-1] if self._stack else ""
         is_entry = not importer or package not in (importer.partition(".")[0], *STANDARD_LIBRARY)
         if is_entry:
@@ -260,7 +267,7 @@ class Preloader:
         return original(environ)
 
     def _read_variable(self, original: Any, environ: Any, key: Any) -> Any:
-        """Copying the whole environment is common and does not count as reading each variable."""
+        """Record a read of an environment variable, unless it is part of copying the whole environment."""
         caller = sys._getframe(2)
         is_copy = caller.f_code.co_name == "__iter__" or self._copier == (id(caller), caller.f_lasti)
         if self._stack and not is_copy and isinstance(key, (str, bytes)):

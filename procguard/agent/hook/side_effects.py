@@ -9,7 +9,7 @@ from typing import Any
 
 
 class SideEffects:
-    """Compares the process with its state at the previous call."""
+    """Detects changes of process-wide state between consecutive calls to ``take``."""
 
     def __init__(self) -> None:
         self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()

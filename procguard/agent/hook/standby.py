@@ -1,8 +1,9 @@
 """The standby: a process that has imported a script's packages and forks its workers.
 
-It runs the workers' own command line but stops in ``sitecustomize``. Each forked worker returns from there,
-so the interpreter starts the script exactly as it does in a cold start. A worker is forked twice, which makes
-it a child of the agent, a subreaper. The agent then monitors it like any other worker.
+The standby runs the same command line as the workers, but stays inside ``sitecustomize``. Each forked worker
+returns from ``sitecustomize``, so the interpreter starts the script exactly as in a cold start. The standby
+forks twice and the intermediate process exits. The worker then becomes a child of the agent, which is a
+subreaper and monitors it like any other worker.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Standby:
         self._libc = ctypes.CDLL(None)
         self._libc.getenv.restype = ctypes.c_void_p
         self._addresses = {key: (self._libc.getenv(key), len(value)) for key, value in os.environb.items()}
-        """Where the kernel reads the values for ``/proc/PID/environ``."""
+        """The address and length of each environment value that ``/proc/PID/environ`` shows."""
         self._name = ctypes.create_string_buffer(16)
         self._libc.prctl(PR_GET_NAME, self._name, 0, 0, 0)
         self._libc.prctl(PR_SET_NAME, NAME, 0, 0, 0)
@@ -101,7 +102,8 @@ class Standby:
         *streams, handshake = fds
         with socket.socket(fileno=handshake) as agent:
             channel.send(agent, os.getpid())
-            # Wait until the agent confirms that it is monitoring this process. Otherwise, this call raises.
+            # Wait until the agent confirms that it is monitoring this process. If the agent closes the
+            # connection instead, receive() raises.
             channel.receive(agent)
         for target, fd in enumerate(streams):
             os.dup2(fd, target)
@@ -123,7 +125,10 @@ class Standby:
 
 
 def _reopen_streams() -> None:
-    """Replace the stream objects, which cached properties of the standby's own descriptors."""
+    """Recreate ``sys.stdin``, ``sys.stdout`` and ``sys.stderr`` for the worker's file descriptors.
+
+    The old objects have cached properties of the standby's descriptors.
+    """
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
         old = getattr(sys, f"__{name}__")
         is_unbuffered = bool(fd and old.write_through)
@@ -138,7 +143,7 @@ def _reopen_streams() -> None:
 
 
 def _is_cuda_initialized() -> bool:
-    """Query the driver, which packages other than torch can initialize directly."""
+    """Whether CUDA is initialized. Queries the driver, because other packages can bypass torch."""
     try:
         driver = ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD)
     except OSError:

@@ -1,4 +1,4 @@
-"""Reads from a thread's frames what it is waiting for. Costs nothing until a worker is examined."""
+"""Determines from a thread's stack frames what the thread is waiting for. Runs only during a diagnosis."""
 
 from __future__ import annotations
 
@@ -48,7 +48,8 @@ def joined_thread(frames: Frames) -> int | None:
 def _is_native_wait(frame: FrameType, line: int) -> bool:
     """Whether the innermost frame is blocked in a ``Work``, ``Future`` or ``Store``, or polls a store.
 
-    Their methods have no Python frame, unlike ``wait()`` on the standard library's events and processes.
+    These classes are implemented in C++, so the innermost Python frame is the caller's. In contrast,
+    ``wait()`` on the standard library's events and processes has its own Python frame.
     """
     before, text = (linecache.getline(frame.f_code.co_filename, (line or 0) - n).rstrip() for n in (1, 0))
     loop = _POLLING_LOOP.match(f"{before}\n{text}")
@@ -57,7 +58,7 @@ def _is_native_wait(frame: FrameType, line: int) -> bool:
             if not loop and frame.f_globals.get(receiver) is not os:
                 return True
             continue
-        import inspect  # not at the top, because it takes as long as the rest of the hook
+        import inspect  # imported lazily, because it would double the hook's import time
 
         first, *attributes = receiver.split(".")
         value = frame.f_locals.get(first, frame.f_globals.get(first))

@@ -1,7 +1,8 @@
 """``procguard-run --replicas``: one agent per replica group, and a lighthouse if the job has none.
 
-``layout`` assigns groups to nodes and GPUs, and ``core`` decides which of them run. ``supervisor`` runs the
-agents, which report to it through ``link``, and exchanges the job's record through ``reporter``.
+``layout`` assigns replica groups to nodes and GPUs, and ``core`` decides which groups run. ``supervisor``
+runs the agents. The agents report to the supervisor through ``link``. The supervisor exchanges the job's
+status with the lighthouse through ``reporter``.
 """
 
 from __future__ import annotations

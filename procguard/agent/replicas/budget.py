@@ -4,7 +4,11 @@ from __future__ import annotations
 
 
 class RestartBudget:
-    """A restart counter. With ``refills``, each committed step resets it, so it only limits crash loops."""
+    """A restart counter.
+
+    If ``refills`` is True, each committed step resets the counter. The limit then applies only to consecutive
+    restarts without a committed step.
+    """
 
     def __init__(self, limit: int, *, refills: bool) -> None:
         self.limit = limit

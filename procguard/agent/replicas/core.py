@@ -1,11 +1,13 @@
 """Decides which replica groups run on this node, and the node's exit code. Pure.
 
-The lighthouse's record of the job (``lighthouse.outcome``) determines whether the job has ended. This state
-machine reports its groups to the lighthouse and follows the answers. It evaluates the last known record
-itself only if there is no answer.
+The lighthouse keeps a job record (``lighthouse.outcome``) that determines whether the job has ended. This
+state machine reports the states of this node's groups to the lighthouse, and acts on the job status that the
+lighthouse returns. If the lighthouse does not answer, the state machine computes the status from the last job
+record that it received.
 
-A group that is stopped because the job has ended is *parked*. It restarts if the job continues after all,
-which happens when one replica leaves early or the script trains a second time.
+A group that is stopped because the job has ended is called *parked*. A parked group restarts if the job turns
+out to be still running. For example, one replica may have left early, or the script may start a second
+training run.
 """
 
 from __future__ import annotations
@@ -46,12 +48,13 @@ The second value applies to multi-node jobs. It is longer because only the light
 other nodes.
 """
 LATE_EXIT_S = 10.0
-"""A launcher logs the replicas that are still running this long after the job has finished."""
+"""Seconds after the job has finished at which the launcher logs the replicas that are still running."""
 _RESULTS = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
+"""Exit codes after which an agent is not restarted."""
 
 
 class Settings(NamedTuple):
-    """This node's part of a launch. See ``LaunchReport``."""
+    """The settings of this node's launcher. See ``LaunchReport`` and ``job.Job`` for the fields."""
 
     job_id: str
     launch_id: str
@@ -75,7 +78,10 @@ class AgentStatus(NamedTuple):
     step: int | None = None
     """The newest step in that attempt."""
     has_result: bool = False
-    """Whether the agent exits because of the result of its workers, so restarting it would not help."""
+    """Whether the agent is exiting with a final result, such as success or a reached restart limit.
+
+    Restarting such an agent would not help.
+    """
     departure: Departure | None = None
 
 
@@ -110,7 +116,7 @@ class _State(Enum):
     RUNNING = auto()
     STOPPING = auto()
     EXITED = auto()
-    """Its agent has exited, and whether to restart it is not decided yet."""
+    """The group's agent has exited, and the launcher has not yet decided whether to restart it."""
     PARKED = auto()
     DONE = auto()
 
@@ -139,7 +145,7 @@ class Supervision:
         self._serial = 1
         self._status: LaunchStatus | None = None
         self._known: LaunchStatus | None = None
-        """The last answer that had a record."""
+        """The lighthouse's last answer that included a job record."""
         self._received_at = now
         self._suspensions = Suspensions(now)
         self._is_unsupported = False
@@ -161,7 +167,10 @@ class Supervision:
                 group.budget.stepped()
 
     def agent_exited(self, name: str, exit_code: int, text: str) -> None:
-        """Record an exit, after the agent's last status. ``exit_code`` is negative for a signal."""
+        """Record an agent's exit. Pass its last status to ``observe`` first.
+
+        ``exit_code`` is negative for a signal.
+        """
         group = self._groups[name]
         group.was_stopped, group.state = group.state is _State.STOPPING, _State.EXITED
         group.exit_code, group.exit_text = exit_code if exit_code >= 0 else SIGNAL_BASE - exit_code, text
@@ -183,7 +192,7 @@ class Supervision:
             self._known = status
 
     def lighthouse_is_older(self) -> None:
-        """Record that the lighthouse runs a release that keeps no record."""
+        """Record that the lighthouse runs an older release that keeps no job record."""
         self._is_unsupported = True
 
     def report(self) -> LaunchReport:
@@ -331,7 +340,7 @@ class Supervision:
     def _must_deliver(self, view: OutcomeView | None, now: float) -> bool:
         """Return whether this node must deliver its last report to the lighthouse before it exits.
 
-        Without the report, other nodes would not know that the job has ended, and would train again.
+        Without the report, other nodes would not know that the job has ended, and would restart training.
         """
         if self._settings.nodes == 1 or self._is_unsupported or view is None or not view.is_final:
             return False
@@ -341,8 +350,8 @@ class Supervision:
     def _exit_code(self, status: LaunchStatus | None) -> int | None:
         """Return this node's exit code, or None if it cannot exit yet.
 
-        It cannot exit while the code still depends on other nodes, or while they use the lighthouse that this
-        node hosts.
+        The node must wait while its exit code depends on the results of other nodes. It must also wait while
+        other nodes use the lighthouse that it hosts.
         """
         if status is None or (view := status.record) is None:
             return None

@@ -20,12 +20,12 @@ from procguard.errors import UsageError
 
 MAX_RESTARTS = 3
 UNLIMITED_RESTARTS = 1_000_000
-"""The ``--max-restarts`` value that agents get when only consecutive restarts without a step are limited."""
+"""The agents' ``--max-restarts`` value if ``Job.refills`` is set, so that total restarts are unlimited."""
 OWN_OPTIONS = {
     *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
     *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),
 }
-"""Options that describe the whole job. Each group gets its own values."""
+"""Options that are not passed on to the agents unchanged, because they describe the whole job."""
 
 
 @dataclass(frozen=True)
@@ -44,8 +44,9 @@ class Job:
     port: int | None
     launch_id: str = ""
     may_be_late: bool = False
+    """Whether each node has its own ``launch_id``. See ``LaunchReport.may_be_late``."""
     refills: bool = False
-    """``max_restarts`` only limits consecutive restarts without a step."""
+    """Whether each committed step resets the restart count that ``max_restarts`` limits."""
     quorum_timeout_s: float = QUORUM_TIMEOUT.total_seconds()
 
     @property
@@ -85,8 +86,8 @@ def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         )
     wanted = options["nproc_per_node"]
     workers, gpus = wanted if isinstance(wanted, int) else None, devices.visible_gpus(environment)
-    # CUDA_VISIBLE_DEVICES could not be verified, and the machine may have no GPU at all. Use its entries only
-    # if GPUs were requested or there are enough for all workers.
+    # No GPU was detected, so the entries of CUDA_VISIBLE_DEVICES may not exist. Use them only if the user
+    # requested GPUs, or if there are enough entries for all workers.
     if not gpus:
         listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []

@@ -20,7 +20,10 @@ class Share(NamedTuple):
 def shares(
     replicas: int, nodes: int, node_rank: int, gpus: Sequence[str], workers: int | None
 ) -> list[Share]:
-    """Return this node's shares. ``workers`` is the count per group and node, or None for one per GPU."""
+    """Return one ``Share`` for each replica group that runs on this node.
+
+    ``workers`` is the number of workers that each group has on one node. None means one worker per GPU.
+    """
     if node_rank >= nodes:
         raise UsageError(f"--node-rank {node_rank} must be less than --nnodes {nodes}")
     if replicas % nodes and nodes % replicas:

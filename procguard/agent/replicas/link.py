@@ -13,13 +13,13 @@ from procguard.wire.messages import LeaveReason
 
 VARIABLE = "PROCGUARD_REPLICA_STATUS"
 BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
-"""Limits consecutive restarts without a step, in place of ``--max-restarts``."""
+"""The environment variable that limits consecutive restarts without a step, replacing ``--max-restarts``."""
 FINISHED = "finished"
-"""Exists next to the status files while the job counts as ended."""
+"""The name of a marker file next to the status files. It exists while the job is considered to have ended."""
 
 
 class SupervisorLink:
-    """One group's status file. Without a path, the agent has no supervisor and nothing happens."""
+    """One group's status file. ``path`` is None if the agent has no supervisor, and no file is written."""
 
     def __init__(self, path: Path | None, budget: RestartBudget | None = None) -> None:
         self._path = path
@@ -28,7 +28,7 @@ class SupervisorLink:
 
     @classmethod
     def take(cls, environment: MutableMapping[str, str]) -> SupervisorLink:
-        """Remove the variables from the environment, so that workers do not inherit them."""
+        """Create the link from its environment variables, and remove them so that workers inherit neither."""
         path, limit = environment.pop(VARIABLE, ""), environment.pop(BUDGET_VARIABLE, "")
         return cls(Path(path) if path else None, RestartBudget(int(limit), refills=True) if limit else None)
 
@@ -62,7 +62,7 @@ class SupervisorLink:
                 partial.replace(self._path)
 
     def interrupt(self, reason: LeaveReason | None) -> None:
-        """Publish why the agent is about to signal the trainers. None clears the reason for new trainers."""
+        """Publish why the agent is about to signal the trainers. Pass None to clear the reason."""
         if self._path is not None:
             with suppress(OSError):
                 path = self._path.with_suffix(INTERRUPTION_SUFFIX)

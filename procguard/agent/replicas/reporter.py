@@ -17,7 +17,10 @@ ANSWER_WAIT_S = 0.05
 RECONNECT_S = 2.5
 RECEIVE_MAX = 100
 PROBES_UNTIL_OLDER = 3
-"""A lighthouse that answers this many probes but no reports is an older release without job records."""
+"""The number of answered probes after which a lighthouse that answers no reports is considered outdated.
+
+Older releases answer probes, but keep no job records and ignore reports.
+"""
 
 
 class Reporter:

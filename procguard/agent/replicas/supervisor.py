@@ -51,9 +51,9 @@ JOIN_TIMEOUT_S = 600.0
 """How long a node waits for the lighthouse, which node 0 may not have started yet."""
 WAITING_LOG_S = 10.0
 LINGER_S = 2.0
-"""How long node 0 keeps its lighthouse for the other nodes to read the job's outcome."""
+"""How long node 0 keeps its lighthouse running, so that the other nodes can read the job's outcome."""
 AGENT_EXIT_S = 5.0
-"""How much longer than its workers an agent may take to stop."""
+"""The time that an agent gets to exit, in addition to its workers' shutdown timeout."""
 
 
 def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
@@ -89,7 +89,7 @@ class _Group(NamedTuple):
 
 
 class Supervisor:
-    """Performs the decisions of ``core``. Each agent restarts its own workers."""
+    """Starts and stops agents as ``core`` decides. Each agent restarts its own workers."""
 
     def __init__(
         self,
@@ -203,7 +203,7 @@ class Supervisor:
                 (self._directory / link.FINISHED).unlink(missing_ok=True)
 
     def _check_start(self, reporter: Reporter) -> None:
-        """Raises ``LighthouseUnreachable`` if the groups have waited too long for the first answer."""
+        """Raises ``LighthouseUnreachable`` if the lighthouse's first answer has not arrived in time."""
         now = time.monotonic()
         if self._core.has_started or self._is_stopping:
             return
@@ -220,7 +220,7 @@ class Supervisor:
 
 
 def _keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | None:
-    """Return this node's key, or that of one of its replicas. Only multi-node jobs require one."""
+    """Return the authentication key of this node or of one of its replicas. Only multi-node jobs need it."""
     path = TrainerSettings.read(environment).keys
     for share in job.shares:
         with suppress(ConfigError):
@@ -235,7 +235,7 @@ def _numbers(names: str) -> set[int]:
 
 
 def _free_port() -> int:
-    """Prefer the lighthouse's default port. It also needs the next one."""
+    """Return the first of two consecutive free ports, preferably the lighthouse's default port."""
     for port in range(LIGHTHOUSE_PORT, LIGHTHOUSE_PORT + 2 * PORT_ATTEMPTS_MAX, 2):
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             socket.create_server(("127.0.0.1", port + 1)).close()

@@ -1,4 +1,4 @@
-"""An exception that programs written for either launcher can catch."""
+"""An exception that programs written for either ProcGuard or torchrun can catch."""
 
 from __future__ import annotations
 
@@ -19,6 +19,9 @@ class ChildFailedError(errors.ChildFailedError, TorchError):
         self.failures = dict(failures)
 
     def get_first_failure(self) -> tuple[int, Any]:
-        """Return the first failure. A missing error file is named ``<N/A>``, as torch's ``@record`` needs."""
+        """Return the first failure.
+
+        If it has no error file, the file name is ``<N/A>``, which torch's ``@record`` expects.
+        """
         rank, failure = super().get_first_failure()
         return rank, replace(failure, error_file=failure.error_file or "<N/A>")

@@ -20,7 +20,7 @@ from procguard.system.servers import HeldPort
 POLL_S = 0.1
 KEEP_ALIVE_S = 15.0
 LINGER_S = 5.0
-"""This process may host the store, so it stays until the other nodes have read the result."""
+"""How long this process waits for the other nodes to read the result, because it may host the store."""
 
 
 class TorchRendezvous:
@@ -130,7 +130,10 @@ class TorchRendezvous:
         done.set()
 
     def _poll(self, done: threading.Event) -> str:
-        """Each node monitors the heartbeat counter of the next one."""
+        """Send heartbeats until the round ends, and return the reason if it was canceled.
+
+        Each node also monitors the heartbeats of the node with the next group rank.
+        """
         store, rank, count = self._store, self._round.group_rank, len(self._round.nodes)
         neighbor, last_count, changed_at = (rank + 1) % count, 0, time.monotonic()
         while not done.wait(POLL_S):

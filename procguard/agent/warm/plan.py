@@ -22,7 +22,7 @@ class Plan:
 
     Args:
         command: The workers' command. The package that it runs with ``-m`` counts as the user's code.
-        packages: Patterns for the packages to preload in addition to the standard library and the safe ones.
+        packages: Patterns for packages to preload besides the standard library and ``SAFE_PACKAGES``.
     """
 
     def __init__(self, command: Sequence[str], packages: Sequence[str] = ()) -> None:

@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 POLLS_MAX = 60
-"""Workers that never stop importing are asked for their imports after this many polls."""
+"""How many polls to wait for the workers to finish importing before requesting their import logs anyway."""
 ANSWER_TIMEOUT_S = 2.0
 IMPORT_TIMEOUT_S = 1800.0
 FORK_TIMEOUT_S = 10.0
@@ -39,7 +39,10 @@ PASSES_MAX = 5
 """The limit on preload attempts. An attempt that finds unsafe modules is repeated in a new process."""
 REASONS_SHOWN_MAX = 3
 NO_TOKEN = "0" * 2 * KEY_LENGTH
-"""Reserves space for the start token in the environment that workers inherit."""
+"""A placeholder for the token that identifies a worker, in the standby's environment.
+
+Each forked worker overwrites the placeholder in place with its own token.
+"""
 
 
 class StandbyProcess:
@@ -77,7 +80,7 @@ class StandbyProcess:
             raise ConnectionError(f"it exited{f' after printing {last!r}' if last else ''}") from None
 
     def fork(self, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]) -> MainProcess:
-        """Start a worker. It runs the script only after this process can monitor it."""
+        """Fork a worker. The worker waits to run the script until the agent is monitoring it."""
         ours, theirs = socket.socketpair()
         with ours:
             with theirs:
@@ -95,13 +98,13 @@ class StandbyProcess:
         return self._process.poll() is not None
 
     def kill(self) -> None:
-        """Terminate it, which also interrupts a pending call."""
+        """Terminate the standby, which also interrupts a pending call."""
         if not self.has_exited:
             with suppress(OSError):
                 os.killpg(self.pid, signal.SIGKILL)
 
     def close(self) -> None:
-        """Terminate it and release its resources."""
+        """Terminate the standby and release its resources."""
         self.kill()
         self._process.wait()
         self._control.close()
@@ -109,7 +112,7 @@ class StandbyProcess:
 
 
 class Standby:
-    """Learns the workers' imports in the background and keeps a standby that has them loaded.
+    """Finds out in the background which modules the workers import, and preloads them in a standby process.
 
     Args:
         record: Writes an event, given its name and fields.
@@ -125,7 +128,7 @@ class Standby:
         self._process: StandbyProcess | None = None
         self._problem = "the workers exited before their imports were known"
         self._is_stale = False
-        """The standby failed or lacks part of the plan."""
+        """Whether the standby has failed, or has not imported all planned modules."""
         self._is_forking = False
         self._lock = threading.Lock()
         """Held while the standby imports, and while a round's workers start."""
@@ -218,7 +221,8 @@ class Standby:
         reports = list(self._query_all(starts, "imports").values())
         if not reports:
             return
-        # The standby runs the same command, which is safe only if that command loads the hook first.
+        # The standby runs the workers' command. That command must start Python with the hook directly, or the
+        # standby would execute the user's program.
         commands = [list(start.command) for start in starts]
         is_python = os.path.basename(commands[0][0]).startswith("python")
         if not (

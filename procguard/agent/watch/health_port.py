@@ -15,11 +15,11 @@ from procguard.system.servers import PromptRequests, listening_socket
 VARIABLE = "TORCHELASTIC_HEALTH_CHECK_PORT"
 HOST = "0.0.0.0"
 SILENCE_S_MAX = 60.0
-"""The agent is unhealthy after this long without progress."""
+"""The time without progress after which the health check returns 503."""
 REQUEST_TIMEOUT_S = 2.0
 BACKLOG = 64
 CONNECTIONS_COUNT_MAX = 64
-"""Each connection has a thread. Further connections are closed immediately."""
+"""The maximum number of open connections, each with its own thread. Others are closed immediately."""
 
 
 class HealthPort:
@@ -54,7 +54,10 @@ class HealthPort:
 
 
 def report_healthy(environment: Mapping[str, str]) -> AbstractContextManager[object]:
-    """Report healthy on the port, if set, so that no scheduler kills a node that waits for the others."""
+    """Answer health checks with 200 during the ``with`` block, if a health check port is configured.
+
+    This keeps a scheduler from killing a node that is waiting for the other nodes.
+    """
     return closing(HealthPort(port, lambda: 0.0)) if (port := environment.get(VARIABLE)) else nullcontext()
 
 

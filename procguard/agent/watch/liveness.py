@@ -40,17 +40,17 @@ READ_BYTES = 1 << 16
 
 
 class Hang(NamedTuple):
-    """A process that has exceeded a timeout, or is about to if ``why`` is empty."""
+    """A process that has exceeded a timeout. An empty ``why`` means that the timeout is about to expire."""
 
     pid: int
     why: str
     timer: Timer | None = None
     stacks: str = ""
-    """Its stack dump, if available."""
+    """The process's stack dump, if available."""
     is_report_only: bool = False
-    """Whether to only report it, without terminating any worker."""
+    """Whether to only log the hang, without terminating any worker."""
     is_stuck: bool = False
-    """Whether it is in uninterruptible sleep (state D)."""
+    """Whether the process is in uninterruptible sleep (state D)."""
 
 
 class Liveness:
@@ -154,7 +154,7 @@ class Liveness:
     def _read_socket(self) -> None:
         for event in (event for datagram in self._socket.receive() for event in datagram.events):
             if isinstance(event, Reported):
-                self._steps.on_report(replace(event.report, pid=event.pid))  # in this PID namespace
+                self._steps.on_report(replace(event.report, pid=event.pid))  # the PID as the agent sees it
 
     def _read_pipe(self, fd: int) -> None:
         *lines, unread = (self._unread + os.read(fd, READ_BYTES)).split(b"\n")
@@ -176,7 +176,10 @@ def stacks_of(pid: int) -> str:
 
 
 def _make_pipe(path: Path) -> tuple[Path, int]:
-    """Return a pipe that no other agent reads, and a descriptor that gets no EOF when a writer closes it."""
+    """Create a named pipe that no other agent reads, and return its path and file descriptor.
+
+    The descriptor does not reach EOF when a writer closes the pipe.
+    """
     with suppress(OSError):
         os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
         path = path.with_name(f"{path.name}.{os.getpid()}") if path.is_fifo() else path

@@ -1,6 +1,7 @@
-"""Applies the progress model to the workers of one node. Thread-safe.
+"""Detects when the workers of one node stop making progress. Thread-safe.
 
-Progress means a report from the script. If the script has sent none, any collective, send or receive counts.
+A progress report from the script counts as progress. If the script has sent no reports, any collective, send
+or receive counts instead.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from procguard.wire.progress_messages import Report
 
 FLOOR_S = 60.0
 CONFIDENT_STEPS, CONFIDENT_TIMEOUTS = 100, 10.0
-"""A learned timeout restarts workers only after enough training has been observed.
+"""How much training must be observed before an automatically chosen timeout may restart workers.
 
-That takes ``CONFIDENT_STEPS`` steps, and a total time of ``CONFIDENT_TIMEOUTS`` times the timeout.
+The workers must have run ``CONFIDENT_STEPS`` steps. They must also have trained for ``CONFIDENT_TIMEOUTS``
+times the length of the timeout.
 """
 EARLY_FRACTION = 0.75
-"""Agents capture stacks at this fraction of the timeout, before any node's agent stops its workers."""
+"""The fraction of the timeout at which stacks are captured, before any node terminates its workers."""
 
 
 class ProgressAlert(NamedTuple):
@@ -42,7 +44,8 @@ class StepWatch:
     """Decides when the workers are hung, and when restarts make no progress.
 
     Args:
-        timeout: the progress timeout in seconds. ``auto`` learns it. None also learns it, but only warns.
+        timeout: the progress timeout in seconds. ``auto`` derives the timeout from the observed step times.
+            None does the same, but an expired timeout only logs a warning.
         stalled_restarts: the limit for consecutive restarts without a new step. 0 means no limit.
         follows_rollbacks: see ``Steps``.
 
@@ -73,9 +76,10 @@ class StepWatch:
         self._startup_s = 0.0
         """The longest time from the start of a round to its first progress."""
         self._hung_at, self._retry_s = -inf, 0.0
-        """The step that hung, and the minimum learned timeout until the restarted workers have passed it.
+        """The step at which the workers hung, and a raised lower bound for the automatic timeout.
 
-        The timeout is extended because that step may have been slow rather than hung.
+        That step may have been slow rather than hung. The bound therefore applies until the restarted workers
+        have passed the step.
         """
         self._begin(clock(), expects_reports=False)
 
@@ -133,7 +137,7 @@ class StepWatch:
     def _on_trainer_report(self, report: Report, state: Signal, now: float) -> None:
         if report.manager is not None:
             self._restart_after_s = report.manager
-            if not self._expects_reports:  # the collectives so far belonged to the startup
+            if not self._expects_reports:  # earlier collectives were part of startup, not training
                 self._expects_reports, self._is_starting, self._was_timed_by_collectives = True, True, False
                 self._disarm("the timeout starts at the first step")
         if report.step is not None or report.progress:
@@ -157,15 +161,17 @@ class StepWatch:
             self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
 
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
-        """End the pauses and waits of stopped (T) or exited (X) processes.
+        """Cancel the timeout pauses and peer waits of processes that are suspended or have exited.
 
-        ``reports_lost`` means that reports may have been lost, which resets the timer.
+        Args:
+            state_of: returns a process's state letter: ``T`` if it is suspended, or ``X`` if it has exited.
+            reports_lost: whether progress reports may have been lost. If so, the timeout starts over.
         """
         with self._lock:
             now = self._now()
             self._watchdog.skip(inf if reports_lost else 0.0, now)
-            # Now that this method is called regularly, a long gap between calls means that this process was
-            # suspended.
+            # From the first call on, this method is called regularly. A long gap between calls therefore
+            # means that the agent was suspended.
             self._suspensions.turn_s_max = max(0.25, 4 * self.interval_s)
             for pid in {*self._latest, *self._in_groups}:
                 if (letter := state_of(pid)) == "X":
@@ -178,15 +184,15 @@ class StepWatch:
     def own_idle_s(self) -> tuple[float, bool]:
         """Return this node's idle time, and whether to request the idle times of the other nodes.
 
-        The idle time is the time since the last progress or pause, or infinity while all local ranks are
-        waiting for peers.
+        The idle time is the time since a worker last made progress or had the timeout paused. It is infinite
+        while all local ranks are waiting for peers.
         """
         with self._lock:
             idle_s = self._watchdog.idle_s(self._now())
             return inf if self._watchdog.is_waiting else idle_s, idle_s > self._timeout_s() / 4
 
     def on_other_nodes(self, idle_s: float) -> None:
-        """Record the other nodes' idle time. Progress or a pause on any node counts for all of them."""
+        """Record the shortest idle time of any node, so that progress on one node counts for all nodes."""
         with self._lock:
             self._other_nodes.step(Signal.PROGRESS, self._now() - idle_s)
 

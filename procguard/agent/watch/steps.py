@@ -1,6 +1,7 @@
 """Counts the restarts after which a node's workers reach no new step. Pure.
 
-Nothing is concluded about a node whose ranks have never reported a step, because often only rank 0 does.
+Many scripts report steps only on rank 0. Restarts are therefore not counted on a node whose ranks have never
+reported a step.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Steps:
         self._stalled_count = self._restart_count = 0
 
     def report(self, pid: int, step: int) -> bool:
-        """Record a step, and return whether this is the first report of that step on this node."""
+        """Record a step. Return whether it is higher than the last step of every worker on this node."""
         is_new = step > max(self.last.values(), default=-1)
         self.last[pid] = step
         if step > self.best:

@@ -1,6 +1,7 @@
 """``StuckWorkers``: detects workers that stay in uninterruptible sleep (state D) for too long. Pure.
 
-A replacement could not use the device that such a worker holds, so the run ends.
+Such a worker still holds its device, so a new worker could not use that device. The agent therefore ends the
+run instead of restarting the workers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Watchdog timers that workers set for themselves. A worker is hung if one expires before its release. Pure.
+"""Watchdog timers that workers set for themselves. Pure.
+
+A worker is considered hung if one of its timers expires before the worker releases that timer.
 
 Workers use torch's ``FileTimerClient``, which writes one JSON line to set or release a timer. A release has a
 negative expiration time. All times are Unix seconds, as in the workers.
@@ -18,7 +20,7 @@ TIMERS_COUNT_MAX = 10_000
 
 
 class Timer(Struct, frozen=True):
-    """On expiry, the worker is sent ``signal``. If that is 0, the expiry is only reported."""
+    """A worker's timer. On expiry, the worker is sent ``signal``, or only logged if ``signal`` is 0."""
 
     pid: int
     scope: Any = field(name="scope_id")
@@ -34,7 +36,10 @@ class Timers:
         self._timers: dict[tuple[int, str], Timer] = {}
 
     def take(self, line: bytes) -> Timer:
-        """Set or release a timer, and return it. Raises ``ProtocolError`` for an invalid line or too many."""
+        """Set or release a timer, and return it.
+
+        Raises ``ProtocolError`` if the line is invalid or too many timers are active.
+        """
         try:
             timer = json.decode(line, type=Timer)
         except (DecodeError, UnicodeError, RecursionError) as error:

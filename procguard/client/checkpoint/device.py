@@ -1,8 +1,8 @@
 """Reads state from a CUDA device while the training loop's stream waits for a collective.
 
-The training loop's stream waits for an all-reduce, which a healing replica joins only after it has the state.
-Reading the state on that stream would deadlock. It is therefore copied on a separate stream, after the work
-that was queued before the step has finished.
+The training loop's CUDA stream may be waiting for an all-reduce. A healing replica joins that all-reduce only
+after it has received the model state, so reading the state on the same stream would deadlock. The state is
+therefore copied on a separate stream, once the work that was queued before the step has finished.
 
 Without CUDA this module does nothing. It never imports PyTorch.
 """
@@ -32,7 +32,7 @@ class QueuedWork:
 
     @contextmanager
     def done(self) -> Iterator[None]:
-        """Wait for that work, and run the ``with`` block on a stream that is independent of later work."""
+        """Wait for the recorded work, and run the ``with`` block on a separate CUDA stream."""
         if self._event is None:
             yield
             return

@@ -1,8 +1,9 @@
 """The receiving side of healing: fetches one state from one source over HTTP.
 
 Timeouts limit the time without progress, not the total time, which depends on the size of the state. Another
-thread can abort the fetch at any time by shutting down the socket. Unlike closing it, that also unblocks a
-connect or receive. Only a DNS lookup cannot be interrupted, but sources normally advertise IP addresses.
+thread can abort the fetch at any time with ``socket.shutdown``, which, unlike ``socket.close``, interrupts a
+blocked connect or receive. Only a DNS lookup cannot be interrupted, but sources normally advertise IP
+addresses.
 
 A failed fetch is not retried here. The Manager decides whether to retry, and from which source.
 """
@@ -29,8 +30,8 @@ from procguard.client.checkpoint.stream import decode
 from procguard.env import HEAL_IFNAME
 from procguard.errors import CheckpointError
 
-# The fraction of the timeout for which the source may hold a request. The remainder lets the source report
-# its reason before the fetch times out.
+# The fraction of the timeout for which the source may wait for its state to become available. In the
+# remaining time, the source can send an error response before the fetch times out.
 WAIT_SHARE = 0.9
 TIMEOUT_MAX_S = 86_400.0  # poll() takes milliseconds as a signed 32-bit integer
 PROGRESS_INTERVAL_S = 0.1
@@ -114,7 +115,7 @@ class CheckpointFetch:
         raise failure
 
     def _begin_connecting(self, sock: socket.socket, address: Any) -> None:
-        # Under the lock, so that abort() either precedes the attempt or can interrupt it.
+        # Hold the lock, so that abort() either prevents this connection attempt or can interrupt it.
         with self._lock:
             if self._aborted:
                 raise ConnectionAbortedError
