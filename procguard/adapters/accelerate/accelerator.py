@@ -47,8 +47,8 @@ class Accelerator(accelerate.Accelerator):
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines ``len()`` of the training loader. If it is
-            greater than 1, a scheduler that is prepared before the replica joins the job advances once per
-            process of all participating replicas in each step.
+            greater than 1, each step advances a scheduler once for every process in the participating
+            replicas. This applies only to schedulers that are prepared before the replica joins the job.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -117,7 +117,7 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether the loop is passing through an epoch that the job completed before this replica joined."""
+        """Whether the training loop is in an epoch that the job has already completed."""
         return self._data is not None and self._data.is_catching_up
 
     @property
@@ -219,7 +219,8 @@ class Accelerator(accelerate.Accelerator):
         self._manager = manager
         self._data.connect(elastic)
         loop_of(manager).has_scaler = self.scaler is not None
-        # The first registration loads the checkpoint, if there is one. The second replaces it for healing.
+        # Registering ``_resume`` loads the checkpoint, if there is one. ``_heal`` then replaces ``_resume``
+        # as the function that loads state.
         manager.register_state_dict_fn("accelerator", self._resume, self._healing_state)
         manager.register_state_dict_fn("accelerator", self._heal, self._healing_state)
         manager.exclude_from_state_check([f"accelerator.{OBJECTS}"])
@@ -269,7 +270,7 @@ class Accelerator(accelerate.Accelerator):
 
     def commit_step(self) -> bool:
         """Commit the step in progress, and return whether the last step committed. Optimizers call this."""
-        if not self.manager.is_in_step():  # an earlier optimizer has committed it
+        if not self.manager.is_in_step():  # another optimizer has already ended this step
             return not self.step_failed
         self._check_step()
         self._writer.flush()
@@ -297,7 +298,8 @@ class Accelerator(accelerate.Accelerator):
         if self.is_catching_up:  # the other replicas are past this epoch
             return False
         sampler = self._loader.elastic.sampler
-        # With a fixed global batch, replicas take different numbers of batches in a step.
+        # With a fixed global batch, replicas take different numbers of batches in a step, so they can
+        # exchange the trigger only after the step's last batch.
         is_aligned = sampler.global_batch is None or not manager.is_in_step() or sampler.has_all_batches
         rows = manager.gather_between_steps([is_set]) if is_aligned else None
         if any(flag for (flag,) in rows or ()):
@@ -425,15 +427,15 @@ class Accelerator(accelerate.Accelerator):
     # --- checkpoints --------------------------------------------------------------------------------
 
     def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **kwargs: Any) -> Path:
-        """Have one replica write a checkpoint, which appears only when it is complete."""
+        """Save a checkpoint. One replica writes it, and its directory appears only when it is complete."""
         config, manager = self.project_configuration, self.manager
         if config.automatic_checkpoint_naming:
             output_dir = self._checkpoints / f"checkpoint_{config.iteration}"
         elif output_dir is None:
             raise UsageError("save_state() requires output_dir unless automatic_checkpoint_naming is enabled")
         place = Path(output_dir).absolute()
-        # Do not save in an epoch that the job has already completed. The exception is a missing checkpoint
-        # right after a resume, because the previous run may have exited before it reached this call.
+        # Do not save in an epoch that the job has already completed. Right after a resume, however, write the
+        # checkpoint if it is missing: the previous run may have exited before it could save.
         data = self._data
         if data is not None and data.is_catching_up and (place.exists() or not data.has_just_resumed):
             return place

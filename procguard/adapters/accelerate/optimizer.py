@@ -31,10 +31,10 @@ class CommittingScheduler(AcceleratedScheduler):
 
     accelerator: Any
     counts_replicas = False
-    """Whether to advance once per process of all participating replicas in each step.
+    """Whether each step advances the scheduler once for every process in the participating replicas.
 
-    This applies to a scheduler that was created before the data was divided among the replicas. Other
-    schedulers advance once per process of this replica.
+    If False, only the processes of this replica count. True is for a scheduler that was sized for the whole
+    dataset, before the data was divided among the replicas.
     """
 
     def step(self, *args: Any, **kwargs: Any) -> None:

@@ -37,7 +37,10 @@ def set_seed(seed: int, device_specific: bool = False, deterministic: bool = Fal
 
 
 def separate_generators(step: int) -> None:
-    """Restore device-specific seeding after all replicas have loaded the same generator states."""
+    """Reseed this rank if ``set_seed`` was called with ``device_specific=True``.
+
+    Call this after all replicas have loaded the same random number generator states.
+    """
     if last_seed.is_device_specific:
         accelerate.utils.set_seed(_own_seed(step))
 

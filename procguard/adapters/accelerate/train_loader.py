@@ -29,7 +29,7 @@ class TrainLoader:
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
         self._is_counted = False
-        """Whether the loop uses ``epochs``. That method skips completed epochs, so no pass may be empty."""
+        """Whether the training loop calls ``epochs()``. Such a loop expects batches in every pass."""
 
     def connect(self, elastic: ElasticLoader) -> None:
         """Take batches from this loader."""
@@ -95,7 +95,7 @@ class TrainLoader:
 
     def __iter__(self) -> Iterator[Any]:
         accelerator, elastic = self._accelerator, self.elastic
-        epoch = min(self._next_epoch, elastic.epoch)  # the last pass may have been cut short
+        epoch = min(self._next_epoch, elastic.epoch)  # repeat an epoch that the loop left unfinished
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
         while self._has_batches_left or (elastic.epoch == epoch and not self._has_stopped()):

@@ -1,9 +1,9 @@
-"""``FencedGroup``: the base of the built-in process groups, which fences each quorum off from the next.
+"""``FencedGroup``: the base of the built-in process groups. It isolates each quorum's operations.
 
-Each quorum is configured once, and quorum IDs increase. ``abort`` is sticky: it fails all current and future
-operations of that ID, and no others. A waiter wakes on its result or on the end of the quorum, whichever
-comes first. An abandoned operation never writes to the caller's buffers. Subclasses (NumPy over TCP, Gloo,
-NCCL) define how ranks connect and reduce. This module opens no sockets.
+Each quorum is configured once, and quorum IDs increase. ``abort(quorum_id)`` fails all current and future
+operations of that quorum, and does not affect other quorums. A thread that waits for an operation wakes when
+the result arrives or the quorum ends. An abandoned operation never writes to the caller's buffers. Subclasses
+(NumPy over TCP, Gloo, NCCL) define how ranks connect and reduce. This module opens no sockets.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from procguard.client.step.process_group import ProcessGroup
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from procguard.wire.messages import QuorumId
 
-ABORTED_COUNT_MAX = 256  # quorums aborted before they were configured
+ABORTED_COUNT_MAX = 256  # how many IDs to remember of quorums that were aborted before ``configure``
 TASK_COUNT_MAX = 65_536  # each task copies its buffers; more tasks suggest a loop that never waits
 IDLE_COUNT_MAX = 1_000  # pooled memory that goes unused for this many collectives is freed
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
@@ -49,7 +49,7 @@ class Place:
 
 
 class Task:
-    """A pending result: a collective or, without a payload, the quorum's connection setup."""
+    """A pending collective. A task without a payload represents the quorum's connection setup."""
 
     def __init__(self, payload: Any = None) -> None:
         self.payload = payload
@@ -60,7 +60,8 @@ class Task:
 class GroupQuorum:
     """One configured quorum: its unfinished tasks in call order, and the error that ended it.
 
-    The thread that takes a task out of it settles the task's future. ``timeout_s`` bounds each collective.
+    The thread that removes a task from the quorum must set the result or exception of the task's future.
+    ``timeout_s`` limits each collective.
     """
 
     def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
@@ -83,7 +84,7 @@ class GroupQuorum:
         return False
 
     def claim(self, task: Task) -> bool:
-        """Claim the right to settle a task. Returns False if it was already claimed or failed."""
+        """Remove a task so that the caller can complete its future. Returns False if already removed."""
         with self._lock:
             return self._tasks.pop(task, False) is None
 
@@ -136,9 +137,9 @@ class GroupWork(Generic[Q]):
 class FencedGroup(ProcessGroup, Generic[Q]):
     """Tracks the current quorum and the aborted quorum IDs.
 
-    ``timeout`` limits each collective. If None, the timeout of ``configure`` applies, so a Manager's
-    ``timeout`` covers both. ``host`` is the address at which peers reach this machine (see ``advertise``). A
-    forked child cannot use the group.
+    ``timeout`` limits each collective. It defaults to the timeout that the Manager passes to ``configure``.
+    ``host`` is the address at which peers reach this machine (see ``advertise``). A forked child cannot use
+    the group.
     """
 
     accepts_probes = True

@@ -3,7 +3,7 @@
 It is designed for abortability rather than speed: ``abort`` immediately unblocks ``configure`` and
 ``RingWork.wait``, and an abandoned operation never writes to the caller's buffers.
 
-``io_thread`` implements that guarantee, ``rendezvous`` forms the ring, ``ring`` reduces, and ``links`` has
+``io_thread`` implements both guarantees, ``rendezvous`` forms the ring, ``ring`` reduces, and ``links`` has
 the socket helpers. Only the I/O thread may use the sockets.
 """
 
@@ -125,9 +125,10 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
     def announce(
         self, announcement: Announcement, quorum_id: int, checked: Callable[[Future[Any]], None]
     ) -> None:
-        """Check, in one hop, that the predecessor's next call makes the same announcement.
+        """Send ``announcement`` to the next rank in the ring, and compare it with the previous rank's.
 
-        After successful checks, the I/O thread calls ``checked`` in the order of the announcements.
+        ``checked`` receives the future of the comparison. For comparisons that succeed, the I/O thread calls
+        ``checked`` in the order of the ``announce`` calls.
         """
         task = Task(announcement)
         task.future.add_done_callback(checked)

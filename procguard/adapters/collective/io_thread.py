@@ -1,10 +1,13 @@
 """The I/O thread of a process group, and its task queue.
 
-The thread owns every socket and does all the work, and callers only wait on futures. A task's future is
-settled by the thread that removes the task from the queue under the quorum's lock. That is either the I/O
-thread, on completion, or the thread that ends the quorum (on abort, timeout, peer failure or
-reconfiguration). Each future is therefore settled once, only a completed task writes to the caller's buffers,
-and ``RingQuorum.end`` never waits for the network or for a copy.
+The thread owns every socket and does all the work, and callers only wait on futures. Tasks are removed
+from the queue under the quorum's lock, and the thread that removes a task completes its future. The I/O
+thread removes a task that has finished. A thread that ends the quorum (on abort, timeout, peer failure or
+reconfiguration) removes all remaining tasks. As a result:
+
+- Each future is completed exactly once.
+- Only a finished task writes to the caller's buffers.
+- ``RingQuorum.end`` never waits for the network or for a copy.
 
 No lock is held while buffers are copied or a future's callbacks run.
 """

@@ -87,7 +87,7 @@ class Greeting(NamedTuple):
 
 
 def greet(sock: socket.socket, kind: Kind, place: Place) -> None:
-    """Send a greeting; one always fits into the empty send buffer of a new connection."""
+    """Send a greeting. This never blocks, because a new connection's send buffer is empty."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     flag = _SIGNED if place.secret and kind is not Kind.REFUSE else 0
     text = _GREETING.pack(_MAGIC, VERSION, kind | flag, place.quorum_id, place.rank, place.world_size)

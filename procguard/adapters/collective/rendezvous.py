@@ -2,12 +2,12 @@
 
 The connecting rank sends a greeting and waits for a reply, which shows whether it reached the right peer. A
 peer that is still in an older quorum holds the connection and replies when it catches up. A peer in a newer
-quorum rejects it immediately, and an unrelated program on a reused port can be distinguished from a slow
-peer. A connection that closes without a reply is retried.
+quorum rejects the connection immediately. An invalid reply shows that an unrelated program has reused the
+port. A connection that closes without a reply is retried.
 
 HTTP clients, port scans and silent connections must not block or break a rendezvous. All sockets are
-therefore nonblocking, greetings have a timeout, and the number of connections is bounded. In a job with keys,
-both sides sign their greeting with the quorum's secret.
+therefore nonblocking, greetings have a timeout, and the number of connections is bounded. If the job uses
+authentication keys, both sides sign their greeting with the quorum's secret.
 
 Everything runs on one I/O thread, which blocks only in ``Rendezvous.poll`` (and in DNS lookups). The caller
 enforces deadlines by calling ``Rendezvous.end``.
@@ -44,11 +44,11 @@ from procguard.system.wakeup import Wakeup
 ACCEPT_COUNT_MAX = 32  # per poll, so that a connection flood cannot starve other work
 CONNECTION_COUNT_MAX = 64  # a ring needs one per quorum; the rest is for unknown clients
 GREETING_TIMEOUT_S = 5.0
-EARLY_TIMEOUT_S = 60.0  # how long to hold a connection for a later quorum; its peer then reconnects
+EARLY_TIMEOUT_S = 60.0  # how long to hold a connection from a peer that is already in a later quorum
 ACCEPT_PAUSE_S = 0.1  # retry delay when file descriptors run out
 RETRY_INTERVAL_S = 0.05
-# A peer listens before it shares its handle, so it has exited if connections are refused for longer than
-# this.
+# How long to retry refused connections before concluding that the peer has exited. A running peer would
+# accept them, because it starts listening before it shares its address.
 REFUSED_GRACE_S = 0.5
 
 
@@ -277,7 +277,7 @@ class _Acceptor:
 
 
 class Rendezvous:
-    """Forms the links of successive quorums, and handles incoming connections between them."""
+    """Connects this rank to its neighbors in each quorum, and handles all other incoming connections."""
 
     def __init__(self, listener: socket.socket, wakeup: Wakeup) -> None:
         self._selector = selectors.PollSelector()  # no file descriptor of its own that a fork could share

@@ -74,7 +74,7 @@ class Payload:
             offsets[buffer.dtype] = end
             self._views.append(flats[buffer.dtype][start:end].reshape(buffer.shape))
             np.copyto(self._views[-1], buffer)
-        # An empty payload still does one exchange, to detect peers that passed something else.
+        # An empty payload still exchanges headers, to detect peers whose payload is not empty.
         self.parts = [flat for flat in flats.values() if flat.size] or [flats[DTYPES[0]]]
 
     def deliver(self) -> list[NDArray[Any]]:
@@ -219,8 +219,8 @@ class Ring:
         poller.register(self._wakeup, select.POLLIN)
         if self._incoming:
             poller.register(self._predecessor, select.POLLIN)
-        # The successor never sends, so a readable socket means that it closed. That is allowed once it has
-        # received the last step.
+        # The successor never sends, so a readable socket means that the successor closed the connection. That
+        # is an error unless this rank has already sent the last segment.
         if self._outgoing:
             poller.register(self._successor, select.POLLIN | select.POLLOUT)
         elif not self._is_last_step:

@@ -6,8 +6,8 @@ member:
 
 - A heartbeat that the lighthouse received counts as a heartbeat for the guard.
 - Failures that only the lighthouse can detect (a heartbeat timeout, a suspended or hung trainer, an eviction)
-  go to the failure callback. Process exits do not, because the guard is the workers' parent and detects those
-  first.
+  go to the failure callback. Process exits are not reported, because the guard is the workers' parent and
+  detects exits first.
 - ``wait_ready`` waits until the workers are in a quorum together.
 
 The state of a member is unknown while the lighthouse is unreachable, and after a lighthouse restart until the
@@ -15,8 +15,8 @@ member reconnects. In both cases, the adapter reports heartbeats for the workers
 healthy.
 
 A lighthouse does not relay commands, so ``send_command`` returns False. Notifications can be lost, so the
-adapter also reads the recent ones from each snapshot. A worker's replica ID is its worker ID, unless
-``replica_ids`` overrides it.
+adapter also reads recent notifications from each status snapshot that it polls. A worker's replica ID is its
+worker ID, unless ``replica_ids`` overrides it.
 """
 
 from __future__ import annotations
@@ -211,7 +211,7 @@ class LighthouseAdapter(CommunicationAdapter):
         }
 
     def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
-        """Wait until all given workers are in a quorum that formed after they joined.
+        """Wait until all given workers are in a quorum that formed after they connected to the lighthouse.
 
         Returns:
             False if that does not happen within ``timeout_s`` seconds.
@@ -335,7 +335,7 @@ class LighthouseAdapter(CommunicationAdapter):
         self._has_first_snapshot = True
 
     def _note_joined(self, job: JobView | None) -> None:
-        """Record the quorum members whose current incarnation predates the quorum."""
+        """Record the quorum members that have not restarted since the quorum formed."""
         if job is None or job.quorum is None:
             return
         for member in job.members:
@@ -343,7 +343,7 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._joined[member.replica_id] = member.incarnation, job.quorum.quorum_id
 
     def _note_alive(self, snapshot: Snapshot) -> None:
-        """Record the live members, and keep those that may still reconnect to a restarted lighthouse."""
+        """Update ``_last_alive``. After a lighthouse restart, keep members that may still reconnect."""
         members = self._members()
         may_reconnect = snapshot.uptime_s < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
         self._last_alive = {

@@ -85,7 +85,10 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
 
 
 def _shared_settings(config: GuardConfig) -> dict[str, Any]:
-    """Return settings from other sections. Each built-in adapter receives those that it accepts."""
+    """Return the adapter arguments that come from outside the ``communication`` section.
+
+    Each built-in adapter receives only the arguments that its constructor accepts.
+    """
     return {
         "heartbeat_interval_s": config.monitoring.interval,
         "heartbeat_timeout_s": config.monitoring.heartbeat_timeout,
@@ -119,7 +122,7 @@ def _import_module(module_name: str, setting: str) -> Any:
 
 
 def _arguments(communication: CommunicationConfig) -> dict[str, Any]:
-    """Return the constructor arguments. A custom class gets exactly what the file specifies."""
+    """Return the constructor arguments. A custom class gets only what the configuration file sets."""
     config = communication.adapter_config
     given = config.model_dump(exclude_unset=True)
     known = ADAPTER_KEYS.get(communication.adapter_type)

@@ -24,7 +24,7 @@ from procguard.wire.messages import (
 )
 
 PROCESSES_PER_WORKER_MAX = 256
-"""Above this number of processes per worker, the oldest one is dropped and must send ``Hello`` again."""
+"""The most processes tracked per worker. On overflow, the oldest is dropped and must resend ``Hello``."""
 
 
 class Connection(NamedTuple):

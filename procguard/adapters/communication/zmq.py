@@ -97,7 +97,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         self._thread: threading.Thread | None = None
         self._closing = False
         self._exit_event = threading.Event()
-        """Tells the current thread to exit after it has lost its transport. Each thread gets a new event."""
+        """Stops a transport thread whose transport has failed. Each new thread gets its own event."""
         self._assumed_alive: set[str] = set()
         """Workers that were connected when the transport was lost, and have not been started again since."""
         self._address = ""

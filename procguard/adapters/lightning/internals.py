@@ -1,8 +1,8 @@
 """Everything that depends on Lightning's private names: its loops, counters, callbacks and CSV logger.
 
 Lightning restores counters from a checkpoint before training begins, but a replica heals in the middle of a
-step, with all loops running. Its counters must become the peer's counters at the start of that step, plus
-what it has counted itself since then.
+step, with all loops running. The healing replica therefore takes the peer's counters from the start of that
+step, and adds its own increments from within the step.
 """
 
 from __future__ import annotations
@@ -34,13 +34,15 @@ STEPPED = "batches_that_stepped"
 OPTIMIZER = "epoch_loop.automatic_optimization.optim_progress"
 EPOCHS = "epoch_progress"
 TRAINED = ("state_dict", "optimizer_states")
+"""The checkpoint keys of the weights and the optimizer states."""
 NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "datamodule_hyper_parameters")
 """Checkpoint entries that stay local to each replica."""
 METRICS = "callback_metrics"
 """The key of the latest metrics, which may come from a validation that the healing replica missed."""
 VALIDATED = "validation_metrics"
+"""The key of the metric names that validations have logged."""
 REPLACED = "replaced_weights"
-"""The key of the weights that a checkpoint hook, such as weight averaging, saves instead of the module's."""
+"""The key of weights that a checkpoint hook substitutes for the module's weights, such as averaged ones."""
 
 
 class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
@@ -113,7 +115,7 @@ class TrainingLoops:
         self._resumed: dict[str, Any] | None = None
         """The counters of a built-in checkpoint taken within an epoch, kept until that epoch restarts."""
         self.has_validated = False
-        """Whether a validation has run, so that the metrics it logs are known."""
+        """Whether a validation has run. Until then, the names of the validation metrics are unknown."""
         self._validation_metrics: set[str] = set()
 
     @property
@@ -132,8 +134,8 @@ class TrainingLoops:
     def end_training(self) -> None:
         """Record the final counters.
 
-        An epoch that a step limit cut short is recorded as unfinished, so that a run with a higher limit
-        continues it.
+        If a step limit ends training within an epoch, that epoch is recorded as unfinished. A later run with
+        a higher limit then continues the epoch.
         """
         self._at_step = self._counters()
         if not self._epoch.batch_progress.is_last_batch:
@@ -178,7 +180,7 @@ class TrainingLoops:
         return self._at_step
 
     def load_state_dict(self, peer: dict[str, Any]) -> None:
-        """Load the counters of a replica in the same step, and add the local progress within this step."""
+        """Load a peer's counters from the start of this step, and add the local increments since then."""
         counted = self._counters()
         for name, progress in self._progress.items():
             progress.load_state_dict(_rebase_counters(peer[name], counted[name], self._at_step[name]))
@@ -188,7 +190,7 @@ class TrainingLoops:
         self._at_step = peer
 
     def healing_state(self) -> dict[str, Any]:
-        """Return the replicated checkpoint entries, the metrics, and the counters from ``state_dict``."""
+        """Return the state that a healing peer loads: checkpoint entries, metrics and counters."""
         state: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
         return {name: part for name, part in state.items() if name not in NOT_HEALED} | {
             MANAGER_KEY: self.state_dict(),
@@ -226,7 +228,7 @@ class TrainingLoops:
         if self.epochs_done != epoch:
             call._call_callback_hooks(self._trainer, "on_train_epoch_start")
             call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
-            self.load(state)  # reload, because the peer's state already includes the hooks' changes
+            self.load(state)  # undo the hooks' changes, which the peer's state already includes
 
     def call_batch_start_hooks(self, batch: Any, ahead: int) -> None:
         """Call the ``on_train_batch_start`` hooks for the batch at index ``batch_idx - ahead``."""
@@ -351,7 +353,7 @@ class TrainingLoops:
 
 
 class SharedMetrics(ExperimentWriter):
-    """The ``metrics.csv`` of a ``CSVLogger``, to which the replica that currently writes logs appends."""
+    """Writes a ``CSVLogger``'s ``metrics.csv``, which all replicas share. One replica appends at a time."""
 
     def _check_log_dir_exists(self) -> None:
         """Do nothing, because Lightning's implementation would delete what other replicas wrote."""

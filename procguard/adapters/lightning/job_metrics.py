@@ -22,11 +22,12 @@ def average_metrics(
     All replicas that took part in the last step must call this.
 
     Args:
-        identical: the metrics that need no exchange, because every replica computes them from the same data.
+        identical: the metrics that need no averaging, because every replica computes them from the same data.
     """
     used = {callback.monitor, *re.findall(r"\{(.*?)[:}]", callback.filename or "")}
     names = sorted(used - {None, *COUNTERS, *identical})
-    # A stopping replica ends its epoch before its peers do, so they would not join the exchange.
+    # A replica that is stopping ends its epoch early. Its peers are still training and would not take part in
+    # this collective.
     if not names or manager.should_stop():
         return
     own = [float(metrics.get(name, math.nan)) for name in names]

@@ -23,7 +23,7 @@ class LogDirectories:
         self._is_numbered = [not has_version(each) for each in self._loggers]
         self._began_at = time.time()
         self.has_logged = False
-        """Whether this process has trained, so that its files may hold metrics."""
+        """Whether this process has committed a step. If so, its log files may hold metrics."""
 
     def state_dict(self) -> list[int | str]:
         return [each.version for each in self._loggers]

@@ -79,8 +79,8 @@ class ReplicaStrategy(BaseStrategy):
     def is_distributed(self) -> bool:
         """Whether Lightning treats this run as distributed, which enables ``sync_dist``.
 
-        This is False while Lightning sets up the training data. Otherwise, Lightning would divide the data
-        among the ranks before ``ElasticLoader`` does.
+        It is False while Lightning sets up the training data, so that Lightning does not divide that data
+        among the ranks. ``ElasticLoader`` divides it instead.
         """
         is_logging = self._is_in_epochs and self.is_in_hook
         return self.world_size > 1 and (is_logging or not self.lightning_module.trainer.training)

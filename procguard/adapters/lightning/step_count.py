@@ -12,7 +12,7 @@ def count_steps(sizes: Sequence[tuple[int, int]], epochs: int, per_epoch: float 
     A step may span two epochs, so the count is rounded up once for the whole job and not per epoch.
 
     Args:
-        sizes: for each training loader, its samples per epoch and per step.
+        sizes: a pair (samples per epoch, samples per step) for each training loader.
         per_epoch: the most steps that an epoch may take.
     """
     steps = 0

@@ -61,6 +61,7 @@ DATA = "procguard_data"
 """The checkpoint key of the training loaders' positions."""
 LOGGERS = "logger_versions"
 ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "lr_schedulers")]
+"""The keys of the weights, the optimizer states and the schedulers in the Manager's state."""
 
 _log = logging.getLogger(__name__)
 
@@ -133,7 +134,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._is_retrying = False
         """Whether the current step failed to commit and is being retried."""
         self._has_healed = False
-        """Whether a peer's state was loaded after the hooks of the current batch."""
+        """Whether a peer's state was loaded after ``on_train_batch_start`` ran for the current batch."""
         self._logged_replicas = 0
         self._resumed: dict[str, Any] | None = None
 
@@ -300,7 +301,8 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _ends_schedule(self) -> bool:
         """Whether this is the last of the steps that ``count_steps`` estimated.
 
-        Training ends there even if data is left over because fewer replicas took part than expected.
+        Training ends after that step even if data remains, as it does when fewer replicas took part than
+        expected.
         """
         return bool(self._trainer.global_step + 1 == self._last_step != self._trainer.max_steps)
 
@@ -371,15 +373,15 @@ class ProcGuardStrategy(ReplicaStrategy):
         self.model.step_counted()
         self._log_directories.has_logged = True
         self._trainer.should_stop |= self._ends_schedule
-        # With checkpoint_dir, the process exits in the next step instead. Setting should_stop would make
-        # Lightning end the epoch early.
+        # Pass a stop request to the Trainer only if checkpoint_dir is not set. With checkpoint_dir, the
+        # process exits in the next step, and Trainer.should_stop would wrongly end the epoch first.
         if self.manager.should_stop() and not self.manager.has_checkpoints:
             self._trainer.should_stop = True
         self._writer.clear()
         return loss
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run a validation step. Take over logging if all earlier members of the quorum have failed."""
+        """Run a validation step. This replica writes the logs if it is now the quorum's first live member."""
         if self._manager is not None and WriterElection(self._manager).is_first_alive():
             self._take_rank(0)
         return super().validation_step(*args, **kwargs)
@@ -465,8 +467,8 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _is_taken(self, filepath: Any, exists: bool) -> bool:
         """Return whether a checkpoint path is already in use, so that Lightning must choose another name.
 
-        Lightning's own check runs only on global rank 0, so the other replicas would reuse the name of an
-        earlier run's checkpoint.
+        Lightning checks this only on global rank 0. Without this method, the other replicas would choose the
+        name of a checkpoint from an earlier run.
         """
         is_taken = str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
         return bool(is_taken if self.world_size == 1 else all_gather_values(is_taken)[0])

@@ -17,7 +17,7 @@ COUNTED_IN_BATCHES = {
     "limit_train_batches": "limit_train_batches=100",
     "val_check_interval": "val_check_interval=100, check_val_every_n_epoch=None",
 }
-"""``Trainer`` arguments that must not be a fraction of an epoch here, each with a valid example."""
+"""``Trainer`` arguments that must be a batch count, not a fraction of an epoch, with a valid example."""
 SEARCH_HINT = "run the search once without this strategy, then use the result on all replicas"
 CALLBACKS = {
     BatchSizeFinder: f"is not supported because all replicas must use the same batch size; {SEARCH_HINT}",

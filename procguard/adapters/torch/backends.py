@@ -79,7 +79,8 @@ class GlooBackend:
 def _all_done(flats: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
     """Return whether all futures are done.
 
-    ``flats`` keeps the tensors alive until then. PyTorch would otherwise free them on one of its own threads.
+    The ``flats`` argument only keeps the operands alive while the futures are pending. PyTorch would
+    otherwise free the operands on one of its own threads.
     """
     return all(future.done() for future in futures)
 
@@ -129,7 +130,7 @@ def check_gloo_interfaces() -> list[str]:
 
 
 def _gloo_devices(host: str) -> list[Any]:
-    """Use the interfaces in GLOO_SOCKET_IFNAME, as torch does, or else that of the advertised address."""
+    """Return Gloo devices for the interfaces in GLOO_SOCKET_IFNAME or, if it is unset, for ``host``."""
     if names := check_gloo_interfaces():
         return [dist.ProcessGroupGloo.create_device(interface=name) for name in names]
     with suppress(RuntimeError):  # the name may resolve only on the peers, as behind NAT

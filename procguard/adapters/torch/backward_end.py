@@ -22,7 +22,8 @@ def current_backward() -> int:
 
 def after_backward(callback: Callable[[], None]) -> None:
     """From inside a backward pass, run ``callback`` just before the user's ``backward()`` call returns."""
-    # Queued in two stages so that it follows the callbacks in which torch's DDP and FSDP write gradients.
+    # Queue a function that queues the callback. The callback then runs after those of PyTorch's DDP and FSDP,
+    # which write the gradients.
     queue = torch.autograd.Variable._execution_engine.queue_callback
     queue(partial(queue, partial(_pass_ended, callback)))
 

@@ -22,7 +22,7 @@ ORDERS_KEPT = 2
 
 
 class Place(NamedTuple):
-    """The position of one process's batch in the job's data."""
+    """The position of one rank's batch in the job's data."""
 
     share: int
     """The index of the share, counted from the start of the job."""
@@ -87,10 +87,10 @@ def shuffled(size: int, seed: int, epoch: int) -> Any:
 
 
 class ReadAhead:
-    """A batch sampler that makes a ``DataLoader`` prefetch the batches needed if the quorum does not change.
+    """A batch sampler that makes a ``DataLoader`` prefetch, on the assumption that the quorum stays the same.
 
-    The ``DataLoader`` returns batches in the order requested. The caller keeps or drops those it does not
-    need.
+    The ``DataLoader`` returns batches in the order requested. If a batch is not the one that the caller needs
+    now, the caller stores it for later or drops it.
     """
 
     def __init__(self, samples: Callable[[Place], list[int]], after: Callable[[Place, int], Place]) -> None:

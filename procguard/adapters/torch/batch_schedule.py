@@ -18,7 +18,11 @@ from procguard.errors import ProcGuardError, UsageError
 
 SEED_MAX = 2**32 - 1
 PLACEHOLDERS = 16
-"""Number of placeholder batches that a rank cycles through in successive attempts to skip a bad batch."""
+"""The number of different placeholder batches.
+
+A rank that skips a failing batch computes a placeholder instead, and its gradients are ignored. Each retry of
+the step uses the next placeholder.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -50,8 +54,10 @@ class Steps(Protocol):
 class BatchSchedule:
     """Tracks the batches of the current step, independently of where their samples come from.
 
+    A *share* is the samples that one replica trains on in one step; see ``batch_order``.
+
     Attributes:
-        order: the sizes and the seed.
+        order: the dataset size, batch size, seed and other parameters of the sample order.
         global_batch: how a fixed global batch is divided, or None if it grows with the number of replicas.
         step_places: the positions of this rank's batches in the latest step.
         step_shares: the shares of all replicas in the latest step.
@@ -120,8 +126,8 @@ class BatchSchedule:
     def places(self) -> Iterator[Place]:
         """Yield the positions of this rank's batches until the end of the epoch.
 
-        A replica that heals continues in its peers' epoch. If it heals at the end of a step, it may enter
-        that epoch twice.
+        A replica that heals continues in its peers' epoch. If it heals at the end of a step, its training
+        loop may make two passes for that epoch.
         """
         epoch = self.epoch
         while self.is_serving_step() or self.epoch == epoch:
@@ -227,7 +233,7 @@ class BatchSchedule:
         ]
 
     def _bad_batches(self) -> dict[int, str]:
-        """Return the batch numbers of this step that fail on whichever replica computes them."""
+        """Return this step's batches that keep causing failures, as a map from batch number to reason."""
         query = getattr(self.manager, "bad_batches", None)
         bad: dict[int, str] = {} if query is None else query(suspected=self.skips_bad_batches)
         if bad and not self.skips_bad_batches:

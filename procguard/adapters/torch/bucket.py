@@ -5,7 +5,8 @@ aborted, its backend may keep writing for a while, so the gradients move to new,
 is freed when the backend releases it. If the training loop keeps a gradient from an earlier pass, it also
 keeps that memory, and the next pass allocates a new tensor.
 
-Ownership is determined by memory address, because user code may replace ``parameter.grad`` or its data.
+A bucket recognizes its gradients by memory address, because user code may replace ``parameter.grad`` or its
+data.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from procguard.client.checkpoint.shards import distributed_like, is_dtensor, loc
 from procguard.errors import UsageError
 
 LARGEST_BLOCK_BYTES = (32 << 20) - 8192
-"""Stays below 32 MiB including malloc's overhead."""
+"""The size of the block that ``keep_freed_memory`` allocates: under 32 MiB, including malloc's overhead."""
 ALIGNMENT = 8
 """The alignment of each rank's part, in elements. Kernels are fastest at multiples of 16 bytes."""
 
@@ -30,7 +31,7 @@ class Bucket:
 
     Args:
         tracks_use: append one element per parameter, whose sum shows whether any rank had a gradient.
-        notes: append this many extra elements, in which the caller can have its own values summed.
+        notes: the number of extra elements for the caller's own values, which are reduced with the gradients.
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], tracks_use: bool = False, notes: int = 0) -> None:
@@ -88,7 +89,11 @@ class Bucket:
             self._given[index] = weakref.ref(given)
 
     def operand(self, notes: Mapping[int, float]) -> torch.Tensor:
-        """Return the memory to reduce, once all gradients are taken. Notes that are not given are zero."""
+        """Return the flat tensor to reduce. Call this after ``take`` has copied all gradients.
+
+        ``notes`` gives the values of the extra elements by index. The other extra elements are set to
+        zero.
+        """
         assert self.flat is not None
         if self._version is None:
             if self.size > self._notes_at:
@@ -171,9 +176,10 @@ def keep_freed_memory() -> None:
     """Make glibc keep up to 64 MiB of freed memory.
 
     Each gradient that autograd creates is freed once it is in its bucket. By default glibc returns those
-    pages to the kernel, which must zero them for the next gradient, at a cost of about a tenth of a step.
-    glibc derives how much it keeps from the largest block of up to 32 MiB that was ever freed; see
-    ``M_MMAP_THRESHOLD`` in mallopt(3). The block allocated here is never written, so it uses no memory.
+    pages to the kernel, which must zero them for the next gradient. That costs about a tenth of the step
+    time. glibc keeps more memory after a large block (up to 32 MiB) has been freed; see ``M_MMAP_THRESHOLD``
+    in mallopt(3). This function allocates and frees such a block. The block is never written, so it uses no
+    physical memory.
     """
     torch.empty(LARGEST_BLOCK_BYTES, dtype=torch.uint8)
 
@@ -207,8 +213,8 @@ def buckets_of(
 def pad(buckets: Sequence[Bucket], ranks: int) -> None:
     """Pad each bucket so that it divides evenly among the ranks and has a unique size.
 
-    Process groups compare sizes, so replicas that disagree about the order fail the step instead of adding
-    the gradients of different layers.
+    Process groups check that all ranks reduce the same size. If replicas send their buckets in different
+    orders, the step therefore fails instead of summing the gradients of different layers.
     """
     multiple = ranks * ALIGNMENT
     taken: set[int] = set()

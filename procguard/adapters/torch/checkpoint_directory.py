@@ -28,7 +28,8 @@ def staged(
 
     Args:
         all_ranks: whether all ranks of the replica call this, rather than only one.
-        merges: keep other files in ``target``. If there are any, the files are replaced one at a time.
+        merges: keep files in ``target`` that are not part of the checkpoint. If such files exist, the
+            checkpoint's files are moved in one at a time, rather than as a whole directory.
     """
     staging = target.parent / f".procguard-{manager.replica_id()}"
     leads = not all_ranks or dist.get_rank() == 0

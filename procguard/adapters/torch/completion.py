@@ -26,22 +26,27 @@ from procguard.errors import without_frames
 WAIT_S = 0.05
 """The longest single wait inside PyTorch, which may delay interpreter shutdown."""
 BRIEF_WAIT_S = 0.005
-"""The longest wait inside PyTorch by a thread that needs the result. An abort is delayed by at most this."""
+"""The timeout of ``wait_briefly``. It limits how long that function can delay an abort."""
 POLL_S_MIN, POLL_S_MAX = 0.00005, 0.001
 POLL_GROWTH = 1.2
-"""Polling detects completion late by at most a fifth of the operation's duration, or one millisecond."""
+"""The growth factor of the polling interval.
+
+Polling adds at most a fifth to an operation's duration, and at most one millisecond.
+"""
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
 STALL_S = 1.0
-"""A collective that has run on a device for this long counts as a wait for peers. Shorter ones overlap with
-computation."""
+"""How long a collective may run on a GPU before the rank is reported as waiting for its peers.
+
+Shorter collectives are not reported, because they overlap with computation.
+"""
 
 _log = logging.getLogger(__name__)
 
 OnComplete = Callable[[Exception | None], None]
 """Receives an operation's error, or None on success. Two threads may call it concurrently."""
 Waiting = Callable[[], AbstractContextManager[None]]
-"""Returns a context manager that reports its block as a wait for peers. Any thread may use it."""
+"""Returns a context manager inside which the rank is reported as waiting for its peers. Thread-safe."""
 
 
 class Operation(NamedTuple):
@@ -53,7 +58,7 @@ class Operation(NamedTuple):
     """Returns the error of a finished operation, or None."""
     on_complete: OnComplete
     is_free: Callable[[], bool]
-    """Whether the backend has released the tensors, which is later than ``has_ended`` after a timeout.
+    """Whether the backend has released the tensors. After a timeout, ``has_ended`` becomes True first.
 
     Must not release the GIL.
     """

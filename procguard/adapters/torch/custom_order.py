@@ -19,8 +19,11 @@ from procguard.adapters.torch.seeding import derived_seed, seeded
 from procguard.errors import UsageError
 
 ENDLESS, LENGTH_MAX = 1 << 28, 1 << 32
-"""Above ``ENDLESS`` samples per epoch, sampling with replacement is done on demand. Any other sampler is
-rejected above ``LENGTH_MAX``."""
+"""Limits on the samples per epoch.
+
+A ``RandomSampler`` with replacement that is longer than ``ENDLESS`` is sampled on demand instead of one epoch
+at a time. Any other sampler is rejected if it is longer than ``LENGTH_MAX``.
+"""
 BLOCK = 1 << 12
 
 
@@ -40,7 +43,8 @@ class CustomOrder:
         batch_size: None if the sampler yields whole batches.
 
     Attributes:
-        size: the number of samples in an epoch. A batch sampler's batches all count as ``batch_size``.
+        size: the number of samples in an epoch. For a batch sampler, the number of batches times
+            ``batch_size``.
         batch_size: for a batch sampler, the size of its largest batch in the first epoch.
 
     Raises:

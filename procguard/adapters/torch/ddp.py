@@ -45,8 +45,10 @@ BUCKET_CAP_MB = 25.0
 overlap with most of the backward pass.
 """
 BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
-"""Sending the last bucket never overlaps with the backward pass, so ``prepare`` uses smaller buckets for a
-model or shard that would otherwise have only a few."""
+"""The target number of buckets, and the smallest bucket size that ``prepare`` uses to reach that number.
+
+The last bucket is sent only after the backward pass, so it should be a small part of the model.
+"""
 MEBIBYTE = 1 << 20
 _owners: Any = WeakTensorKeyDictionary()
 """Maps each parameter to the wrapper that averages it, across all Managers. The wrapper is not stored as an
@@ -58,7 +60,7 @@ class WholeReplica(NamedTuple):
     """Declares that all ranks of the replica hold one model and run their backward passes together.
 
     The wrapper can then learn the order of the buckets, drop the gradients of unused parameters, and exclude
-    the replica for non-finite gradients.
+    the replica from a step if its gradients are not finite.
     """
 
     local_group: Any
@@ -75,9 +77,9 @@ class DistributedDataParallel(nn.Module):
     ``Optimizer.step`` also averages batch norm statistics; other buffers stay local and are copied only by
     healing.
 
-    Wrap the model with the same layers frozen on all replicas, including after a resume. Layers may later be
-    frozen or unfrozen before the same step everywhere. Unfreezing a layer that was initially frozen requires
-    ``use_async_quorum=False``. After adding parameters, wrap the model again.
+    Wrap the model with the same layers frozen on all replicas, including after a resume. You may freeze or
+    unfreeze layers later, if all replicas do so before the same step. Unfreezing a layer that was initially
+    frozen requires ``use_async_quorum=False``. After adding parameters, wrap the model again.
 
     Gradients are views of the communication buckets, so no second copy is kept.
 
@@ -112,7 +114,10 @@ class DistributedDataParallel(nn.Module):
         self._frozen = [weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad]
         """The initially frozen parameters. Weak references let the model free a parameter that it drops."""
         self._reduced = [parameter for parameter in parameters if parameter.requires_grad]
-        """The parameters that were trainable initially or are now, so that buckets do not depend on history.
+        """The parameters to average: those that were trainable when wrapped, and those trainable now.
+
+        The set does not depend on earlier freezing and unfreezing, so a restarted replica has the same
+        buckets.
         """
         self._own_reduced()
         loop_of(manager).device = compute_device(self._reduced[0])
@@ -138,7 +143,10 @@ class DistributedDataParallel(nn.Module):
         self._begun_in = 0
         """The last step in which a reduction began."""
         self._gave_frozen = False
-        """Whether frozen layers also received averages, in case this replica heals and must train them."""
+        """Whether the last reduction also gave averaged gradients to frozen layers.
+
+        A healing replica needs those gradients if the peer's state unfreezes the layers.
+        """
         self._is_synchronizing = True
         self._statistics = RunningStatistics(module)
         self._finite: FiniteCheck | None = None
@@ -172,7 +180,7 @@ class DistributedDataParallel(nn.Module):
             self._is_synchronizing = before
 
     def reduce_gradients(self) -> None:
-        """Average the current gradients in place of a skipped ``backward``.
+        """Average the current gradients. Call this in a step that skips ``backward``.
 
         Peers wait for this replica's gradients in every step. Gradients accumulated under ``no_sync`` are
         included, and missing ones count as zeros.
@@ -325,7 +333,9 @@ class DistributedDataParallel(nn.Module):
             _owners[parameter] = weakref.ref(self)
 
     def _follow_unfrozen(self) -> None:
-        """Update which initially frozen parameters are averaged: those now trainable and in no other wrapper.
+        """Start or stop averaging initially frozen parameters whose ``requires_grad`` has changed.
+
+        Parameters that another wrapper averages are skipped.
 
         The parameters stay in the model's order, because gradients arrive in the reverse of that order.
         """
@@ -405,7 +415,7 @@ class DistributedDataParallel(nn.Module):
 
 
 class _StaleGradients:
-    """Removes the gradients that exist only because of a step that did not commit.
+    """Removes gradients that were created by a step that did not commit.
 
     ``zero_grad(set_to_none=False)`` keeps them as zeros. Their parameters would then count as used, and
     weight decay and momentum would change them.

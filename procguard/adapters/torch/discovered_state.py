@@ -1,7 +1,8 @@
 """Finds the schedulers and gradient scalers that act on the prepared optimizers, and heals them.
 
-An optimizer does not know its schedulers, so they are looked up among the objects of the process. The loop
-keeps stepping them itself. What it does to them for a step that was discarded is undone.
+An optimizer does not know its schedulers, so they are looked up among the objects of the process. The
+training loop still steps the schedulers and scalers itself. If a step is discarded, this module undoes their
+updates.
 """
 
 from __future__ import annotations
@@ -28,7 +29,11 @@ KEY = "discovered"
 METHODS = ("step", "state_dict", "load_state_dict")
 PLATEAU_FIELDS = ("best", "num_bad_epochs", "cooldown_counter")
 SEARCH_BACKOFF = 16
-"""A loop that sets learning rates by hand causes a search only after 1, 16, 256, ... changes."""
+"""The backoff factor of the search for new schedulers.
+
+A learning rate change that no known scheduler made starts a search. Some loops set learning rates manually in
+every step, so the search runs only on the 1st, 16th, 256th, ... such change.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -68,11 +73,14 @@ class DiscoveredState:
         manager.loop_state = self
 
     def resumed(self) -> None:
-        """Arrange to undo scheduler steps made before the first step, as the loaded state includes them."""
+        """Record the resumed state, so that scheduler steps before the first training step are undone.
+
+        The checkpoint already includes those scheduler steps.
+        """
         self._undoes, self._mark = True, self._marked()
 
     def state_replaced(self) -> None:
-        """Forget what was to be undone or loaded, because the script has loaded a checkpoint itself."""
+        """Cancel any pending undo or load, because the script has loaded a checkpoint itself."""
         self._mark, self._undoes, self._scaler_marks = None, False, []
         self._unclaimed.clear()
 
@@ -116,7 +124,10 @@ class DiscoveredState:
                 self._restore_groups(self._mark)
 
     def use_scaler(self, scaler: Any) -> None:
-        """Record the scaler that calls ``optimizer.step``. Fails the step if its scale was outdated."""
+        """Register the scaler that calls ``optimizer.step``, and load any state that is pending for it.
+
+        If loading changes the scale, fail the current step, whose gradients used the old scale.
+        """
         if not any(each is scaler for each in self._scalers):
             scale = scaler.get_scale()
             self._add_scaler(scaler)
@@ -225,7 +236,7 @@ class DiscoveredState:
             self._add_scaler(scalers[0])
 
     def acts_on_optimizer(self, scheduler: Any) -> bool:
-        """Return whether the search can find this scheduler."""
+        """Return whether this scheduler acts on one of the prepared optimizers."""
         return self._index_of(scheduler) is not None
 
     def _index_of(self, candidate: Any) -> int | None:

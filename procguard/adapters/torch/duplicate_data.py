@@ -18,8 +18,8 @@ _log = logging.getLogger(__name__)
 class DuplicateData:
     """Compares fingerprints of the model's inputs and local gradients in steps 1, 2, 4, 8 and so on.
 
-    Both are needed. Dropout with different seeds makes the gradients of identical batches differ, and the
-    inputs are not visible if the loop calls the unwrapped model.
+    Gradients alone are not enough: with different dropout seeds, identical batches give different gradients.
+    Inputs alone are not enough: they are not visible if the loop calls the unwrapped model.
     """
 
     def __init__(self, manager: Any) -> None:

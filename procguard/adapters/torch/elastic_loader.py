@@ -51,7 +51,8 @@ class ElasticLoader:
         batches_per_step, group_rank, group_world_size, global_batch_size: see ``ElasticSampler``.
         seed_micro_batches: seed Python, NumPy and PyTorch for each batch, from ``seed`` and the batch's
             position in the job.
-        shuffle_buffer: for a stream, shuffle the shard order, and the samples in blocks of this size.
+        shuffle_buffer: for a stream (an ``IterableDataset``), the number of samples that are shuffled
+            together. If nonzero, the order of the shards is shuffled too.
         open_shards: for a stream, the number of shards that the job reads in each step. Default: one for each
             batch of the step.
         skip_bad_batches: leave out a batch on which steps keep failing, instead of raising ``UsageError``.
@@ -131,17 +132,17 @@ class ElasticLoader:
         return self.sampler.epoch
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Like ``range(count)``, but yields the job's epoch, so none is empty or repeated after a restart.
+        """Like ``range(count)``, but skips the epochs that the job has completed, such as after a restart.
 
-        It ends early after a graceful stop. With ``prepare``, it compares the replicas' weights at its end.
+        The iterator ends early after a graceful stop. If the loader comes from ``prepare``, the replicas'
+        weights are compared when the iterator ends.
         """
         return self._passes.epochs(count)
 
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch of the next pass.
 
-        The pass is empty if the job completed that epoch without this
-        process.
+        The pass is empty if the job completed that epoch without this process.
         """
         self.sampler.set_epoch(epoch)
 
@@ -188,8 +189,9 @@ class ElasticLoader:
     def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
         """Like ``enumerate(loader)``, but the index is the step's position in the job's epoch.
 
-        It is the same on all replicas, also after a restart or a discarded step. While a replica is missing,
-        indices repeat. For a stream, it counts from the start of the job.
+        The index is the same on all replicas, even after a restart or a discarded step. While a replica is
+        missing, an epoch takes more steps, so consecutive steps can have the same index. For a stream, the
+        index counts from the start of the job.
         """
         return self._batches(start)
 
@@ -223,7 +225,8 @@ class ElasticLoader:
                 if not (number or is_explicit):
                     self._source.begin_pass()
                 batch = self._deliver(place)
-                # The loader's own reads of the job's step must not count as reads by the script.
+                # ``has_asked_position`` records whether the script has read the job's step. Restore it,
+                # because the loader has just read the step too.
                 if is_explicit and not number:
                     self._loop.has_asked_position = has_asked
                 yield batch if start is None else (start + self._index(place), batch)

@@ -61,7 +61,7 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
     def follow(self, seed: int, draw: Callable[[int], DrawnOrder]) -> None:
         """Take the sample order from ``draw``, which is called with the job's ``order_seed``.
 
-        At step 0, ``seed`` becomes the ``order_seed``. A job that is past step 0 keeps its existing seed.
+        At step 0, this sets ``order_seed`` to ``seed``. At any later step, ``seed`` is ignored.
         """
         manager: Any = self.manager
         self._draw = draw

@@ -1,7 +1,8 @@
 """Keeps a script's passes over its loader in line with the job's epochs.
 
-A restarted script begins its loop at the top, while the job is in a later epoch. A loop that reads the job's
-position skips ahead automatically. A loop that counts from 0 gets an empty pass for each missed epoch.
+A *pass* is one iteration over the loader. A restarted script runs its epoch loop from the beginning, although
+the job is in a later epoch. A loop that reads the job's current step or epoch skips ahead automatically. A
+loop that counts epochs from 0 gets an empty pass for each missed epoch.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.errors import UsageError
 
 NOTICE_WAIT_S = 1.0
-"""After a failed step, how long the notification that a peer has finished may take."""
+"""How long to wait, after a failed step, for a notification that a peer has finished training."""
 
 _log = logging.getLogger(__name__)
 
@@ -35,8 +36,9 @@ class _Pass:
     last_commit: int = -1
     """This process's number of commits when the pass took its last batch."""
     abstains: bool = False
+    """Whether this pass has told the Manager to leave this replica's gradients out of the average."""
     is_foreign: bool = False
-    """The last batch belongs to a later epoch, into which this replica has healed."""
+    """Whether healing moved this replica to a later epoch than ``epoch``, as of the last batch."""
 
 
 class EpochPasses:
@@ -57,8 +59,9 @@ class EpochPasses:
         self._missed = 0
         """The number of the job's epochs for which this process has made no pass."""
         self._possible_peek: tuple[int, object, bool] | None = None
-        """Set if the script may have taken the last batch only to inspect it (a peek). Holds the batch's
-        step, its iterator, and whether ``next()`` took it.
+        """The last batch, if the script may have taken it only to inspect it (a peek).
+
+        The tuple is (step, iterator, whether the script called ``next()``).
         """
 
     def epochs(self, count: int) -> Iterator[int]:
@@ -160,8 +163,8 @@ class EpochPasses:
             if self.is_counted or self._counts_from_zero or current.last_commit > current.first_commit:
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
             else:
-                # Continue in the job's epoch: a loop that tracks the epoch itself does not expect a pass to
-                # end without a committed step.
+                # Continue this pass in the job's epoch instead of ending it. A training loop that tracks the
+                # epoch itself expects every pass to commit at least one step.
                 self._missed += epoch - current.epoch
                 current.epoch, current.is_foreign = epoch, False
         elif self._may_have_ended(current) and manager.peer_has_finished():
@@ -185,7 +188,7 @@ class EpochPasses:
             return
         schedule.give_back()
         if not manager.has_voted():
-            self._abandon()  # the setup that followed the peek may have changed the state
+            self._abandon()  # the script may have changed the training state since the peek
 
     def _abandon(self) -> None:
         self._manager.abandon_step()

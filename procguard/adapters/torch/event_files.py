@@ -13,14 +13,16 @@ SETUP_FILES = {"hparams.yaml", "config.yaml"}
 
 
 def remove_own_events(directory: str, job_directory: str, since: float) -> None:
-    """Delete this process's event files, and a directory other than the job's if it holds no results.
+    """Delete this process's TensorBoard event files from ``directory``.
+
+    Also delete ``directory`` if it is not ``job_directory`` and only ``SETUP_FILES`` remain in it.
 
     Args:
         since: the Unix time at which this run began. A restarted container may have the host name and PID of
             its predecessor, whose files must stay.
     """
     path = Path(directory)
-    with suppress(OSError):  # it may be remote, or another replica may be removing it
+    with suppress(OSError):  # the directory may be remote, or another replica may be removing it
         for file in path.glob(f"events.out.tfevents.[0-9]*.{escape(socket.gethostname())}.{os.getpid()}.*"):
             if int(file.name.split(".")[3]) >= int(since):
                 file.unlink()

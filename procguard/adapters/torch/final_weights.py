@@ -1,7 +1,8 @@
 """Compares the replicas' trained weights at the end of training, in one small collective.
 
-Each tensor is reduced to its norm and two fixed projections. The projections of two tensors differ by about
-the distance between them, so unlike a checksum they distinguish rounding from errors.
+Each tensor is reduced to its norm and two fixed projections. If two tensors are close, their projections are
+close too. Unlike a checksum, the projections can therefore distinguish rounding differences from real
+divergence.
 """
 
 from __future__ import annotations
@@ -18,16 +19,18 @@ from procguard.client.checkpoint.shards import local
 
 BLOCK = 1 << 18
 SAMPLE = 8
+"""How many values of the first and of the last trained parameter are recorded after each optimizer step."""
 CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
 NONFINITE = 1e30
+"""The value that replaces infinity or NaN in the comparison."""
 
 
 class FinalWeights:
     """The parameters that ``optimizers`` train.
 
-    A script may load its best or averaged weights on one replica after training. To detect that and leave the
-    replica out of the comparison, a few values are recorded after each update. Changes that the loop makes
-    after every update, such as a clamp, count as part of training.
+    After training, a script may load its best or averaged weights on one replica. That replica must be left
+    out of the comparison. To detect such a load, a few parameter values are recorded after each optimizer
+    step. Changes that the training loop makes after every step, such as clamping, are not treated as a load.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
@@ -51,8 +54,8 @@ class FinalWeights:
     ) -> tuple[list[str], list[str]] | None:
         """Compare the parameters across replicas.
 
-        Returns the names of those that differ by more than rounding, and of those that differ only by
-        rounding.
+        Returns two lists of names: the parameters that differ by more than rounding error, and the parameters
+        that differ only by rounding error.
 
         Args:
             maximize: returns the elementwise maximum over all replicas, or None if that failed.
@@ -107,7 +110,11 @@ class FinalWeights:
             self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)
 
     def _change(self) -> tuple[int, float]:
-        """Return the number of in-place changes since the last update, and how far the sample has moved."""
+        """Measure how much the parameters have changed since the last optimizer step.
+
+        Returns the number of in-place writes, and the total absolute change of the values from
+        ``_sample``.
+        """
         assert self._updated is not None
         (changes, before), (present, now) = self._updated, self._sample()
         if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:

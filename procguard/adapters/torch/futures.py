@@ -1,8 +1,8 @@
 """Wraps the Manager's futures as ``torch.futures.Future`` objects.
 
-The Manager's futures never fail, limit each wait, and report to the lighthouse that the trainer is waiting in
-a collective. To preserve that, ``wait`` delegates to the Manager's future. Everything else, such as ``then``,
-``value`` and ``torch.futures.collect_all``, is PyTorch's implementation.
+The Manager's futures never fail. Waiting on one has a timeout, and reports to the lighthouse that the trainer
+is waiting in a collective. To preserve this behavior, ``wait`` delegates to the Manager's future. Everything
+else, such as ``then``, ``value`` and ``torch.futures.collect_all``, is PyTorch's implementation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Draws the sample order as a ``DataLoader`` with a ``generator``, or a ``DistributedSampler``, does."""
+"""Reproduces the sample order of a ``DistributedSampler``, or of a ``DataLoader`` with a ``generator``."""
 
 from __future__ import annotations
 
@@ -76,6 +76,6 @@ class GeneratorOrder:
         if self._seeds_workers and not (self._is_persistent and self._next_epoch):
             torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
         order = torch.randperm(self._size, generator=generator, device="cpu")
-        # RandomSampler draws a second permutation in each epoch and uses none of it.
+        # RandomSampler draws and discards a second permutation in each epoch. Advance the generator likewise.
         torch.randperm(self._size, generator=generator, device="cpu")
         return order

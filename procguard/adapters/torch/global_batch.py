@@ -38,7 +38,10 @@ class GlobalBatch(NamedTuple):
         return cls(shares)
 
     def part(self, step: int, index: int, participants: int) -> range:
-        """Return the job-wide shares of the participant with this index. Lengths differ by at most one."""
+        """Return the indices of the shares that participant ``index`` computes in ``step``.
+
+        Indices count from the start of the job. The shares are divided as evenly as possible.
+        """
         each, extra = divmod(self.shares, participants)
         first = step * self.shares + index * each + min(index, extra)
         return range(first, first + each + (index < extra))

@@ -48,7 +48,8 @@ from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 ABORT_GRACE_S = 0.3
 """How long a connection error is held back, in case a failure notification for the peer is on its way.
 
-The notification aborts the quorum, and the Manager then requests a new one. An error would fail the step.
+The notification aborts the quorum, and the Manager then requests a new quorum for the same step. Raising the
+connection error instead would fail the step.
 """
 
 
@@ -56,7 +57,7 @@ class TorchWork(GroupWork[TorchQuorum]):
     """An all-reduce in flight.
 
     Args:
-        waits: the backend's ways to wait for the operation, in addition to the future.
+        waits: backend functions that wait for the operation directly, rather than through ``future``.
     """
 
     def __init__(
@@ -96,10 +97,9 @@ class TorchWork(GroupWork[TorchQuorum]):
 class TorchProcessGroup(FencedGroup[TorchQuorum]):
     """The base class of the Gloo and NCCL process groups.
 
-    ``timeout`` limits each collective. With None, the timeout of ``configure`` applies, so the Manager's
-    ``timeout`` covers both. ``host`` is the name or address at which peers reach this machine (see
-    ``advertise``). Quorum IDs must increase, and each is configured once. In a forked child the group is
-    inactive.
+    ``timeout`` limits each collective. It defaults to the timeout that the Manager passes to ``configure``.
+    ``host`` is the name or address at which peers reach this machine (see ``advertise``). Quorum IDs must
+    increase, and each is configured once. In a forked child the group is inactive.
     """
 
     _stages_cuda = False
@@ -201,8 +201,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
         """Launch once the previous rank in the ring has announced the same collective.
 
-        An all-reduce needs every rank, so it then completes only if all announcements are equal. Checking
-        first also keeps operands of different sizes away from Gloo, which would terminate the process.
+        The all-reduce completes only if every rank launches it, and therefore only if all announcements are
+        equal. The check must come first, because Gloo terminates the process if operand sizes differ.
         """
         quorum.register(task)
         self._announce(quorum, announcement, partial(quorum.launch, task))
@@ -221,7 +221,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             self._ring.announce(announcement, quorum.place.quorum_id, checked)
 
     def _new_quorum(self, place: Place, timeout_s: float) -> TorchQuorum:
-        # Closing the ring notifies the peers, which an aborted Gloo or NCCL backend does not.
+        # Abort the ring when the quorum ends, so that peers find out. Gloo and NCCL do not notify peers.
         return TorchQuorum(place, timeout_s, partial(self._ring.abort, place.quorum_id))
 
     def _close(self) -> None:

@@ -16,6 +16,7 @@ from procguard.client.checkpoint.shards import is_dtensor
 from procguard.errors import UsageError
 
 ADDED = "added_groups"
+"""The key of the parameter groups that were added to an optimizer after ``prepare``."""
 
 
 def register_parts(
@@ -23,10 +24,12 @@ def register_parts(
 ) -> tuple[Any, list[str]]:
     """Register the model and the optimizers as the Manager's state.
 
-    Returns the optimizer whose state checkpoints save by parameter name, and the keys of the registered parts
-    that this optimizer and ``model`` cover.
+    Returns a pair. The first item is one optimizer, or an ``OptimizerList`` of several. Checkpoints save its
+    state by parameter name. The second item lists the keys under which the model and those optimizers are
+    registered.
 
-    An optimizer that shares parameters with an earlier one is saved as additional state.
+    An optimizer that shares parameters with an earlier one is left out of both items. Checkpoints save it
+    like any other registered state.
     """
     manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
     parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()

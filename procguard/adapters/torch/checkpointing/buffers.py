@@ -1,4 +1,7 @@
-"""Copies tensors into a slot: some at the step boundary, and the rest during the next step."""
+"""Copies tensors into a slot, the memory region that holds one rank's snapshot.
+
+Some tensors are copied between two steps, and the rest in the background during the next step.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 
 class Buffer:
-    """A slot, mapped into this process as one tensor per chunk."""
+    """A slot that is mapped into this process. Each chunk (the data of one tensor) has a tensor view."""
 
     def __init__(self, slot: Slot) -> None:
         self.slot = slot

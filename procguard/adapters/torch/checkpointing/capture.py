@@ -28,13 +28,14 @@ class Form(NamedTuple):
 
     key: str
     group: int
+    """The lowest of the ranks that share the tensor."""
     dtype: torch.dtype
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]
     holders: tuple[int, ...]
     """The ranks that have the same values."""
     same_as: str | None
-    """The key under which the same memory appeared before, as tied weights do."""
+    """The key of an earlier tensor that shares this tensor's memory, as with tied weights."""
 
 
 class Source(NamedTuple):
@@ -44,7 +45,7 @@ class Source(NamedTuple):
     """The tensor as it appears in the state. Its version counter reveals in-place changes."""
     data: torch.Tensor
     is_trained: bool
-    """A parameter or its optimizer state, which normally changes only in the optimizer's step."""
+    """Whether this is a parameter or optimizer state, which normally only ``optimizer.step`` changes."""
 
 
 class _Sharding(NamedTuple):
@@ -148,7 +149,7 @@ class Capturer:
         self, tensor: Any, data: torch.Tensor, path: KeyPath, memory: tuple[Any, ...]
     ) -> _Described:
         key = ".".join(map(str, path))
-        while key in self._sources:  # {"a.b": x, "a": {"b": y}}
+        while key in self._sources:  # different paths can give one key: {"a.b": x, "a": {"b": y}}
             key += "#"
         parameter, dimensions = self._model.parameter_at(path), None
         if is_dtensor(tensor):
@@ -179,8 +180,9 @@ class Capturer:
 def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
     """Return the chunks that this rank holds, and the offset in the slot at which the last one ends.
 
-    Each node holds a replicated tensor once, and only one node writes it to disk. All holders reach the same
-    assignment without communicating, because they go through the same tensors in the same order.
+    If several ranks have the same tensor, one rank per node keeps it in memory, and only one node writes it
+    to disk. The ranks compute this assignment without communicating, because they all process the same
+    tensors in the same order.
 
     Args:
         nodes: the node of each rank.

@@ -134,7 +134,8 @@ class Checkpointer:
     def wait(self) -> None:
         """Wait until the last snapshot has been copied. ``optimizer.step()`` does so automatically.
 
-        Call it before you change parameters or optimizer state through ``.data``, which is not detected.
+        Call it before you change parameters or optimizer state through ``.data``. ProcGuard cannot detect
+        such changes, so they could corrupt a snapshot that is still being copied.
         """
         self._snapshots.wait()
 

@@ -26,9 +26,9 @@ def restore_generators(state: dict[str, Any] | None, step: int) -> None:
     """Continue the saved sequences.
 
     Args:
-        state: None if the checkpoint has only another rank's generator states. Copying those would correlate
-            the ranks, and leaving the generators unchanged would repeat the random numbers of the job's first
-            steps, so the generators are reseeded with the step.
+        state: the saved generator states, or None if the checkpoint has none for this rank. With None, the
+            generators are reseeded from ``step``. Loading another rank's states would correlate the two
+            ranks, and doing nothing would repeat the random numbers of the job's first steps.
     """
     if state is None:
         seed_all(derived_seed(int(torch.randint(2**31, (), device="cpu")), step))

@@ -1,4 +1,7 @@
-"""The Manager's part of a checkpoint: all state that heals, under names that are part of the format."""
+"""Saves and loads the state that is registered with the Manager, as part of a checkpoint.
+
+Each registered state is called a *part*. The checkpoint format fixes the names of the parts.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
 """The names of parts in a checkpoint. Other parts keep the key under which they were registered."""
 OPTIONAL = "discovered"
-"""This part is left out while it is empty."""
+"""The name of the part that ``DiscoveredState`` registers. Checkpoints omit that part if it is empty."""
 
 _log = logging.getLogger(__name__)
 
@@ -28,8 +31,9 @@ class ManagerState:
 
     Args:
         sampler: the schedule that divides the training data, or None if the script loads its own data.
-        replaced: overrides for registered parts, by key. None omits a part that ``model`` already covers. A
-            pair gives the name and the functions with which to save and load the part instead.
+        replaced: overrides for registered parts, by key. The value None omits a part that ``model`` already
+            saves. The value ``(name, functions)`` saves and loads the part under that name, with those
+            functions.
     """
 
     _state: TrainState
@@ -63,7 +67,7 @@ class ManagerState:
         return None if self._resumed is None else dict(self._resumed.reader.skeleton["progress"])
 
     def reload_model(self) -> None:
-        """Read the model again. Only valid while there is a ``resumed_progress``."""
+        """Load the model from the resumed checkpoint again. Only valid until the first step ends."""
         assert self._resumed is not None
         weights = self._resumed.reader.read(("model",), self.model.read()["model"], self.model)
         self.model.load_model({"model": weights})
@@ -104,7 +108,9 @@ class ManagerState:
             parts[name].load(self._read_part(self._resumed.reader, name, parts[name]))
 
     def training_begins(self) -> None:
-        """Restore the generators now, so that what a script draws during its setup does not advance them."""
+        """Restore the random number generators. Doing so earlier would let the script's setup advance
+        them.
+        """
         if self._resumed is not None:
             restore_generators(self._resumed.state["rng"], self._resumed.reader.part.step)
 
@@ -165,6 +171,9 @@ class ManagerState:
 
 
 def _shares_before(samples: int, sampler: BatchSchedule) -> int:
-    """Convert a sample count to whole shares, rounding down unless that would return to a finished epoch."""
+    """Convert a number of samples to a number of shares (one replica's samples in one step).
+
+    Round down, unless the resulting position would be in an epoch that has already finished.
+    """
     shares, epoch = samples // sampler.order.share_size, sampler.samples_per_epoch
     return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)

@@ -24,7 +24,7 @@ class ModelState:
     """The keys ``model`` and ``optimizer`` of a checkpoint, which do not depend on wrappers or sharding.
 
     Args:
-        shared_by: the ranks that have the same values in the parameters that are not DTensors.
+        shared_by: the ranks that hold identical copies of the unsharded (non-DTensor) parameters.
         weights: an object whose ``state_dict`` and ``load_state_dict`` are used instead of the model's.
     """
 
@@ -77,7 +77,10 @@ class ModelState:
         return ranks in (len(self.shared_by), *meshes)
 
     def difference(self, own: dict[str, Any], saved: dict[str, Any]) -> str | None:
-        """Describe how the skeleton of a saved state differs from the result of ``read``, if it does."""
+        """Describe a mismatch in keys, shapes or optimizer class between two states, or return None.
+
+        ``own`` is the result of ``read``, and ``saved`` is the checkpoint's state without its tensor data.
+        """
         ours, theirs = own["model"], saved["model"]
         if name := min(ours.keys() ^ theirs.keys(), default=None):
             return f"only {'this model' if name in ours else 'the checkpoint'} has {name!r}"
@@ -115,7 +118,7 @@ class ModelState:
         self.optimizer.load_state_dict(saved | {"state": by_index, "param_groups": groups})
 
     def _add_groups(self, missing: list[list[str]], added: dict[str, bool]) -> None:
-        """Add the missing groups, if the saved optimizer gained them during training."""
+        """Add the parameter groups that the saved optimizer got from ``add_param_group`` during training."""
         names = {name for group in missing for name in group}
         if names and names <= added.keys() - {name for group in self._optimized() for name in group}:
             restore_groups(self.optimizer, [[self.parameters[name] for name in group] for group in missing])

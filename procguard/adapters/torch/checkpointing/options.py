@@ -61,9 +61,11 @@ class CheckpointOptions:
     def buffers(self, has_keeper: bool) -> int:
         """Return how many snapshots to hold.
 
-        With ``snapshot_every``, the default is three, so that snapshots can alternate between two buffers
-        while a checkpoint is written from the third. Without ``procguard-run``, one is enough, because a
-        snapshot is then only used to write the next checkpoint.
+        The default is two, or three if ``snapshot_every`` is set. With three buffers, snapshots can alternate
+        between two of them while a checkpoint is written from the third.
+
+        ``has_keeper`` is whether ``procguard-run`` keeps snapshots across restarts. If it does not, a
+        snapshot is only used to write the next checkpoint, so at most one is held.
         """
         default = 2 if self.snapshot_every is None else 3
         wanted = default if self.snapshot_buffers is None else self.snapshot_buffers

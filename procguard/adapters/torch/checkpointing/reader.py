@@ -42,8 +42,8 @@ class Reader:
     """An open snapshot or checkpoint. Reads raise ``Damaged`` or ``OSError``.
 
     Attributes:
-        part: the part that this rank saved, or another rank's part if there is none for this rank.
-        skeleton: the state of that part, without the contents of its arrays.
+        part: the state that this rank saved, or another rank's state if this rank saved none.
+        skeleton: the structure and plain values of ``part``, without the contents of its arrays.
     """
 
     def __init__(self, parts: list[Part], rank: int, descriptor_of: Callable[[int], int], *, verifies: bool):
@@ -88,7 +88,7 @@ class Reader:
         return self._value(node, path, example, model)
 
     def verify(self, value: Any) -> None:
-        """Check the tensors of a part of the skeleton that will be read later."""
+        """Verify the checksums of the tensors in ``value``, a subtree of ``skeleton`` that is read later."""
         for _, node in leaves(value) if self._verifies else ():
             if isinstance(node, TensorNode):
                 for holder, chunk in self._chunks.get((node.key, node.group), ()):

@@ -1,4 +1,4 @@
-"""Chooses the newest state that all ranks can read, and falls back if it is damaged."""
+"""Chooses the snapshot or checkpoint to resume from: the newest one that all ranks can read intact."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ class Candidate(NamedTuple):
     """A state to resume from. Candidates are tried in descending order of their fields."""
 
     is_trusted: bool
+    """False if the job has repeatedly resumed from this snapshot without completing a step."""
     step: int
     snapshot: str
     """The name of a snapshot in memory, or empty for a checkpoint."""
@@ -50,7 +51,7 @@ class Resumption:
         self._snapshots = {each.name: each for each in snapshots_in(slots)}
 
     def run(self, read: Callable[[Reader], dict[str, Any]], files: ExitStack) -> Resumed | None:
-        """Call ``read`` with one candidate after the other. Returns None if there is none.
+        """Call ``read`` on each candidate until one is intact. Returns None if there are no candidates.
 
         Raises:
             CheckpointError: all checkpoints are damaged, or the file system failed.

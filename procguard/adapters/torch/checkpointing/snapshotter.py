@@ -49,15 +49,15 @@ from procguard.system.threads import JobThread
 STALL_S = 30.0
 FINAL_STALL_S = 600.0
 OTHER_WRITER_S = 2.0
-"""How long a replica waits for another replica's write of the final checkpoint to make progress, before it
-writes that checkpoint itself.
+"""How long another replica's write of the final checkpoint may stall. After that, this replica writes the
+checkpoint itself.
 """
 
 _log = logging.getLogger(__name__)
 
 
 class CheckpointStatus(NamedTuple):
-    """What this rank knows about its saved state. A step and its age are None if there is none."""
+    """What this rank knows about its saved state. Steps and ages are None if nothing was saved."""
 
     snapshot_step: int | None
     """The step of the newest snapshot that would outlive this process."""
@@ -68,7 +68,7 @@ class CheckpointStatus(NamedTuple):
     buffers: int
     """The number of snapshot buffers in use, which is less than requested if memory is short."""
     error: str | None
-    """Why the last write failed or is stalled, until a later one succeeds."""
+    """Why the last write failed or is stalled. A successful write resets it to None."""
 
 
 class _Taken(NamedTuple):
@@ -80,7 +80,7 @@ class _Taken(NamedTuple):
     at: float
 
     def is_sealed(self) -> bool:
-        """Wait for the copy, and return whether the snapshot is valid."""
+        """Wait for the background copy, and return whether the snapshot is complete and valid."""
         try:
             self.copied.result()
         except CheckpointError:
@@ -94,8 +94,9 @@ class Snapshotter:
     Args:
         read: returns the state other than the model, the optimizer and the random number generators.
         job: None if this replica is the whole job.
-        exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set it if this process
-            handles SIGTERM as a stop request, because the restart's SIGTERM would then not terminate it.
+        exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this if the process
+            handles SIGTERM as a stop request. The SIGTERM that ``procguard-run`` sends for a restart does not
+            terminate such a process.
 
     Attributes:
         files: holds the files of the resumed checkpoint open.
@@ -134,7 +135,7 @@ class Snapshotter:
         self._own_vote = Vote()
         self._rounds = 0
         self._committed_round = 0
-        """The value of ``_rounds`` at the last commit, or 0. It identifies the state on all ranks."""
+        """The number of ``vote`` calls up to the last commit. All ranks use it as the ID of that state."""
         self._cost_s: float | None = None
         self._disk = DiskStatus(self.directory, STALL_S)
 
@@ -157,7 +158,8 @@ class Snapshotter:
         self._session = sessions[0]
         self._job = job or Job("a job with one replica", (nodes[0] or self._session,))
         self._link = link if all(nodes) else None
-        # Without a keeper, snapshots are only used to write checkpoints, so all ranks count as one node.
+        # If procguard-run does not keep snapshots across restarts, a snapshot is only used to write a
+        # checkpoint. One copy of each tensor is then enough, so treat all ranks as one node.
         self._nodes = nodes if self._link else ("",) * ranks.size
         self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
         if self._link is None:
@@ -247,7 +249,7 @@ class Snapshotter:
                 self._disk.newest = step, self.directory.read(step)[1]
 
     def _plan_buffers(self, resumed: Resumed | None) -> None:
-        """Overwrite the resumed snapshot last, and release the buffers that are not wanted."""
+        """Release surplus buffers, and arrange for the buffer with the resumed snapshot to be reused last."""
         order = sorted(range(len(self._buffers)), key=lambda i: self._buffers[i].slot is self._resumed_slot)
         unused = len(order) - self._options.buffers(self._link is not None)
         for index in order[:unused]:
@@ -282,7 +284,7 @@ class Snapshotter:
         self._versions = []
 
     def save_soon(self) -> None:
-        """Write the newest snapshot now, and a checkpoint after the next step. Any thread may call this."""
+        """Write the newest snapshot to disk now, and another checkpoint after the next step. Thread-safe."""
         self._schedule.request_checkpoint()
         with suppress(OSError):  # the slots were closed meanwhile
             complete = filter(None, (buffer.slot.content() for buffer in self._buffers))
@@ -294,8 +296,8 @@ class Snapshotter:
         """Start the collective in which the ranks decide whether to snapshot, checkpoint or stop.
 
         Args:
-            step: None if the step did not commit. The collective is the same in both cases, so the ranks may
-                disagree on whether it committed.
+            step: the step number, or None if the step did not commit. Ranks run the same collective in both
+                cases, so it is safe if only some of them pass None.
             leads: whether this replica is the one that writes checkpoints.
         """
         self._rounds += 1
@@ -400,7 +402,7 @@ class Snapshotter:
     def _seal(
         self, copy: Copy, versions: list[tuple[str, torch.Tensor, int]], slot: Slot, index: Index, end: int
     ) -> None:
-        """Finish a snapshot on the copy thread."""
+        """Copy the remaining tensors and mark the snapshot as complete. Runs on the copy thread."""
         began = time.thread_time()
         copy.run()
         if changed := _changed(versions):
@@ -418,7 +420,7 @@ class Snapshotter:
     def _begin_write(
         self, step: int, taken: _Taken | None, work: Callable[[Write, Part, ReadChunk], None]
     ) -> Write:
-        """Write a snapshot or, without one, the live tensors."""
+        """Start writing the snapshot ``taken`` to disk. If it is None, write the live tensors instead."""
 
         def from_snapshot(write: Write) -> None:
             assert taken is not None
@@ -458,7 +460,7 @@ class Snapshotter:
         return part, read
 
     def _write_periodic(self, write: Write, part: Part, read: ReadChunk) -> None:
-        # Clean up after writes that failed on another rank.
+        # Remove the files of earlier checkpoints that stayed incomplete because another rank's write failed.
         self.directory.remove_staged(part.step, self._session)
         write.write(part, read)
         if not write.is_published:  # so that ``status`` reports the checkpoint once it is published
@@ -503,7 +505,7 @@ class Snapshotter:
         """
         self.wait()
         if has_failed and self._link is not None:
-            return  # a restart uses the snapshot, and without a restart procguard-run writes it
+            return  # procguard-run keeps the snapshot for a restart, or else writes it to disk
         if has_failed:
             step = None
         elif waits and self._votes is not None:

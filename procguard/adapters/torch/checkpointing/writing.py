@@ -1,4 +1,8 @@
-"""Writes one rank's checkpoint parts on background threads, which a hung disk may block indefinitely."""
+"""Writes one rank's checkpoint parts on background threads, which a hung disk may block indefinitely.
+
+Each rank *stages* its part of a checkpoint by writing it to a temporary location. The last rank to finish
+*publishes* the checkpoint, which makes it visible to readers.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ class Write:
     """A write in progress.
 
     Attributes:
-        is_published: whether the step is known to be on disk. The last rank to finish publishes it.
+        is_published: whether the complete checkpoint is known to be on disk.
         error: why the write failed.
     """
 
@@ -49,14 +53,14 @@ class Write:
         return time.monotonic() - self._progress_at if self.is_running else 0.0
 
     def wait(self, stall_s: float) -> None:
-        """Wait while the write makes progress, and cancel it otherwise."""
+        """Wait for the write to finish. Cancel it if it makes no progress for ``stall_s`` seconds."""
         while not self._done.wait(POLL_S):
             if self.stalled_s > stall_s:
                 self.cancel(f"the disk made no progress for {stall_s:g} s")
                 return
 
     def cancel(self, why: str) -> None:
-        """Stop reading the state. A part that has not been read completely is never staged."""
+        """Cancel the write. An incompletely written part is never staged."""
         self.error = self.error or why
         self._canceled.set()
 
@@ -71,7 +75,7 @@ class Write:
         self.is_published = self._directory.write(part, pieces, self._keep)
 
     def await_others(self, quiet_s: float, check: Callable[[], None] = lambda: None) -> None:
-        """Wait until the step is published, or no writer has worked on it for ``quiet_s``."""
+        """Wait until the checkpoint is published, or all its writers have been idle for ``quiet_s``."""
         seen, changed_at = None, time.monotonic()
         while not self._directory.has_reached(self.step):
             if (activity := self._directory.activity(self.step)) != seen:
@@ -108,7 +112,7 @@ class DiskStatus:
 
     Attributes:
         newest: the step and Unix time of the newest checkpoint that was found or written.
-        error: why the last write failed or is stalled, until a later one succeeds.
+        error: why the last write failed or is stalled. A successful write resets it to None.
     """
 
     def __init__(self, directory: CheckpointDirectory, stall_s: float) -> None:
@@ -129,7 +133,7 @@ class DiskStatus:
         return False
 
     def expect(self, step: int) -> None:
-        """Watch in the background for another rank to publish a step that this rank has staged."""
+        """Watch in the background for another rank to publish a checkpoint that this rank has staged."""
         threading.Thread(target=self._await_publication, args=(step,), daemon=True).start()
 
     def saved(self, step: int) -> None:
