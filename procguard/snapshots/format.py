@@ -27,7 +27,10 @@ class Damaged(CheckpointError):
 
 
 class Job(Struct, frozen=True):
-    """Identifies a running job. ``places`` identify its lighthouse, and may differ between replicas."""
+    """Identifies a running job by its name and the addresses of its lighthouse (``places``).
+
+    Replicas may know different addresses for one lighthouse, so a single common address counts as a match.
+    """
 
     name: str
     places: tuple[str, ...]
@@ -41,17 +44,17 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
 
     key: str
     group: int
-    """The lowest of the ranks that share the tensor. Other ranks may have another tensor under this key."""
+    """The lowest of the ranks that share the tensor. Other ranks may use ``key`` for a different tensor."""
     dtype: str
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]
     start: int
     length: int
     is_spare: bool = False
-    """In memory only: another node writes the same chunk."""
+    """Whether this copy is redundant, because another node writes the chunk to disk. Set only in memory."""
     crc32: int = 0
     record: tuple[int, int] = (0, 0)
-    """On disk only: the start and length of the ``torch.save`` archive around the bytes."""
+    """The start and length of the ``torch.save`` archive that contains the chunk. Set only on disk."""
 
 
 class Part(Struct, frozen=True):
@@ -64,7 +67,7 @@ class Part(Struct, frozen=True):
     ranks: int
     replica: str
     is_symmetric: bool
-    """All ranks train the same model, unlike pipeline stages, so any part's state can serve another rank."""
+    """Whether all ranks train the same model, so that any rank can load ``state``. Pipeline stages do not."""
     state: Any
     """The state with references in place of its tensors; see ``decode``."""
     chunks: tuple[Chunk, ...]
@@ -100,7 +103,7 @@ def decode(node: Any, load: Any) -> Any:
 
 
 def skeleton(part: Part) -> Any:
-    """Return a part's state with a ``TensorNode`` for each array, and Python numbers for NumPy's."""
+    """Return a part's state with arrays replaced by ``TensorNode``, and NumPy scalars by Python numbers."""
 
     def load(tag: str, fields: list[Any]) -> Any:
         return TensorNode(*fields) if tag == "tensor" else decode(fields[0], load)
@@ -109,7 +112,7 @@ def skeleton(part: Part) -> Any:
 
 
 def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
-    """Flatten a skeleton as ``torch.distributed.checkpoint`` flattens a state dict."""
+    """Flatten the result of ``skeleton``, as ``torch.distributed.checkpoint`` flattens a state dict."""
     if isinstance(value, dict):
         for key, each in value.items():
             yield from leaves(each, (*path, str(key)))
@@ -121,7 +124,10 @@ def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
 
 
 def _is_container(value: Any, has_mappings: bool = True) -> bool:
-    """DCP descends into a list with tensors or mappings. A tuple is stored whole, unless it has tensors."""
+    """Whether DCP flattens the value instead of storing it as one object.
+
+    A list is flattened if it contains tensors or mappings. A tuple is flattened only if it contains tensors.
+    """
     if isinstance(value, TensorNode):
         return True
     if isinstance(value, dict):

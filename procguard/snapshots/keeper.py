@@ -6,7 +6,7 @@ on they write to the slots without involving the keeper. Each message is a small
     keeper:   {"protocol": 1, "node": ID}
     trainer:  {"directory": PATH, "ranks": N}
     keeper:   N times {}, each with the descriptors of one local rank
-    trainer:  {"stopped": true}   it exits because a stop was requested
+    trainer:  {"stopped": true}   the trainer exits because a stop was requested
     keeper:   {"restart": true}   the SIGTERM that follows is not a preemption
 """
 
@@ -36,7 +36,7 @@ PROTOCOL = 1
 MESSAGE_BYTES_MAX = 1 << 16
 CONNECT_TIMEOUT_S = 60.0
 GRACE_S = 3.0
-"""How long trainers get to save a newer step, and other nodes to stage their parts."""
+"""How long the keeper waits for trainers to exit, and for other nodes to write their checkpoint parts."""
 STALL_S = 60.0
 POLL_S = 0.05
 
@@ -65,7 +65,7 @@ class SnapshotKeeper:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The environment variables with the keeper's socket path. Recreates a deleted socket."""
+        """The environment variables that hold the keeper's socket path. Recreates the socket if deleted."""
         if self._path and not os.path.exists(self._path):
             self._listen()
         return {VARIABLE: self._path}
@@ -143,7 +143,8 @@ class SnapshotKeeper:
     def _write_all(self) -> None:
         """Write the newest snapshots after the workers exit.
 
-        If they have not exited after ``GRACE_S``, also write at that point, as they may hang until killed.
+        Workers may hang until they are killed. If they still run after ``GRACE_S``, write the snapshots then,
+        and again after the workers exit.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:
@@ -162,7 +163,7 @@ class SnapshotKeeper:
         if not snapshots or directory.has_reached(snapshots[0].step):
             return
         check_owner(directory.path, snapshots[0].contents.job)
-        # Another node may lack the newest snapshot, but then it has the one before.
+        # Try older snapshots too, because another node may have only the second newest.
         if not any(each.write(directory, self._progress) for each in snapshots):
             time.sleep(GRACE_S)
             is_saved = directory.has_reached(min(each.step for each in snapshots))

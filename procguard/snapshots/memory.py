@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 RESERVE = 0.1
-"""The fraction of each limit that stays free."""
+"""The fraction of each memory limit (of the machine or of a cgroup) that snapshots must leave free."""
 _CGROUP_FILES = {
     "": (("memory.max", "memory.high"), "memory.current", ("active_file", "inactive_file")),
     "memory": (
@@ -23,8 +23,8 @@ def spare_bytes(processes: int = 1, root: Path = Path("/")) -> int:
     """Return the free bytes under the tightest of the machine's and the cgroups' limits.
 
     Args:
-        processes: the number of trainers on this node. For each of them, the difference between this
-            process's peak and current memory usage is kept free.
+        processes: the number of trainers on this node. Memory is set aside so that each trainer can return
+            to its peak usage. The calling process's peak and current usage serve as the estimate.
     """
     machine, own = _numbers(root / "proc/meminfo"), _numbers(root / "proc/self/status")
     limits = [(machine["MemTotal"] << 10, machine["MemAvailable"] << 10), *_cgroup_limits(root)]

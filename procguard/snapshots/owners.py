@@ -1,7 +1,8 @@
 """Keeps two running jobs out of one checkpoint directory.
 
-Each replica locks a file of its own that names its job. The kernel releases the lock when the process exits,
-so a crash leaves nothing to clean up. POSIX locks work on NFS, and forked data loaders do not inherit them.
+Each replica creates an owner file that contains the job's name, and locks that file. The kernel releases the
+lock when the process exits, so a crash leaves no stale lock. POSIX locks work on NFS, and forked data loaders
+do not inherit them.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class _Owner(msgspec.Struct):
 
 
 _held: dict[Path, _Owner] = {}
-"""This process's files. It must not open them again, because closing any descriptor releases the lock."""
+"""The owner files locked by this process. Never reopen one: closing any descriptor releases its lock."""
 os.register_at_fork(after_in_child=_held.clear)
 
 
@@ -56,7 +57,7 @@ class Ownership:
     def __init__(self, directory: Path, job: Job) -> None:
         self._path = directory / OWNERS / f"{uuid4().hex}.json"
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        unlisted = self._path.with_suffix(".new")  # until it is locked, it would look stale
+        unlisted = self._path.with_suffix(".new")  # an unlocked .json file would look stale
         self._file = unlisted.open("xb", buffering=0)
         owner = _held[self._path] = _Owner(job, socket.gethostname(), os.getpid())
         try:

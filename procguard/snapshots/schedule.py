@@ -1,8 +1,8 @@
 """Decides when a rank takes a snapshot, into which buffer, and when it writes a checkpoint. Does no I/O.
 
 After each step, every rank casts a ``Vote``, and all ranks act on the maximum of each field. A rank votes
-only after its previous copy has ended. The newest snapshot is therefore complete on all ranks before any rank
-reuses the buffer of the one before it.
+only after it has finished copying the previous snapshot. The newest snapshot is therefore complete on all
+ranks before any rank overwrites the second newest.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Plan(NamedTuple):
     """A buffer to free."""
     copy_to: int | None = None
     writes: bool = False
-    """Write a checkpoint: from ``copy_to``, or from the live tensors if that is None."""
+    """Whether to write a checkpoint. It is read from buffer ``copy_to`` if set, else from live tensors."""
 
 
 class Schedule:
@@ -47,7 +47,8 @@ class Schedule:
 
     Args:
         buffers: the buffer numbers, beginning with the one to overwrite first.
-        snapshot_every: steps between snapshots; None adapts the interval, and 0 copies only for checkpoints.
+        snapshot_every: the number of steps between snapshots. With None, the interval adapts to the cost of
+            a snapshot. With 0, snapshots are taken only for checkpoints.
         saved_at: when the newest checkpoint was written, or the job started.
     """
 
@@ -62,7 +63,7 @@ class Schedule:
         self._snapshot_every, self._checkpoint_every = snapshot_every, checkpoint_every
         self._unallocated = set(buffers)
         self._pinned: int | None = None
-        """The buffer from which some rank may still be writing."""
+        """The buffer that some rank may still be writing to disk."""
         self._last = Plan()
         self._costs: deque[float] = deque(maxlen=COSTS_KEPT)
         self._voted_at = self._copied_at = saved_at
@@ -86,7 +87,11 @@ class Schedule:
         self._due_at = min(self._due_at, now + RETRY_S)
 
     def vote(self, step: int, now: float, *, leads: bool) -> Vote:
-        """Return a vote with the time-dependent fields. ``leads`` means that this replica is the writer."""
+        """Return a vote in which only ``is_early`` and ``wants_checkpoint`` are filled in.
+
+        Args:
+            leads: whether this replica is the one that writes the job's checkpoints.
+        """
         self._voted_at = now
         if isinstance(self._checkpoint_every, int) and step % self._checkpoint_every == 0:
             self.request_checkpoint()
@@ -125,5 +130,5 @@ class Schedule:
         return self._last
 
     def free_buffer(self) -> int | None:
-        """Return the oldest buffer from which no rank is writing."""
+        """Return the oldest buffer that no rank is writing to disk."""
         return next((each for each in self.buffers if each != self._pinned), None)

@@ -24,9 +24,12 @@ DATA_START = 4096
 PIECE_BYTES = 4 << 20
 GROWTH_BYTES = 64 << 20
 RESUMES_MAX = 2
-"""After this many resumes without a completed step, a snapshot is suspected of crashing the trainer."""
+"""The limit on how often a trainer may resume from a snapshot without then completing a step.
+
+A snapshot that reaches the limit is suspected of crashing the trainer.
+"""
 _HEADER = struct.Struct("<QQ16s")
-"""The start and length of the index, and a value that is unique to each copy."""
+"""The start and length of the index, and an ID that changes whenever the slot is rewritten."""
 _RESUMES = struct.Struct("<Q")
 
 
@@ -51,7 +54,7 @@ class Slot:
         self.descriptor = os.memfd_create("procguard-snapshot") if descriptor is None else descriptor
 
     def reserve(self, size: int, spare_bytes: Callable[[], int]) -> None:
-        """Allocate memory now, so that a lack of it raises ``MemoryError`` and not SIGBUS during a copy."""
+        """Allocate memory in advance, or raise ``MemoryError``. Running out in a copy would cause SIGBUS."""
         while (present := os.fstat(self.descriptor).st_size) < size:
             if size - present > (spare := spare_bytes()):  # other processes allocate at the same time
                 raise MemoryError(f"it needs {size >> 20} MiB, and {max(0, spare) >> 20} MiB are spare")
@@ -65,7 +68,7 @@ class Slot:
         os.pwrite(self.descriptor, bytes(_HEADER.size + _RESUMES.size), 0)
 
     def seal(self, index: Index, start: int) -> None:
-        """Write the index behind the chunks, and mark the slot as complete."""
+        """Write the index after the chunks, and mark the slot as complete."""
         content = msgspec.json.encode(index)
         if os.pwrite(self.descriptor, content, start) != len(content):
             raise MemoryError("the index of the snapshot does not fit")
@@ -96,7 +99,7 @@ class Slot:
         os.pwrite(self.descriptor, _RESUMES.pack(count), _HEADER.size)
 
     def release(self) -> None:
-        """Return the memory. Mappings of the slot must not be used afterward."""
+        """Free the slot's memory. Mappings of the slot must not be used afterward."""
         os.ftruncate(self.descriptor, 0)
 
     def close(self) -> None:
@@ -139,7 +142,7 @@ class Snapshot(NamedTuple):
         return any(each.slot.resumes >= RESUMES_MAX for each in self.held.values())
 
     def write(self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None) -> bool:
-        """Stage this node's parts. Returns whether the checkpoint is complete."""
+        """Write this node's parts of the checkpoint. Returns whether all nodes' parts are now on disk."""
         done = [
             directory.write(
                 each.contents.part, partial(_read_with_progress, each, on_progress), each.contents.keep

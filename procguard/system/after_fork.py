@@ -27,7 +27,7 @@ _owned: weakref.WeakSet[Closable] = weakref.WeakSet()
 
 
 def own(closable: C) -> C:
-    """Have forked children close their copy of ``closable``. It never needs to be unregistered."""
+    """Have forked children close their copy of ``closable``. There is no need to unregister it."""
     _owned.add(closable)
     return closable
 

@@ -27,15 +27,15 @@ def quiet_start() -> None:
 
 
 def as_ever() -> None:
-    """Undo ``quiet_start``."""
+    """Restore Python's default Ctrl-C handling after ``quiet_start``."""
     _replace(_exit_now, signal.default_int_handler)
 
 
 class Working:
     """A context in which Ctrl-C raises KeyboardInterrupt, so that a command can clean up.
 
-    If uncaught, it becomes exit status 130. During an import, Ctrl-C still exits immediately, because the
-    exception could be swallowed there.
+    An uncaught KeyboardInterrupt becomes exit status 130. During an import, Ctrl-C still exits immediately,
+    because the import could swallow the exception.
     """
 
     def __enter__(self) -> None:

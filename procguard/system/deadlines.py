@@ -1,8 +1,8 @@
 """Keyed deadlines that are postponed far more often than they expire. The caller supplies the time.
 
-Heartbeats postpone a deadline ten times per second, so that must not cost a heap operation. Each key has one
-heap entry, which is compared with the current deadline only when it comes due. ``next()`` may therefore be
-early, but is never late.
+Heartbeats postpone a deadline ten times per second, so postponing must not cost a heap operation. Each key's
+heap entry keeps its old time, and is updated only when that time arrives. ``next()`` may therefore return a
+time before the first real deadline, but never a time after it.
 """
 
 from __future__ import annotations
@@ -98,8 +98,8 @@ class Timeouts(Deadlines[K]):
     def prolong_all(self, now: float, lost_s: float) -> None:
         """Extend every timeout after the caller has stalled for ``lost_s`` seconds.
 
-        Each is extended by twice ``lost_s``, up to its full duration from now. If the timeouts were reset
-        instead, frequent short stalls could keep a long timeout from ever expiring.
+        Each timeout gains twice ``lost_s``, but its remaining time never exceeds its full duration. If the
+        timeouts were reset instead, frequent short stalls could keep a long timeout from ever expiring.
         """
         for key, ends_at in self._ends.items():
             self._ends[key] = min(ends_at + 2 * lost_s, now + self._lengths[key])
@@ -116,9 +116,9 @@ class Suspensions:
 
     def __init__(self, now: float, turn_s_max: float = 5.0) -> None:
         self._last_iteration_at, self.turn_s_max = now, turn_s_max
-        """A longer gap between two iterations of the loop counts as a suspension."""
+        """The longest gap between two iterations of the loop that does not count as a suspension."""
 
     def since_last(self, now: float) -> float:
-        """Record an iteration. Returns the length of the suspension before it, or 0."""
+        """Record an iteration. Returns how long the loop was suspended since the previous one, or 0."""
         gap_s, self._last_iteration_at = now - self._last_iteration_at, now
         return gap_s if gap_s > self.turn_s_max else 0.0

@@ -1,8 +1,8 @@
 """A single-threaded event loop for descriptors, deadlines, and calls from other threads.
 
-Code on the loop needs no locks. Each turn handles ready descriptors first, then calls, then deadlines, so
-that a crash is seen before a concurrent stop request. ``end_of_turn`` runs last, for expensive work that the
-turn's events can share, such as a scan of /proc.
+Code on the loop needs no locks. Each iteration (a *turn*) handles ready descriptors first, then calls, then
+deadlines. A process's crash is therefore seen before a concurrent request to stop it. ``end_of_turn`` runs
+last. Use it to do expensive work, such as a scan of /proc, once for all events of the turn.
 
 Callbacks must never block. The loop does not handle signals, which belong to the host program's main thread.
 """
@@ -87,14 +87,15 @@ class EventLoop:
         return threading.current_thread() is self._thread
 
     def add_reader(self, fd: int, call: Call) -> None:
-        """Call whenever ``fd`` is readable, until it is removed."""
+        """Run ``call`` whenever ``fd`` is readable, until ``remove_reader`` is called."""
         self._readers[fd] = call
         self._poll.register(fd, select.EPOLLIN)
 
     def remove_reader(self, fd: int) -> None:
-        """Stop watching ``fd``. Call this before closing it.
+        """Stop watching ``fd``. Call this before closing ``fd``.
 
-        Its number may be reused immediately, and epoll keeps reporting it while a fork holds a copy.
+        The number of a closed descriptor may be reused immediately. In addition, epoll keeps reporting a
+        closed descriptor while a forked child holds a copy.
         """
         if self._readers.pop(fd, None) is not None:
             with contextlib.suppress(OSError, ValueError):  # the descriptor or the loop is closed

@@ -121,7 +121,7 @@ def write_all(descriptor: int, content: bytes) -> None:
 
 
 def is_at_path(descriptor: int, path: Path) -> bool:
-    """Whether the path still names the open file. True if an I/O error makes that unknown."""
+    """Whether the path still names the open file. Also True if the check fails with an I/O error."""
     try:
         return os.path.samestat(os.fstat(descriptor), os.stat(path))
     except OSError as error:

@@ -3,10 +3,11 @@
 ``subprocess.Popen`` waits for end of file on a pipe to learn whether exec succeeded. If another thread forks
 meanwhile, that child holds the pipe open and blocks ``Popen`` until it exits, which can take hours for a
 DataLoader worker in the guard's host program. With this lock, the fork instead waits a few milliseconds for
-``Popen``. The same applies to a descriptor that a worker sends and then waits to see closed.
+``Popen``. The lock is also needed while this process holds a descriptor received from a worker, if the worker
+waits for that descriptor to be closed.
 
-Hold the lock briefly and take no other lock inside it, because the forking thread may hold that one. Forks
-made directly by C libraries do not wait.
+Hold ``fork_lock`` briefly. Do not acquire another lock while holding it, because the forking thread may hold
+the other lock. Forks made directly by C libraries ignore ``fork_lock``.
 """
 
 from __future__ import annotations

@@ -29,7 +29,10 @@ ctypes.CDLL(None).prctl({_PR_SET_PDEATHSIG}, {signal.SIGKILL:d}, 0, 0, 0)
 if os.getppid() == int(sys.argv[1]):
     os.execv(sys.argv[2], sys.argv[2:])
 """
-"""Replaces ``preexec_fn``, which can deadlock in a process that has threads."""
+"""A script that sets the parent-death signal and then executes the helper.
+
+``preexec_fn`` is not used for this, because it can deadlock in a process that has threads.
+"""
 
 
 class HelperProcess:
@@ -98,7 +101,7 @@ class HelperProcess:
 
 
 def linger_after_parent_exit(seconds: float) -> None:
-    """In a helper, delay the kill that follows its parent's exit. In other processes, do nothing."""
+    """Let this helper process run for ``seconds`` after its parent exits. Does nothing outside a helper."""
     prctl, current, parent = ctypes.CDLL(None).prctl, ctypes.c_int(), os.getppid()
     prctl(_PR_GET_PDEATHSIG, ctypes.byref(current), 0, 0, 0)
     if current.value == signal.SIGKILL and parent:

@@ -32,10 +32,11 @@ def interface_of(address: str, interfaces: Interfaces) -> str | None:
 
 
 def select_address(names: str, interfaces: Interfaces, current: str) -> str | None:
-    """Return an address on the first matching interface, preferring ``current`` if it is on one.
+    """Return an address of an interface that matches ``names``, preferring the address ``current``.
 
     Args:
-        names: prefixes, separated by commas. A leading ``=`` requires exact names, and ``^`` excludes them.
+        names: prefixes of interface names, separated by commas. The first prefix with a match is used. A
+            leading ``=`` requires exact names. A leading ``^`` selects the interfaces that do not match.
     """
     excludes, is_exact = names.startswith("^"), names.removeprefix("^").startswith("=")
     patterns = [each.strip() for each in names.lstrip("^=").split(",") if each.strip()]

@@ -1,8 +1,8 @@
 """System calls that Python exposes only if its build machine supported them.
 
-The Pythons of uv and conda are built on old systems, so ``os`` may lack calls that the running kernel has.
-This module then calls libc. If the kernel lacks pidfds or a sandbox blocks them, the ``pidfd_`` functions
-fall back to ``polled_pidfd``. Always use them instead of the equivalents in ``os`` and ``signal``.
+uv and conda build Python on old systems, so ``os`` may lack calls that the running kernel has. This module
+then calls libc. If the kernel lacks pidfds or a sandbox blocks them, the ``pidfd_`` functions fall back to
+``polled_pidfd``. Always use these functions instead of the equivalents in ``os`` and ``signal``.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def pidfd_open(pid: int) -> int:
 
 
 def pidfd_from_parent(pidfd: int) -> int:
-    """Return a usable pidfd, given one that the parent process opened for itself and passed down."""
+    """Make an inherited pidfd that refers to the parent process usable in this process, and return it."""
     if _is_substitute(pidfd):
         with contextlib.suppress(ProcessLookupError):
             reopened = _poller().open(os.getppid())
@@ -75,7 +75,7 @@ def pidfd_wait(pidfd: int, options: int) -> os.waitid_result | None:
 
 
 def polled_process(pidfd: int) -> PolledProcess | None:
-    """Return the process behind a substitute descriptor, or None for a real pidfd."""
+    """Return the process that a descriptor from ``polled_pidfd`` refers to, or None for a real pidfd."""
     return _poller().find(os.fstat(pidfd).st_ino) if _is_substitute(pidfd) else None
 
 

@@ -13,7 +13,7 @@ def escape_log_messages(*prefixes: str) -> None:
     """Escape the messages of all loggers whose names start with one of the prefixes.
 
     A trainer's handlers and formatters belong to the application, and a logger's filters do not apply to its
-    children. This therefore wraps the record factory. Records of other loggers are not changed.
+    children. This function therefore wraps the log record factory. Records of other loggers are not changed.
     """
     make_record = logging.getLogRecordFactory()
 

@@ -144,7 +144,7 @@ def log_file(path: str | None) -> Iterator[int]:
         return
     try:
         if own_descriptor(path) is None and Path(path).is_fifo() and os.access(path, os.R_OK):
-            fd = os.open(path, os.O_RDWR)  # so that the reader can attach later, or restart
+            fd = os.open(path, os.O_RDWR)  # lets the FIFO's reader attach later, or restart
         else:
             fd = open_for_appending(Path(path), LOG_FILE_MODE)
     except OSError as error:

@@ -11,7 +11,9 @@ _inherited: list[int] = []
 
 
 def raise_limit(wanted: int) -> int:
-    """Raise the soft limit to ``wanted`` or the hard limit. Return the new limit, which may be higher.
+    """Raise the soft limit to ``wanted``, but not above the hard limit, and return the resulting limit.
+
+    A soft limit that already exceeds ``wanted`` is kept.
 
     Programs that use ``select`` break above 1,024 descriptors, so call ``restore_limit`` for each child.
     """
@@ -44,6 +46,6 @@ def count_open(fd: int) -> int:
 def restore_limit(pid: int) -> None:
     """Give a newly started child the limit that this process had originally."""
     if _inherited:
-        with suppress(OSError):  # it has exited, or changed its user
+        with suppress(OSError):  # the child has exited, or changed its user ID
             _, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (_inherited[0], hard))

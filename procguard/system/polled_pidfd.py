@@ -1,7 +1,8 @@
 """A pidfd substitute for gVisor, kernels before 5.4, and seccomp profiles that block pidfds.
 
 The caller receives the read end of a pipe, and polls and closes it like a pidfd. One thread checks the
-processes with psutil and writes a byte when one has exited. ``kernel_calls`` selects this fallback.
+processes with psutil. When a process has exited, the thread writes a byte to that process's pipe.
+``kernel_calls`` selects this fallback.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class PolledProcess:
         return self._process.is_running()
 
     def has_exited(self) -> bool:
-        """Whether all of its threads have exited."""
+        """Whether all threads of the process have exited."""
         try:
             if not self.exists():
                 return True
@@ -47,7 +48,7 @@ class PolledProcess:
 
 
 class Poller:
-    """All polled processes. The thread runs only while a descriptor is open."""
+    """Polls all watched processes on one thread, which runs only while a substitute descriptor is open."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

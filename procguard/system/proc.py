@@ -1,11 +1,11 @@
 """Reads process information from /proc and pidfds, without blocking, using only the standard library.
 
 PIDs are reused, but ``(pid, start_ticks)`` is unique until the next boot. To signal a process that is not an
-unreaped child, use ``open_pidfd``, which verifies both.
+unreaped child, use ``open_pidfd``, which verifies both the PID and the start time.
 
-Running out of descriptors or memory must not look like an exit. Functions that return None or an empty result
-for a missing process, such as ``find_stat``, raise ``OSError`` in that case. Field numbers follow ``man 5
-proc_pid_stat``.
+Functions such as ``find_stat`` return None or an empty result for a missing process. If the caller runs out
+of descriptors or memory, they raise ``OSError`` instead, so that the shortage is not mistaken for an exit.
+Field numbers follow ``man 5 proc_pid_stat``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _FIRST_FIELD = 3  # the first field after the command name, which may contain sp
 _PARENT, _SESSION, _FLAGS, _THREADS, _START_TIME, _RSS, _START_CODE, _EXIT_STATUS = (
     number - _FIRST_FIELD for number in (4, 6, 9, 20, 22, 24, 26, 52)
 )
-_CPU_TIMES = slice(14 - _FIRST_FIELD, 18 - _FIRST_FIELD)  # its own, and those of its reaped children
+_CPU_TIMES = slice(14 - _FIRST_FIELD, 18 - _FIRST_FIELD)  # of the process and of its reaped children
 _START_CODE_HIDDEN = b"1"
 _STAT_BYTES_MAX = 1024
 _STATUS_BYTES_MAX = 8192
@@ -44,7 +44,7 @@ _PIDFD_INFO = struct.Struct("=QQ11Ii")
 _PIDFD_INFO_EXIT = 1 << 3
 
 _FIRST_PID_NAMESPACE = 0xEFFFFFFC
-"""The kernel's PROC_PID_INIT_INO; others are numbered from 0xF0000000 on."""
+"""The inode of the initial PID namespace (PROC_PID_INIT_INO). Other namespaces start at 0xF0000000."""
 _NAMESPACES = 1 << 28
 
 
@@ -65,11 +65,11 @@ class ProcStat:
     threads: int
     start_ticks: int
     exit_status: int | None
-    """The wait status, valid once ``exiting``. None if hidden, such as after a change of user ID."""
+    """The wait status, valid once ``exiting`` is True. None if /proc hides it, as after a user ID change."""
 
     @property
     def exiting(self) -> bool:
-        """Whether the leader has irreversibly begun to exit."""
+        """Whether the thread group leader has irreversibly begun to exit."""
         return bool(self.flags & PF_EXITING) or self.letter in "ZX"
 
     @property
@@ -239,7 +239,7 @@ def pid_namespace() -> int:
 def process_name(pid: int) -> str:
     """Return a name that no other live process has.
 
-    Containers can share both a host name and PIDs, so inside one the name includes the PID namespace.
+    Containers can share both a host name and PIDs, so in a container the name includes the PID namespace.
     """
     namespace = pid_namespace()
     inside = f"{namespace % _NAMESPACES}-" if namespace not in (0, _FIRST_PID_NAMESPACE) else ""

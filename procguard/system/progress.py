@@ -13,20 +13,24 @@ from itertools import combinations
 from statistics import median
 
 FIRST_STEPS = 3
-"""After a start, this many steps may be slow because of warm-up, such as filling caches."""
+"""The number of warm-up steps after a start. They may be slow, for example while caches fill."""
 STEP_TIMES, GAP_TIMES = 10.0, 2.0
-"""The learned timeout is at least these multiples of the median step time and of the longest regular gap."""
+"""The factors that give the learned timeout.
+
+The timeout is at least ``STEP_TIMES`` times the median step time. It is also at least ``GAP_TIMES`` times the
+longest recurring gap between steps.
+"""
 LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
 PERIODS_MISSED_MAX = 3
-"""A long gap between steps counts as regular once it has occurred twice.
+"""The number of periods after which a recurring gap between steps is forgotten, unless it occurs again.
 
-It stops counting after it has failed to recur for this many times its usual interval.
+A long gap counts as recurring once it has occurred twice. Its period is the time between the two occurrences.
 """
 SAMPLE_S, SAMPLES_MAX = 1.0, 31
 
 
 class Signal(Enum):
-    """The events of a ``Watchdog``. The last four concern one rank."""
+    """The events of a ``Watchdog``. ``WAIT``, ``PAUSE``, ``RESUME`` and ``LEAVE`` apply to a single rank."""
 
     ARM = auto()
     """Records progress and enables the timeout."""
@@ -41,7 +45,10 @@ class Signal(Enum):
 
 
 class Watchdog:
-    """Time counts as idle unless a rank is paused or all ranks wait. Progress on any rank resets it."""
+    """Measures the time since any rank last made progress.
+
+    The timer is suspended while a rank is paused, and while all ranks are waiting for peers.
+    """
 
     __slots__ = ("_idle_since", "_paused", "_ranks", "_waiting", "_waiting_since", "is_armed")
 
@@ -70,13 +77,13 @@ class Watchdog:
             (self._paused.add if signal is Signal.PAUSE else self._paused.discard)(rank)
 
     def skip(self, seconds: float, now: float) -> None:
-        """Exclude time in which the observer did not run, or could not receive reports."""
+        """Do not count ``seconds`` as idle, because the caller was suspended or could not receive reports."""
         self._idle_since = min(now, self._idle_since + seconds)
         self._waiting_since = min(now, self._waiting_since + seconds)
 
     @property
     def is_waiting(self) -> bool:
-        """Whether all ranks are waiting, which means that another world is causing the delay."""
+        """Whether all ranks are waiting for peers, which means that the cause of the delay is elsewhere."""
         return 0 < len(self._waiting) == len(self._ranks)
 
     @property
@@ -98,7 +105,10 @@ class Watchdog:
 
 
 class Pace:
-    """Estimates a job's step time and its recurring long gaps, such as evaluations. Do not record hangs."""
+    """Estimates a job's step time and its recurring long gaps, such as evaluations.
+
+    Do not pass the duration of a hang to ``observe``.
+    """
 
     def __init__(self) -> None:
         self.steps = 0
@@ -106,7 +116,7 @@ class Pace:
         self._step_times: deque[float] = deque(maxlen=SAMPLES_MAX)
         self._sample_s, self._sample_steps = 0.0, 0
         self._long_gaps: deque[tuple[float, float]] = deque(maxlen=LONG_GAPS_MAX)
-        """For each long gap, the value of ``observed_s`` when it ended, and its duration."""
+        """The end time and the duration of each long gap. End times are values of ``observed_s``."""
         self._regular_s = 0.0
 
     def observe(self, gap_s: float, steps: int, *, is_first: bool = False) -> None:

@@ -2,13 +2,13 @@
 
 ``run_promptly``: on a busy machine, a waking thread waits about 3 ms for the running thread's time slice, and
 a failure notification takes three wake-ups. Linux 6.12 and later let an unprivileged SCHED_OTHER thread
-request a shorter slice (``sched_setattr(2)``). It then preempts other threads, without getting more CPU time.
+request a shorter slice (``sched_setattr(2)``). Such a thread preempts others, without getting more CPU time.
 
 ``stay_in_memory``: under memory pressure, such as from a data loader, the kernel evicts unused pages,
 starting with program text. Reading them back needs a disk, or a file server that may be the cause of the
 failure.
 
-Both do nothing on other operating systems.
+Both functions do nothing on systems other than Linux.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ import platform
 import struct
 
 SLICE_NS = 500_000
-"""Shorter than the default, but long enough to report a failure without preemption.
+"""The time slice to request: shorter than the default, but long enough to report a failure within one slice.
 
-Of 0.1, 0.5, 1 and 2 ms, this value notified survivors fastest.
+Among 0.1, 0.5, 1 and 2 ms, a slice of 0.5 ms delivered failure notifications fastest.
 """
 
 _MCL_CURRENT, _MCL_ONFAULT = 1, 4
@@ -46,10 +46,10 @@ def run_promptly() -> bool:
 
 
 def stay_in_memory() -> bool:
-    """Lock this process's current mappings in memory as they are touched, and return whether it worked.
+    """Keep the pages of this process's current mappings in memory once accessed. Returns True on success.
 
     This needs ``ulimit -l unlimited``, as RDMA does, or CAP_IPC_LOCK. Later mappings are not locked, so the
-    limit cannot make an allocation fail.
+    locked memory limit cannot make an allocation fail.
     """
     if platform.system() != "Linux":
         return False

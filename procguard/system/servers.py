@@ -87,7 +87,7 @@ class HeldPort:
 
 
 class PromptRequests(BaseHTTPRequestHandler):
-    """A request handler whose ``timeout`` covers the whole request, measured from the connection."""
+    """A request handler whose ``timeout`` covers the whole request, starting when the client connects."""
 
     timeout: ClassVar[float]
 

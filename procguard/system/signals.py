@@ -11,7 +11,7 @@ _DIGITS_MAX = 3
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """The signals that a terminal or a scheduler such as Slurm sends to every process of a job.
 
-A helper process ignores them, and exits with the process that it serves.
+A helper process ignores these signals, and exits when the process that it serves exits.
 """
 
 

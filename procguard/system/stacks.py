@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator
 from types import FrameType
 
 STACK_SIGNAL = int(signal.SIGRTMIN) + 9
-"""The signal that dumps stacks to stderr. ``faulthandler`` allows one destination per signal."""
+"""The signal that dumps stacks to stderr. ``faulthandler`` needs a separate signal for each output file."""
 HOOK_SIGNAL = int(signal.SIGRTMIN) + 10
-"""The signal that dumps stacks to the hook's file, which can be read even if stderr is a terminal."""
+"""The signal that dumps stacks to the worker hook's file. A dump to a terminal could not be read back."""
 OUTER_FRAMES_MAX, INNER_FRAMES_MAX = 30, 30
 _FRAME = re.compile(r'^  File "(.*)", line (\d+),? in (.*)$', re.MULTILINE)
 _THREAD = re.compile(r"^(?:Current thread|Thread) (0x[0-9a-f]+).*$", re.MULTILINE)

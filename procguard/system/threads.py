@@ -1,7 +1,7 @@
 """``JobThread``: a daemon thread that runs jobs in order.
 
-Python joins ``concurrent.futures`` threads at exit, so with an executor, a trainer that raised an exception
-would first wait for a quorum that never forms.
+A ``concurrent.futures`` executor is unsuitable, because Python joins its threads at exit. If a job were
+waiting for a quorum that never forms, a trainer that raised an exception could not exit.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class JobThread:
                 job()
             except Exception:  # noqa: BLE001 - log the bug and run the next job
                 _log.exception("Internal error; please report this bug")
-            del job  # do not keep it alive while waiting for the next one
+            del job  # release the finished job before waiting for the next one
 
 
 def _run_for(future: Future[None], job: Callable[[], None]) -> None:

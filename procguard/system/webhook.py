@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from procguard.system.threads import JobThread
 
 PENDING_MAX = 1000
-"""Events that may wait for delivery. Further events are dropped and counted."""
+"""The maximum number of events that wait for delivery. Further events are dropped and counted."""
 REQUEST_TIMEOUT_S = 5.0
 RETRY_DELAYS_S = (1.0, 5.0)
 CLOSE_TIMEOUT_S = 1.0
@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """urllib would follow a redirect with a GET request, and report success without delivering the event."""
+    """Disables redirects. urllib would follow one with GET and report success, but not deliver the event."""
 
     def redirect_request(self, *arguments: object) -> None:
         return None
@@ -49,7 +49,7 @@ class Webhook:
         """Events that were not queued because too many were pending."""
 
     def send(self, event: Mapping[str, Any]) -> None:
-        """Queue an event for delivery. Its ``text`` is escaped for Slack, and copied to ``plain_text``."""
+        """Queue an event for delivery. Its ``text`` is escaped for Slack; ``plain_text`` is not."""
         if isinstance(text := event.get("text"), str):
             # Slack reads <...> as a mention or a link even if formatting is off.
             event = {**event, "text": html.escape(text, quote=False), "mrkdwn": False, "plain_text": text}

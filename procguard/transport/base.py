@@ -4,7 +4,7 @@
 (tests/transport/test_contract.py). Frames are opaque bytes here. Every implementation guarantees:
 
 - A connection delivers whole frames in order. A lost connection may drop frames silently.
-- The transport, never the peer, chooses a peer's address, and does not reuse it while that peer is known.
+- The transport chooses each peer's address. It does not reuse an address while that peer is known.
 - ``send`` and ``publish`` never block. ``send`` returns False if the peer is gone or is not reading.
 - ``publish`` may drop frames silently.
 - The publisher is notified when a topic gains its first subscriber, and when it loses its last one.
@@ -31,7 +31,7 @@ class OneWayFrame(NamedTuple):
 
 
 class OperatorFrame(NamedTuple):
-    """Bytes from a connection that authenticated with this operator's key."""
+    """Bytes from a connection that authenticated with the key of ``operator``."""
 
     peer: bytes
     payload: bytes
@@ -203,9 +203,9 @@ class MemberTransport(Protocol):
         ...
 
     def explain(self) -> str:
-        """Return a message if the server does not respond because of a key or version mismatch, or else "".
+        """Check whether a key or version mismatch keeps the server from responding.
 
-        This may take a second.
+        Returns a description of the mismatch, or "" if there is none. The check may take a second.
         """
         ...
 

@@ -12,14 +12,14 @@ from procguard.wire.progress_messages import PIPE_VARIABLE, PREFIX, VARIABLE, Re
 
 
 class ProgressChannel:
-    """Sends reports without blocking or raising. Being connectionless, it survives supervisor restarts."""
+    """Sends reports without blocking or raising. It holds no connection, so the supervisor may restart."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._path, self._pipe = environ.get(VARIABLE, ""), environ.get(PIPE_VARIABLE, "")
         self.is_present, self.has_agent = bool(self._path or self._pipe), bool(self._pipe)
 
     def send(self, report: Report) -> bool:
-        """Return whether the supervisor has received the report."""
+        """Send a report. Returns False if sending it to the supervisor failed."""
         line = msgspec.json.encode(report)
         try:
             if self._path:

@@ -53,7 +53,7 @@ _STATUSES: tuple[tuple[type[Exception], int, str], ...] = (
 
 
 def as_api_error(error: Exception, status: int | None = None) -> ApiError:
-    """Convert an exception to a response. The text after its last semicolon becomes the remedy.
+    """Convert an exception to a response. The text after the message's last semicolon becomes ``remedy``.
 
     ``status`` overrides the default status for the exception's type.
     """

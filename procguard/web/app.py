@@ -71,7 +71,7 @@ _FILES = {
 
 
 class _App(FastAPI):
-    """Uses the first paragraph of each route's docstring as its OpenAPI summary, instead of its name."""
+    """An application that takes each route's OpenAPI summary from the first paragraph of its docstring."""
 
     def openapi(self) -> dict[str, Any]:
         """Return the OpenAPI schema, which is built once."""
@@ -86,7 +86,7 @@ class _App(FastAPI):
 
 
 class _Files(StaticFiles):
-    """Static files that browsers always revalidate, so that they never mix two versions."""
+    """Static files that browsers always revalidate, so that a page never mixes files of two releases."""
 
     def file_response(self, *arguments: Any, **settings: Any) -> Response:
         response = super().file_response(*arguments, **settings)

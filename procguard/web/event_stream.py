@@ -23,7 +23,7 @@ from procguard.web.snapshots import STATUS_AGE_S_MAX, Snapshots, changes
 
 POLL_INTERVAL_S = 0.1
 KEEP_ALIVE_S = 15.0
-"""After this idle time, a comment is sent to keep proxies connected and to detect dead clients."""
+"""The idle time after which an SSE comment is sent, to keep proxies connected and to detect dead clients."""
 CHUNKS_COUNT_MAX = 100
 """The queue limit per client."""
 READERS_COUNT_MAX = 200
@@ -72,7 +72,10 @@ class EventStream:
         return len(self._readers) >= READERS_COUNT_MAX
 
     async def read(self, last_id: str, count: int, status: bool) -> AsyncIterator[bytes]:
-        """Yield the events after ``last_id``, or else the last ``count``, followed by new events."""
+        """Yield past events, and then new events as they occur.
+
+        The past events are those after ``last_id``. Without a valid ID, they are the last ``count`` events.
+        """
         reader = _Reader(self._seq_of(last_id), count, status)
         self._readers.add(reader)
         self._poll_now.set()

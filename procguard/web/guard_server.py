@@ -41,7 +41,11 @@ def guard_server(
 
 
 def lighthouse_of(config: GuardConfig) -> Target | None:
-    """Return the lighthouse from ``web``, else ``communication``, else ``PROCGUARD_LIGHTHOUSE``."""
+    """Return the configured lighthouse, or None.
+
+    ``web.lighthouse`` takes precedence, followed by the ``communication`` section of the configuration and
+    then ``PROCGUARD_LIGHTHOUSE``.
+    """
     adapter = config.communication.adapter_config
     keys = (adapter.model_extra or {}).get("keys")
     if config.web.lighthouse is not None:

@@ -1,7 +1,7 @@
 """``python -m procguard.web.lighthouse_page OPTIONS``: the dashboard process that a lighthouse starts.
 
-``OPTIONS`` is JSON from ``lighthouse.page_process``. The process exits on SIGTERM. The kernel kills it when
-the lighthouse exits (see ``HelperProcess``), because the next lighthouse needs the port.
+``OPTIONS`` is JSON from ``lighthouse.page_process``. The process exits on SIGTERM. The kernel also kills
+the process when the lighthouse exits (see ``HelperProcess``), which frees the port for the next lighthouse.
 """
 
 from __future__ import annotations

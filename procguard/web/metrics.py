@@ -1,4 +1,4 @@
-"""Converts snapshots to Prometheus metrics, following its naming and unit conventions."""
+"""Converts status snapshots to metrics that follow Prometheus's naming and unit conventions."""
 
 from __future__ import annotations
 

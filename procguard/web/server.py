@@ -84,7 +84,7 @@ class WebServer:
             snapshots = Cached(lambda: self._pools.read(guard.status), STATUS_AGE_S_MAX)
             stream = EventStream(guard, snapshots, self._pools, int(time.time() * 1000))
             logs = LogRoutes(guard, self._pools)
-            if remote is not None:  # added first, because its paths are more specific
+            if remote is not None:  # launcher routes go first, because their paths are more specific
                 self._launchers = LauncherRoutes(remote, snapshots, self._pools)
                 self._closers.append(self._launchers.close)
                 routers.append(self._launchers.router())
@@ -124,7 +124,7 @@ class WebServer:
             lifespan="off",
             loop="asyncio",
             log_config=None,
-            # At a lower level, any client could flood the log. Gate logs internal errors itself.
+            # At a lower log level, any client could flood the log. Gate logs internal errors itself.
             log_level="critical",
             access_log=False,  # a URL may hold a token
             proxy_headers=False,  # use the real peer address, not a forwarded one

@@ -31,7 +31,7 @@ class Cached(Generic[T]):
         self._fetched_at = 0.0
 
     async def get(self) -> T:
-        """Return the cached value, or join or start a fetch."""
+        """Return the cached value, fetching it if it has expired. Concurrent callers share one fetch."""
         answer, now = self._answer, time.monotonic()
         if answer is None or (answer.done() and now - self._fetched_at > self._age_s_max):
             answer = self._answer = asyncio.ensure_future(self._fetch())

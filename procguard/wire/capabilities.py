@@ -1,7 +1,7 @@
 """Capability negotiation: a peer is never sent an enum value that its release cannot decode.
 
 Peers announce a capability level in ``Hello``, ``Welcome``, and ``SnapshotRequest``. A peer that announces
-none has level 0. The codec replaces each value above the receiver's level with its fallback.
+none has level 0. If an enum value needs a higher level than the receiver has, the codec sends a fallback.
 
 To add an enum value, list it in ``ADDED_VALUES`` and raise ``messages.CAPABILITY_LEVEL`` (once per release).
 """

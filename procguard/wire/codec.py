@@ -40,7 +40,7 @@ def _as_built_in(value: Any) -> Any:
 
 
 def _without_surrogates(value: Any) -> Any:
-    """Replace each lone surrogate with one character, so that strings stay within their length limits."""
+    """Replace each lone surrogate with "?". The length of a string does not change."""
     if isinstance(value, str):
         return value.encode(errors="replace").decode()
     if isinstance(value, tuple | list):
@@ -92,8 +92,8 @@ class Codec(Generic[M]):
     def prepare(self, *kinds: type[M]) -> None:
         """Build the decoders for these kinds in advance, or for all kinds if none are given.
 
-        Building a decoder takes about a millisecond. On first use, that would delay a failure notification in
-        each of the three processes that it passes through.
+        Building a decoder takes about a millisecond. A failure notification passes through three processes,
+        and would be delayed in each process that had to build a decoder first.
         """
         for kind in kinds or self._numbers:
             self._add_decoder(self._numbers[kind], kind)
@@ -191,7 +191,8 @@ def _without_later_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
     """Drop the trailing fields that a later release has added to the frame's records.
 
     This allows upgrading one side while the other keeps running. Field positions never change, so the known
-    fields come first. It is several times slower than normal decoding, so it is used only for such frames.
+    fields come first. This function is several times slower than normal decoding, so it is used only for
+    frames that have extra fields.
     """
     values = _unpack(frame)
     return _pack([*values[:_HEAD], *_known_fields(values[_HEAD:], kind)])
@@ -235,12 +236,12 @@ def _with_claim_cache(
     """Return a decoder for the fields of a ``Hello`` that caches the decoded quorum claim.
 
     After a lighthouse restart, every member sends the same list of its last quorum's members, which is 110 KB
-    for 5,000 members. Decoding every copy would take half a minute, and members would time out and resend
-    their Hello before then.
+    for 5,000 members. Decoding every copy would take half a minute, during which members would time out
+    and resend their Hello.
 
     Args:
         unread: decodes the fields with an ``_UnreadClaim``.
-        in_full: decodes everything. It is the fallback after any error, and raises a descriptive one.
+        in_full: decodes all fields. It runs if ``unread`` fails, to produce a descriptive error.
     """
 
     def fields_of(frame: bytes) -> tuple[Any, ...]:

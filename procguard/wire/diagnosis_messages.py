@@ -1,7 +1,8 @@
 """Messages with which the lighthouse examines replicas that are alive but slow down or stop their job.
 
-Earlier releases never see them: the lighthouse sends them only to replicas whose requests carry a
-``StepReport``, and a replica sends them only to a lighthouse whose quorums carry a ``Directive``.
+Peers of earlier releases never receive these messages. The lighthouse sends them only to replicas whose
+requests carry a ``StepReport``. A replica sends them only to a lighthouse whose quorums carry a
+``Directive``.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class SavedState(NamedTuple):
 
 @optional_fields("saved")
 class Vitals(NamedTuple):
-    """Sent with a heartbeat when a value has changed noticeably, and repeated every few seconds."""
+    """A rank's health metrics. Sent with a heartbeat every few seconds, or sooner after a notable change."""
 
     token: Token
     compute_us: UInt63
@@ -38,7 +39,7 @@ class Vitals(NamedTuple):
 
 
 class Diagnose(NamedTuple):
-    """Asks one rank to probe its peers. Repeated with the same number until it is answered."""
+    """Asks one rank to probe its peers. Resent with the same ``number`` until the rank answers."""
 
     number: UInt63
     addresses: Annotated[tuple[Text, ...], Meta(max_length=PROBED_MAX)]

@@ -3,12 +3,13 @@
 The checksum is appended to a participant's ``data``, so it needs no extra message. A member that sends none
 is not compared, and a release without checksum support sees only an extra line in data that it ignores.
 
-Only the most advanced replicas are compared, because the others heal anyway. The lighthouse and all replicas
-of a quorum see the same participants and reach the same result, so no healing instructions are needed. The
-reference is the state of a strict majority of the compared replicas. Two differing replicas have no majority.
+Only the replicas at the highest step are compared, because the others heal anyway. The lighthouse and all
+replicas of a quorum see the same participants and reach the same result, so no healing instructions are
+needed. A state counts as correct if more than half of the compared replicas have it. If there are only two
+replicas and they differ, neither state counts as correct.
 
-A checksum that is sent to verify a heal needs no majority. The reference is then the state of the replicas
-that have gone longest without healing.
+No majority is needed when the checksums are sent to verify a heal. The correct state is then the state of the
+replicas that have gone longest without healing.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class StateSum(NamedTuple):
     """The state checksum that one replica reports."""
 
     heals: bool
-    """Whether it loads a peer's state if its own differs from the majority's."""
+    """Whether the replica heals from a peer if its checksum differs from the majority's."""
     sums: tuple[int, ...]
     """One 64-bit checksum per rank of the group."""
     healed_at: int | None = None

@@ -34,7 +34,7 @@ class CommitDecision(NamedTuple):
 
 
 class StandingId(NamedTuple):
-    """Identifies one formation of a standing quorum."""
+    """Identifies one period in which a quorum is reused across steps (see ``Quorum.formation``)."""
 
     quorum_id: QuorumId
     formation: UInt63
@@ -49,9 +49,9 @@ class RankRequest(NamedTuple):
     """The highest lighthouse epoch that this rank has seen."""
     participant: Participant
     last: CommitDecision | None
-    """The last commit decision that the rank received, in case the server has been replaced since."""
+    """The last commit decision that the rank received, which a replacement server would not know."""
     goes_on: StandingId | None
-    """Its last quorum, if this rank can reuse it for another step."""
+    """The rank's last quorum, if the rank can reuse that quorum for another step."""
 
 
 class Vote(NamedTuple):
@@ -78,7 +78,7 @@ class GroupReusesQuorum(NamedTuple):
 
 
 class GroupWithdrew(NamedTuple):
-    """From the server: the group has withdrawn its request in order to stop, so this round is its last."""
+    """From the server: the group is stopping and has withdrawn its quorum request. No round follows."""
 
     round: UInt63
     stops: StopScope

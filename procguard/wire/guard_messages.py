@@ -1,8 +1,8 @@
 """Messages between a guard and its workers.
 
 The guard reuses the lighthouse's ``Hello`` and heartbeat exchange, with the same kind numbers. ``Command``
-and ``Answer`` exist only here. No other ProcGuard protocol uses their numbers, so a frame sent to the wrong
-port is rejected instead of misread.
+and ``Answer`` exist only here. No other ProcGuard protocol uses the kind numbers of these two messages, so a
+frame sent to the wrong port is rejected instead of misread.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF, PROTOCOL_VERSION
 
 JOB = "guard"
-"""The ``job_id`` in a worker's Hello. Its ``replica_id`` is the worker ID."""
+"""The ``job_id`` in a worker's Hello. The Hello's ``replica_id`` is the worker ID."""
 START_VARIABLE = "PROCGUARD_START"
 """The environment variable that tags every worker and its descendants.
 
-It holds one token per guard above the process, separated by ``:``. Each token identifies one start of a
-worker by that guard.
+A guard adds a unique token each time it starts a worker. If guards are nested, the variable holds one token
+per guard, separated by ``:``.
 """
 LISTENER = "listener"
-"""Appended as the last token of ``START_VARIABLE`` in a listener's environment.
+"""The last token of ``START_VARIABLE`` in a listener's environment.
 
-It keeps a guard from killing the listener as an orphan. A listener deliberately outlives its trainer to
-report the exit to the lighthouse, and then exits.
+This token keeps a guard from killing the listener as an orphan. A listener deliberately outlives its trainer
+to report the exit to the lighthouse, and then exits.
 """
 
 

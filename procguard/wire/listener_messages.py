@@ -45,7 +45,7 @@ class Joined(NamedTuple):
 
 
 class InQuorum(NamedTuple):
-    """From the trainer: its last quorum, which the listener claims after a lighthouse restart."""
+    """From the trainer: its last quorum, which the listener reports to a restarted lighthouse."""
 
     epoch: UInt63
     quorum: QuorumClaim
@@ -56,15 +56,15 @@ class UncaughtError(NamedTuple):
 
     text: Text
     exit_code: UInt63 | None = None
-    """Set if other threads delay the trainer's exit. The listener then reports the failure immediately."""
+    """The exit code, set only if other threads delay the exit. The listener then reports it immediately."""
 
 
 class StopListener(NamedTuple):
-    """From the trainer: exit, because the trainer has left or has another listener."""
+    """From the trainer: the listener must exit, because the trainer has left the job or has replaced it."""
 
 
 class Ready(NamedTuple):
-    """From the listener: it is subscribed and sends heartbeats, and misses no further notifications."""
+    """From the listener: it has subscribed and is sending heartbeats. It will miss no later notification."""
 
 
 class PeerNotices(NamedTuple):

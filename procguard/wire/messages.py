@@ -24,16 +24,16 @@ CAPABILITY_LEVEL = 0
 """The highest level in ``capabilities.ADDED_VALUES``, which this release announces to its peers."""
 DEFAULT_PORT = 29510
 FRAME_BYTES_MAX = 1 << 20
-"""The limit for a member's frames. The lighthouse's answers, such as a large quorum, may exceed it."""
+"""The size limit for a member's frames. The lighthouse's answers, such as a large quorum, may exceed it."""
 ANSWER_BYTES_MAX = 1 << 26
 DATA_BYTES_MAX = 1 << 16
 NAMED_MAX = 6
 """The maximum number of replicas that one message names."""
 BROKEN_QUORUM = (1 << 32) + 1
-"""Added to ``commit_failures`` when a quorum was invalidated before its step began.
+"""The amount that is added to ``commit_failures`` when a quorum was invalidated before its step began.
 
-Like a failed commit, this forces a new quorum ID and another heal source, but it is not counted as a lost
-step.
+Like a failed commit, the increase forces a new quorum ID and a different peer to heal from. Unlike a failed
+commit, it is not counted as a lost step.
 """
 STOP_DEADLINE_S = 5.0
 """The total time that a stopping replica waits for its peers. Schedulers often kill it after 30 seconds."""
@@ -57,10 +57,10 @@ R = TypeVar("R", bound=tuple[Any, ...])
 
 
 def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
-    """Declare which trailing fields of a record may be missing from a frame, and then take their defaults.
+    """Declare the trailing fields of a record that older peers do not send.
 
-    These are fields that older peers do not send. The defaults of all other fields apply only to Python
-    callers.
+    If a frame lacks one of these fields, the decoder uses the field's default. All other fields are required
+    in a frame, even if the constructor has a default for them.
     """
 
     def declare(record: type[R]) -> type[R]:
@@ -81,7 +81,7 @@ def clipped(text: str, length_max: int = TEXT_MAX) -> str:
 
 
 class Incarnation(NamedTuple):
-    """Identifies one membership of a replica. Every rejoin gets a greater one."""
+    """Identifies one membership of a replica. The replica gets a greater incarnation each time it rejoins."""
 
     epoch: UInt63
     number: UInt63
@@ -164,7 +164,7 @@ class Cause(NamedTuple):
 
     @property
     def is_suspicion(self) -> bool:
-        """Whether the member's processes may all be alive, so that it can rejoin without a restart."""
+        """Whether the member's processes may all be alive. If so, the member can rejoin without a restart."""
         return self.kind not in (CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED)
 
     def __str__(self) -> str:
@@ -211,7 +211,7 @@ class QuorumClaim(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """Asserts an existing incarnation. It is a request to resume, and never yields a new incarnation."""
+    """A member's request to continue with its existing incarnation. It never results in a new one."""
 
     incarnation: Incarnation
     quorum: QuorumClaim | None
@@ -235,8 +235,8 @@ class Provenance(NamedTuple):
 class Hello(NamedTuple):
     """Registers a process. Without a claim it joins, and with a claim it resumes.
 
-    The trainer sends it with an empty ``topic``. Its listener sends it with a topic that no other process
-    subscribes to, so losing that subscription means that the listener has disconnected.
+    A trainer's Hello has an empty ``topic``. A listener's Hello has a topic that no other process subscribes
+    to. When that subscription ends, the lighthouse knows that the listener has disconnected.
     """
 
     job_id: Name
@@ -251,18 +251,18 @@ class Hello(NamedTuple):
     group_address: Text = ""
     """The address of the group server that this process runs (rank 0's session), or empty."""
     epoch: UInt63 = 0
-    """The highest epoch seen so far. A lighthouse with a lower epoch raises its own."""
+    """The highest lighthouse epoch that the sender has seen. A lighthouse below it increases its epoch."""
     min_replicas: UInt63 = 0
     progress_timeout_s: Seconds = 0.0
     """0 disables the timeout."""
     capability_level: UInt63 = CAPABILITY_LEVEL
     provenance: Provenance | None = None
     rounds: UInt63 = 0
-    """The number of quorum requests that this rank has begun. If not 0, it rejoins without a restart."""
+    """The number of quorum requests that the rank has made. Nonzero if it rejoins without restarting."""
     has_auto_timeout: bool = False
     """Whether ``progress_timeout`` is "auto".
 
-    If so, ``progress_timeout_s`` is a fallback, such as for older lighthouses that do not support "auto".
+    If so, ``progress_timeout_s`` is only a fallback, for example for a lighthouse that lacks "auto".
     """
 
 
@@ -281,7 +281,10 @@ class Heartbeat(NamedTuple):
     token: Token
     incarnation: Incarnation
     threaded: bool
-    """Whether a trainer thread sends the heartbeats. The GIL can delay it, so the longer lease applies."""
+    """Whether a trainer thread sends the heartbeats. The GIL can delay that thread.
+
+    If True, ``Settings.thread_heartbeat_timeout_s`` applies instead of the normal heartbeat timeout.
+    """
     stopped: bool
     """Whether the trainer is stopped by a signal (process state T), as opposed to a debugger (state t)."""
     phase: Phase
@@ -317,9 +320,9 @@ class StepReport(NamedTuple):
     """A replica's report about its last step, sent with its next quorum request."""
 
     accepts_probes: bool = False
-    """Its process group's handle is a TCP address that tolerates probes."""
+    """Whether the handle of the replica's process group is a TCP address that accepts test connections."""
     quorum: UInt63 = 0
-    """Packed ID of the step's quorum. 0 before the first step and after a trial step."""
+    """Packed ID of the step's quorum. 0 before the first step, and if that quorum's ``is_trial`` is set."""
     failure: Failure = Failure.NONE
     error: Text = ""
     silent_peers: tuple[Name, ...] = ()
@@ -328,17 +331,17 @@ class StepReport(NamedTuple):
     """Time in the step that was not spent waiting or in a declared pause."""
     timeout_s: Seconds = 0.0
     nonfinite_steps: UInt63 = 0
-    """Consecutive steps in which its gradients were excluded as non-finite."""
+    """Consecutive steps in which the replica's gradients were excluded as non-finite."""
     has_healed: bool = False
     batch: UInt63 | None = None
-    """The job-wide number of its batch. Set if the step failed and a data loader reported its samples."""
+    """The batch's job-wide number. Set if the step failed and a data loader reported its samples."""
     samples: Text = ""
     serves_observers: bool = False
-    """It can send its state to observers, which are starting replicas that are not in a quorum yet."""
+    """Whether the replica can send its state to observers: starting replicas that are not in a quorum yet."""
     observes: bool = False
-    """It requests only the job's state, not membership in a quorum."""
+    """Whether the replica is an observer, which requests the job's state but not membership in a quorum."""
     waited_s: Seconds = 0.0
-    """How long the step waited in collectives, if it failed."""
+    """The time that the step spent waiting in collectives. Set only for a failed step."""
 
 
 @optional_fields("can_stand", "stops", "stop_reason", "report")
@@ -348,7 +351,7 @@ class Participant(NamedTuple):
     replica_id: Name
     incarnation: Incarnation
     round: UInt63
-    """Counts the member's quorum requests. Repeating a round returns the same answer."""
+    """The sequence number of the request. A request that repeats a number gets the same answer again."""
     step: UInt63
     committed_in: UInt63
     """Packed id of the quorum in which ``step`` was committed; 0 before the first commit."""
@@ -359,7 +362,7 @@ class Participant(NamedTuple):
     data: Opaque
     ranks: tuple[Rank, ...]
     can_stand: bool = False
-    """Whether it supports standing quorums, which are reused without a request per step."""
+    """Whether the member supports standing quorums, which are reused without a request per step."""
     stops: StopScope = StopScope.NONE
     stop_reason: Text = ""
     """A human-readable reason for the stop, or empty."""
@@ -368,7 +371,7 @@ class Participant(NamedTuple):
 
     @property
     def gave_up_step(self) -> bool:
-        """Whether it began a step in its last quorum and did not commit it."""
+        """Whether the member began a step in its last quorum and did not commit it."""
         return 0 < self.commit_failures < BROKEN_QUORUM
 
     def stop_deadline(self, now: float) -> float:
@@ -387,7 +390,7 @@ class LeaveReason(IntEnum):
     """Why a replica leaves its job."""
 
     UNSTATED = 0
-    """It exited with 0 without ``shutdown()``, or runs an earlier release."""
+    """The replica exited with code 0 without calling ``shutdown()``, or runs an earlier release."""
     FINISHED = 1
     STOPPED = 2
     JOB_STOPPED = 3
@@ -419,7 +422,7 @@ class Obituary(NamedTuple):
     process: Process
     cause: Cause
     step: UInt63 = 0
-    """The steps that it had committed. 0: unknown."""
+    """The number of steps that the process had committed, or 0 if unknown."""
 
 
 @optional_fields("asked_at")
@@ -440,7 +443,7 @@ class Lookup(NamedTuple):
 
 
 class AnswerWanted(NamedTuple):
-    """A replacement group server's request for the answer that its predecessor got for this round, if any."""
+    """A new group server's request to resend the quorum that the old server got for ``round``, if any."""
 
     token: Token
     incarnation: Incarnation
@@ -481,9 +484,10 @@ class Settings(NamedTuple):
     standing_lease_s: Seconds = 0.0
     """How long a member reuses its quorum without hearing from the lighthouse. 0 disables reuse."""
     observer_wait_s: Seconds = 0.0
-    """How long a starting replica waits to fetch the state from peers that take no step.
+    """The base time that an observer waits for its peers to reach a step boundary and send their state.
 
-    0 means that the lighthouse does not support such observers.
+    An observer is a starting replica that fetches the job's state before it joins a quorum. 0 means that the
+    lighthouse does not support observers.
     """
 
 
@@ -501,8 +505,10 @@ class Rejection(IntEnum):
     ID_IN_USE = 0
     MIN_REPLICAS_CONFLICT = 1
     BURIED = 2
+    """The lighthouse has already received an exit report for this process."""
     UNSUPPORTED = 3
     FULL = 4
+    """The lighthouse has reached its limit on jobs or members."""
     RUN_CONFLICT = 5
     """The node's settings conflict with those of another node in the run, or its node rank is taken."""
 
@@ -536,7 +542,7 @@ class BadBatch(NamedTuple):
     number: UInt63
     text: Text
     is_certain: bool
-    """False if all batches of the step fail, so that the cause may be something else."""
+    """Whether the batch is known to be the cause. False if, for example, all batches of the step fail."""
 
 
 @optional_fields("loss", "observers")
@@ -544,21 +550,23 @@ class Directive(NamedTuple):
     """The lighthouse's instructions to replicas that send step reports."""
 
     quarantine: Text = ""
-    """If not empty, this is not a real quorum. Its only member is quarantined for this reason, and runs a
-    trial step that does not commit."""
+    """The reason why the replica is quarantined, or empty.
+
+    A quarantined replica is the only member of its quorum. It runs a trial step that does not commit.
+    """
     must_exit: bool = False
     """The quarantined replica will not be readmitted."""
     batch_shift: UInt63 = 0
-    """The replicas that contribute to the step rotate their batch numbers by this many places."""
+    """The number of positions by which the step's batches are rotated among the contributing replicas."""
     bad_batches: tuple[BadBatch, ...] = ()
     lost_step: UInt63 = 0
-    """If not 0, the step that the job had reached before. This quorum starts from an earlier step."""
+    """The step that the job had already reached, if this quorum starts from an earlier step. Otherwise 0."""
     is_late: bool = False
-    """The job ended at ``lost_step`` without these members, so they must not train."""
+    """Whether the job ended at ``lost_step`` without this quorum's members. If so, they must not train."""
     loss: Text = ""
     """A human-readable explanation of the rollback (``lost_step``) or the rejection (``is_late``)."""
     observers: tuple[Name, ...] = ()
-    """If not empty, this is a transfer quorum: these replicas fetch the others' state, and no step runs."""
+    """The starting replicas that fetch the other members' state. If not empty, the quorum runs no step."""
 
 
 @optional_fields("formation", "lease_s", "directive")
@@ -568,9 +576,10 @@ class Quorum(NamedTuple):
     participants: tuple[Participant, ...]
     """Sorted by replica_id; the index is the replica rank."""
     formation: UInt63 = 0
-    """Nonzero for a standing quorum, which its members reuse until it is invalidated.
+    """The formation number of a standing quorum, or 0 if the quorum is valid for only one step.
 
-    If the same members request a quorum again, they keep its ID and this number increases.
+    Members reuse a standing quorum until it is invalidated. If the same members then form a quorum again,
+    ``quorum_id`` stays the same and ``formation`` increases.
     """
     lease_s: Seconds = 0.0
     """How long a member reuses a standing quorum without hearing from the lighthouse.
@@ -581,12 +590,12 @@ class Quorum(NamedTuple):
 
     @property
     def is_trial(self) -> bool:
-        """Whether no step can commit in it, because it is for a quarantined replica or for observers."""
+        """Whether this quorum is for a quarantined replica or for observers. No step commits in either."""
         return self.directive is not None and bool(self.directive.quarantine or self.directive.observers)
 
     @property
     def claim(self) -> QuorumClaim:
-        """The claim that its members send to a restarted lighthouse."""
+        """The description of this quorum that its members send to a restarted lighthouse."""
         members = tuple([(p.replica_id, p.incarnation) for p in self.participants])
         return QuorumClaim(self.quorum_id, members, self.formation, self.lease_s)
 
@@ -624,6 +633,7 @@ class Reason(IntEnum):
     PREVIOUS_MEMBERS_MISSING = 3
     MEMBERS_MISSING = 4
     SETTLING = 5
+    """The lighthouse has restarted, and is waiting for its members to reconnect."""
     QUORUM_STANDS = 6
     """The members of the last quorum are still training in it and have not requested a new one."""
 
@@ -654,7 +664,10 @@ class QuorumWaiting(NamedTuple):
 
 
 class Excluded(NamedTuple):
-    """Tells a live member without a pending request that a later quorum forms, or has formed, without it."""
+    """Notifies a live member that a newer quorum does not include it.
+
+    Sent only to a member that has no pending quorum request. The quorum may not have formed yet.
+    """
 
     token: Token
     quorum_id: QuorumId
@@ -667,9 +680,10 @@ class LookedUp(NamedTuple):
     incarnation: Incarnation
     group_address: Text
     peer_step: UInt63 | None = None
-    """If this replica is below this step, another live replica can restore its state.
+    """The highest step that another live replica has reached, plus 1 if that replica is requesting a quorum.
 
-    None from a lighthouse of an earlier release.
+    A replica whose step is below ``peer_step`` can heal from a peer. A lighthouse of an earlier release sends
+    no value, which is decoded as None.
     """
 
 
@@ -702,7 +716,7 @@ class Notice(NamedTuple):
     incarnation: Incarnation
     cause: Cause
     step: UInt63
-    """Its last known step. If it left, this is the step that it had reached."""
+    """The member's last known step. The value is exact if the member left instead of failing."""
 
     @property
     def left(self) -> bool:
@@ -710,7 +724,7 @@ class Notice(NamedTuple):
 
     @property
     def left_in_good_order(self) -> bool:
-        """Whether it left voluntarily between two steps.
+        """Whether the member left voluntarily between two steps.
 
         An exit by a signal does not count, because it can happen during a collective.
         """
@@ -728,17 +742,17 @@ class NoticeBatch(NamedTuple):
     seq: UInt63
     notices: tuple[Notice, ...]
     regroup: Regroup | None = None
-    """The job's latest ``Regroup``, if it is new to the listener."""
+    """The job's latest ``Regroup``, if the listener has not received it yet."""
     asked_at: Seconds = 0.0
-    """Echoed from the ``Resync`` that this answers.
+    """The send time of the ``Resync`` that this batch answers, on the listener's clock.
 
-    The batch has everything published until then, so the lease of a standing quorum counts from that time,
-    however long the answer took.
+    The batch contains everything that was published before that time. The lease of a standing quorum
+    therefore starts at ``asked_at``, not when the batch arrives.
     """
 
 
 class Beacon(NamedTuple):
-    """Published to each job twice per second. A listener with a different ``seq`` has missed a batch."""
+    """The ``seq`` of a job's last ``NoticeBatch``, published twice per second to reveal missed batches."""
 
     epoch: UInt63
     seq: UInt63
@@ -751,7 +765,7 @@ class Divergence(NamedTuple):
     odd: tuple[Name, ...]
     """The replicas that differ from the majority, or all compared replicas if there is no majority."""
     majority: tuple[Name, ...]
-    """The replicas with the bitwise identical reference state, normally over half of those compared."""
+    """The replicas whose state counts as correct. Normally, they are over half of the compared replicas."""
     healing: tuple[Name, ...]
     """The replicas in ``odd`` that load the majority's state."""
 
@@ -771,7 +785,7 @@ def _enumerated(names: tuple[str, ...]) -> str:
 
 
 def notice_topic(job_id: str) -> bytes:
-    """Return a job's topic. The terminator keeps subscribers of ``train`` from matching ``train2``."""
+    """Return a job's topic. It ends with a terminator, so that ``train`` does not match ``train2``."""
     return job_id.encode() + b"\0"
 
 

@@ -32,18 +32,18 @@ class Departure(NamedTuple):
     exit_code: UInt63 | None = None
     """The exit code of the group's processes, once it is known."""
     has_returned: bool = False
-    """The group has joined again since, with new processes."""
+    """Whether the group has rejoined with new processes after this departure."""
 
 
 @optional_fields()
 class OutcomeView(NamedTuple):
-    """A launch's record."""
+    """The lighthouse's record of a launch's outcome and progress."""
 
     outcome: JobOutcome = JobOutcome.RUNNING
     step: UInt63 = 0
     """The newest committed step."""
     is_final: bool = False
-    """Replicas of this launch that come back must not train."""
+    """Whether the outcome is final. If so, replicas of this launch that rejoin must not train."""
     lost_steps: UInt63 = 0
     """Committed steps that the job had to repeat. Never decreases while the lighthouse runs."""
     last_loss: Text = ""
@@ -59,16 +59,16 @@ class GroupReport(NamedTuple):
     group: Name
     is_restart: bool = False
     step: UInt63 | None = None
-    """The newest step that its current attempt has reported."""
+    """The newest step that the group's current attempt has reported."""
     departure: Departure | None = None
-    """The departure that its trainer reported to the launcher, in case the lighthouse did not receive it."""
+    """The departure that the trainer reported to the launcher. The lighthouse may not have received it."""
     exit_code: UInt63 | None = None
-    """None while it runs or may be restarted."""
+    """The group's exit code, or None while the group is running or may be restarted."""
 
 
 @optional_fields()
 class LaunchReport(NamedTuple):
-    """The full state of one node's launcher, repeated for as long as it runs."""
+    """The full state of one node's launcher, which the launcher sends periodically."""
 
     job_id: Name
     launch_id: Name
@@ -77,12 +77,15 @@ class LaunchReport(NamedTuple):
     replicas: UInt63
     node_rank: UInt63
     may_be_late: bool
-    """Whether each node has its own ``launch_id``, so that this node may be late for a finished launch."""
+    """Whether the nodes have no common ``launch_id``.
+
+    A report with a new ID may then come from a node that started after the other nodes had finished.
+    """
     groups: tuple[GroupReport, ...]
     epoch: UInt63 = 0
     """The epoch of the lighthouse that sent ``known``."""
     known: OutcomeView | None = None
-    """The last record that this launcher received. It restores the record in a restarted lighthouse."""
+    """The last ``OutcomeView`` that the launcher received. A restarted lighthouse recovers from this copy."""
 
 
 @optional_fields()
@@ -92,7 +95,10 @@ class LaunchStatus(NamedTuple):
     epoch: UInt63
     serial: UInt63
     record: OutcomeView | None
-    """None: the lighthouse does not know yet whether this node is late or starts a new launch."""
+    """The launch's outcome.
+
+    None while the lighthouse cannot tell whether the node belongs to a finished launch or starts a new one.
+    """
     obsolete: tuple[Name, ...] = ()
     """The reported groups that have nothing left to do."""
     others_run: bool = False

@@ -18,14 +18,14 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     """A progress report. Each one holds the trainer's whole state, so a lost report needs no resending.
 
     Attributes:
-        step: this step has completed.
+        step: the step that has just completed.
         progress: the program has called ``report_progress()`` without a step.
         is_healing: the pause is a state transfer, not one that the program has declared.
         is_state: the report only updates what the process is doing, and does not count as progress.
-        manager: set if the process has a Manager, which reports each step and each wait for peers. A nonzero
-            value is the delay in seconds before a replica is restarted after its peers have continued without
-            it.
-        is_done: its last Manager has shut down.
+        manager: None unless the process has a Manager, which reports each step and each wait for peers. A
+            nonzero value is a timeout in seconds. It applies once the peers have continued without this
+            replica. If the replica then makes no progress within the timeout, it is restarted.
+        is_done: the process's last Manager has shut down.
         collectives: set by the worker hook. True if the process has made progress in its collectives, and
             False if it no longer has a process group.
         is_left_behind: set by the listener if the other replicas have continued without this one.

@@ -43,7 +43,7 @@ class NodeOffer(NamedTuple):
     """The requested group rank, or None for any."""
     limits: RunLimits
     keep_alive_s: Seconds = 0.0
-    """How long a node of this run may be silent before it is evicted; 0: the lighthouse's own timeouts."""
+    """How long a node may be silent before it is evicted. With 0, the lighthouse's own timeouts apply."""
     replica: HostedReplica | None = None
 
 
@@ -53,15 +53,15 @@ class RoundNode(NamedTuple):
     name: Name
     incarnation: Incarnation
     serial: UInt63
-    """The serial of the report in which it requested to join."""
+    """The ``serial`` of the ``NodeReport`` in which the node requested to join."""
     offer: NodeOffer
 
 
 class RoundId(NamedTuple):
     """Identifies a round of a run. Later rounds have greater IDs.
 
-    The number alone is not unique, because a restarted lighthouse counts from the start unless it learns of
-    an earlier round in time.
+    ``number`` alone is not unique. A restarted lighthouse restarts the numbering, unless a node reports an
+    earlier round before the next round forms.
     """
 
     epoch: UInt63
@@ -91,8 +91,9 @@ class Finish(IntEnum):
 
     NOT_YET = 0
     FOR_NOW = 1
-    """They have succeeded, but restart with the other nodes if the round is canceled."""
+    """The workers have succeeded, but restart with the other nodes if the round is canceled."""
     FOR_GOOD = 2
+    """The workers have succeeded, and will not restart."""
 
 
 class NodeReport(NamedTuple):
@@ -105,11 +106,11 @@ class NodeReport(NamedTuple):
     round: UInt63
     """The last round that this node was in, or 0 before the first."""
     offer: NodeOffer | None
-    """Its request to join the next round, if any."""
+    """The node's request to join the next round, if any."""
     finish: Finish
-    """Whether its workers have succeeded in ``round``."""
+    """Whether the node's workers have succeeded in ``round``."""
     failure: Text
-    """The failure of its workers in ``round``, or empty."""
+    """Why the node's workers failed in ``round``, or empty if they did not."""
     end: RunEnd
     """If not ``OPEN``, ends the run for all nodes."""
     end_reason: Text
@@ -121,7 +122,7 @@ NOTES_PREFIX = "procguard/notes/"
 """The key prefix of notes, which are values that the nodes of a run share outside of a round's store.
 
 A SET of one key with this prefix replaces the node's own note. The answer has every node's note and an
-``amount`` of 1. An older lighthouse treats it as an ordinary SET and answers with an ``amount`` of 0.
+``amount`` of 1. An older lighthouse treats the request as an ordinary SET, and its answer has ``amount`` 0.
 """
 
 
@@ -130,7 +131,7 @@ class StoreOperation(IntEnum):
     ADD = 1
     """Add to a number, which starts at 0, and return the sum."""
     GET = 2
-    """Return the values once all keys have one."""
+    """Wait until all keys are set, and return their values."""
 
 
 class StoreRequest(NamedTuple):
@@ -151,13 +152,14 @@ class RoundReason(IntEnum):
     """Why the next round has not formed yet."""
 
     GOES_ON = 0
-    """The current round is full or about to finish, so waiting nodes are spares."""
+    """The current round is full or about to finish, so additional nodes must wait."""
     TOO_FEW_NODES = 1
     NODES_MISSING = 2
     """Nodes of the last round have yet to stop their workers, or have lost their connection."""
     LAST_CALL = 3
     """There are enough nodes, and more may come."""
     SETTLING = 4
+    """The lighthouse is checking which nodes are alive."""
 
 
 class RoundWaiting(NamedTuple):
@@ -172,11 +174,11 @@ class RunStatus(NamedTuple):
 
     epoch: UInt63
     answers: UInt63
-    """The serial of the report that this answers, or 0."""
+    """The ``serial`` of the ``NodeReport`` that this status answers, or 0."""
     round: RoundId
     """The last round, or (0, 0) if the lighthouse knows of none."""
     called_off: Text
-    """Why that round was canceled, or empty while it is running."""
+    """Why ``round`` was canceled, or empty while it is running."""
     restart_count: UInt63
     end: RunEnd
     end_reason: Text

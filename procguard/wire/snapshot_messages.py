@@ -62,9 +62,9 @@ class StragglerView(NamedTuple):
     """A replica that consistently computes for longer than the others."""
 
     factor: Seconds
-    """Its compute time divided by the median of the job's replicas."""
+    """The straggler's compute time divided by the median compute time of the job's replicas."""
     cost: Share
-    """The share of each step that the other replicas spend waiting for it."""
+    """The share of each step that the other replicas spend waiting for the straggler."""
 
 
 class QuarantineView(NamedTuple):
@@ -73,7 +73,7 @@ class QuarantineView(NamedTuple):
     reason: Text
     age_s: Seconds
     strikes: UInt63
-    """Quarantines and failed probes since the replica last trained without a fault."""
+    """The number of quarantines and failed probes since the replica last trained without a fault."""
     retry_in_s: Seconds | None
     """Time until the next probe. None if the replica will not be readmitted and must exit with code 94."""
 
@@ -91,9 +91,9 @@ class MemberView(NamedTuple):
     waiting: bool
     cause: Cause | None
     stop_reason: Text = ""
-    """Why it is scheduled to stop after its next step, or empty."""
+    """Why the member is scheduled to stop after its next step, or empty."""
     compute_s: Seconds | None = None
-    """Typical time per step that its slowest rank does not spend waiting. None: not reported."""
+    """The typical compute time per step of the member's slowest rank, without waits. None if not reported."""
     straggler: StragglerView | None = None
     quarantine: QuarantineView | None = None
 
@@ -104,7 +104,7 @@ class QuorumView(NamedTuple):
     age_s: Seconds
     replica_ids: tuple[Name, ...]
     stands: bool = False
-    """Whether it is a standing quorum, which its members reuse without requests."""
+    """Whether this is a standing quorum, which its members reuse without a request per step."""
 
 
 class NoticeView(NamedTuple):
@@ -120,7 +120,8 @@ class DivergenceView(NamedTuple):
 class IncidentView(NamedTuple):
     """The effect of one member's failure or departure on its job.
 
-    Times count from the notification of the other members. A field is None until its event has happened.
+    Times are measured from when the other members were notified of the incident. A field is None until the
+    event that it measures has happened.
     """
 
     number: UInt63
@@ -131,21 +132,21 @@ class IncidentView(NamedTuple):
     """True if the member left, and False if it failed."""
     cause: Cause
     step: UInt63
-    """Its last known step."""
+    """The member's last known step."""
     hosts: tuple[Text, ...]
-    """The first few hosts that it ran on, or empty if unknown."""
+    """The first few hosts that the member ran on, or empty if unknown."""
     age_s: Seconds
     """Time since the notification."""
     silent_s: Seconds
-    """Time from its last heartbeat to the notification. If its process exited, it did so in this interval."""
+    """Time from the member's last heartbeat to the notification. Any process exit lies in this interval."""
     told_count: UInt63
     """The number of listeners that were notified."""
     next_quorum_s: Seconds | None
-    """Time until the other members had a quorum without it."""
+    """Time until the other members had a quorum without this member."""
     next_step_s: Seconds | None
-    """Time until the first step without it was committed."""
+    """Time until the first step without this member was committed."""
     next_step: UInt63 | None
-    """The number of that step."""
+    """The number of the first step that was committed without this member."""
     steps_lost: UInt63
     """Steps discarded before the next commit. Overlapping incidents report the same steps."""
     seconds_lost: Seconds
@@ -153,7 +154,7 @@ class IncidentView(NamedTuple):
     healed_s: Seconds | None
     """Time until the same replica ID had rejoined and was up to date."""
     healed_steps: UInt63 | None
-    """Steps that the job committed from the first quorum after the incident up to and including the heal."""
+    """The number of steps that the job committed after the incident, including the step of the heal."""
 
 
 @optional_fields("seconds_settled")
@@ -171,7 +172,7 @@ class CostView(NamedTuple):
     seconds_settled: Seconds | None = None
     """The part of ``seconds_lost`` that is final and never decreases.
 
-    The rest may turn out not to be lost. None from an earlier release.
+    The remainder of ``seconds_lost`` is provisional. None if the lighthouse is from an earlier release.
     """
 
 
@@ -227,9 +228,9 @@ class HealthIncidentView(NamedTuple):
     reason: Text
     step: UInt63
     age_s: Seconds
-    """Time since it began."""
+    """Time since the incident began."""
     duration_s: Seconds | None
-    """None while it lasts."""
+    """The incident's duration, or None while it is ongoing."""
 
 
 @optional_fields()
@@ -246,12 +247,14 @@ class HealthView(NamedTuple):
     step_s: Seconds | None = None
     """The usual time per step."""
     stall_after_s: Seconds | None = None
-    """The job is stalled after this long without a commit, not counting declared pauses."""
+    """The time without a commit after which the job counts as stalled. Declared pauses are not counted."""
     failed_steps: UInt63 = 0
     """Attempted steps that did not commit. Never decreases."""
     goodput: Share | None = None
-    """Productive replica time divided by the replica time of the full job. Stalls, failed steps and missing
-    replicas lower it. None before the first commit."""
+    """The fraction of time spent on committed steps, averaged over all replicas that the job should have.
+
+    Stalls, failed steps and missing replicas lower the goodput. None before the first commit.
+    """
     stalled_s: Seconds = 0.0
     """Total duration of all stalls."""
     waited_for: tuple[Name, ...] = ()
@@ -280,15 +283,15 @@ class JobView(NamedTuple):
     incidents: tuple[IncidentView, ...] = ()
     """The most recent incidents, newest first."""
     cost: CostView | None = None
-    """None from a lighthouse of an earlier release."""
+    """The total cost of the job's incidents. None if the lighthouse is from an earlier release."""
     run: RunView | None = None
     """None unless the job is an elastic run."""
     health: HealthView | None = None
-    """None for an elastic run, and from a lighthouse of an earlier release."""
+    """The job's health. None for an elastic run, or if the lighthouse is from an earlier release."""
     outcome: OutcomeView | None = None
-    """The outcome of the latest launch. None for an elastic run, and from an earlier release."""
+    """The outcome of the latest launch. None for an elastic run or an older lighthouse."""
     saved: SavedState | None = None
-    """The newest saved state across all replicas. None unless they use built-in checkpoints."""
+    """The newest saved state across all replicas. None unless the job uses built-in checkpoints."""
 
 
 class Counter(NamedTuple):

@@ -1,8 +1,7 @@
 """Decides which keys may connect, by answering libzmq's ZAP requests (http://rfc.zeromq.org/spec/27).
 
 At each CURVE handshake, libzmq sends a request over an inproc socket and holds the connection until it gets a
-reply. The loop that drains the sockets replies, which avoids another thread that could hang or complicate
-forking.
+reply. The server's main loop sends the replies, because a separate thread could hang or complicate forking.
 
 No state is kept for rejected peers. libzmq checks a key only once per connection. To detect keys that are
 revoked later, the transport also checks the ZAP user ID of the frames that it receives.

@@ -9,18 +9,19 @@ A peer can misbehave in three ways. First, it can choose its own routing ID. lib
 (ROUTER_HANDOVER is off), and this module drops frames unless the ID looks generated: 5 bytes with a leading
 zero.
 
-Second, it can send a multipart message. The parts are dropped, and each counts toward the drain limit. libzmq
-buffers an unfinished message without a limit, so any peer that can connect is trusted not to exhaust memory
-this way. With keys, only members can do this, because libzmq buffers nothing before the handshake completes.
+Second, a peer can send a multipart message. The parts are dropped, and each counts toward the ``count_max``
+of ``drain``. libzmq buffers an unfinished message without a limit, so a peer could exhaust the memory. With
+authentication, that requires a listed key, because libzmq buffers nothing before the handshake completes.
 
-Third, it can end another peer's subscription by unsubscribing from the topic. It must know the topic, and a
-listener's own topic is private.
+Third, a peer can end another peer's subscription by unsubscribing from the same topic. To do so, it must know
+the topic, and each listener keeps its own topic private.
 
 With keys, all traffic is encrypted and only listed keys can connect (see ``authenticator``). The handshake
 checks a key only once, so frames are also checked against the current list. Looking up a frame's sender costs
 a third of a microsecond, so peers with the member role are cached until the list changes.
 
-Only ``wake`` is thread-safe. A forked child must not use its copy, and closing it there has no effect.
+Only ``wake`` is thread-safe. A forked child must not use an inherited transport, and ``close`` does nothing
+in the child.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ LIST_INTERVAL_S = 1.0
 """Interval between checks for allow-list changes."""
 PEERS_KNOWN_MAX = 100_000
 SHARED_BYTES_MIN = 1 << 14
-"""A frame of at least this size that is sent to several peers in a row is stored only once."""
+"""The minimum size at which a frame that is sent to several peers in a row is stored only once."""
 
 # Plain ints, because an enum argument makes each call 20% slower.
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -337,11 +338,13 @@ class ZmqMemberTransport:
     subscriptions are restored only during calls to ``wait`` or ``notices``.
 
     A name such as "localhost" may have both an IPv4 and an IPv6 address. libzmq tries only one, and the
-    lighthouse may listen on the other. This class starts with IPv4, and ``reconnect`` alternates until a
-    response arrives. The process then keeps that family, so an outage does not switch it to the wrong one.
+    lighthouse may listen on the other. This class starts with IPv4. Each ``reconnect`` switches between IPv4
+    and IPv6 until a response arrives. The process then keeps the address family that worked, even during a
+    later outage.
 
-    If the lighthouse's port is in the ephemeral range and nothing listens on it, a retry may get that port as
-    its source and connect to itself. The member detects this when it receives its own frame, and reconnects.
+    If the lighthouse's port is in the ephemeral range and nothing listens on it, the kernel may assign that
+    port to the member's socket, which then connects to itself. The member detects this when it receives its
+    own frame, and reconnects.
 
     Args:
         keys: None for a lighthouse without authentication.
@@ -367,7 +370,7 @@ class ZmqMemberTransport:
         self._topics: frozenset[bytes] = frozenset()
         self._fds: tuple[int, ...] = ()
         self._seen: dict[Socket | int | None, int] = {}
-        """The last ``wait``'s poll result for each socket that has not been read since. 0 means no input."""
+        """The poll result of the last ``wait``, by socket, until that socket is read. 0 means no input."""
         self._context: Context = zmq.Context(io_threads=1)
         try:
             self._dealer = self._connect(zmq.DEALER, port)

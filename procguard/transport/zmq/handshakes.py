@@ -1,13 +1,14 @@
 """Detects failed connections to the lighthouse's port from libzmq's monitor events.
 
-The monitor identifies a connection by its descriptor on accept and disconnect, but not in handshake events.
-It reports no handshake event if the first byte is invalid, and never reports a peer's address or data. A
-connection therefore counts as failed if no handshake succeeded between its accept and its disconnect. A
-concurrent successful handshake can hide a failure. That only omits a log line, and a member's connection is
+Accept and disconnect events include the connection's descriptor, but handshake events do not. There is no
+handshake event if a client's first byte is invalid, and no event includes a peer's address or data.
+
+A connection therefore counts as failed if no handshake on any connection succeeded while it was open. Another
+client's successful handshake can thus hide a failure, which only costs a log line. A member's connection is
 never reported as failed by mistake.
 
-The authenticator reports rejected keys, because it knows the key. The client is not told why it was rejected,
-so ``why_refused`` probes the server to infer the reason.
+Rejected keys are reported by ``authenticator``, because monitor events do not include the key. libzmq does
+not tell a client why it was rejected, so ``why_refused`` probes the server to infer the reason.
 """
 
 from __future__ import annotations
@@ -124,10 +125,10 @@ class Handshakes:
 
 
 def why_refused(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse: bool = True) -> str:
-    """Return why a server does not respond if the cause is a key or release mismatch, or else "".
+    """Describe the key or release mismatch that keeps a server from responding. Returns "" if there is none.
 
-    The release is checked only if ``is_lighthouse`` is set. Other servers ignore that query, so the check
-    would wait for its timeout.
+    The server's release is queried only if ``is_lighthouse`` is set. Other servers ignore the query, so it
+    would time out.
     """
     mechanism, address = _mechanism(host, port)
     if mechanism == _WITH_KEYS and keys is None:

@@ -8,9 +8,11 @@
       members/NAME.key     0600   a member's key pair and the lighthouse's public key
       operators/NAME.key   0600   the same for an operator, who may evict replicas
 
-The lighthouse needs the first two files, and a member needs only its own. A secret file that other users can
-access is rejected, as is an allow-list that they can write. As an exception, a root-owned secret may be
-group-readable, which is how Kubernetes provides secrets to non-root processes. Errors never show secrets.
+The lighthouse needs ``lighthouse.key`` and ``allowed``. A member needs only its own key file.
+
+A key file is rejected if other users can access it. The allow-list is rejected if other users can write it.
+As an exception, a root-owned key file may be group-readable, which is how Kubernetes provides secrets to
+non-root processes. Errors never show secrets.
 """
 
 from __future__ import annotations
@@ -151,7 +153,7 @@ def _new_pair() -> tuple[str, str]:
 
 
 def _write_new(path: Path, text: str) -> None:
-    """Create a file, and remove it on error, because a partial file would block reuse of the name."""
+    """Create a key file. On error, remove the partial file, so that the key's name can be used again."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "w") as file:

@@ -5,8 +5,8 @@ advance, and the lighthouse accepts only public keys on its allow-list, so neith
 All traffic is encrypted.
 
 Keys are 32 bytes, stored as 64 hexadecimal digits in files and in memory. No ``repr`` includes a secret. File
-access is in a separate module, ``key_files``, which a listener does not need because it receives its key
-through an inherited pipe.
+access is in a separate module, ``key_files``. A listener does not need that module, because the listener
+receives its key through an inherited pipe.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Allowed(Protocol):
         ...
 
     def refresh(self) -> str:
-        """Reload the list if it has changed, and return a description of the result, or else ""."""
+        """Reload the list if it has changed, and describe the result. Returns "" if it has not changed."""
         ...
 
 
@@ -49,7 +49,7 @@ class MemberKeys:
     """The credentials of a member or an operator.
 
     Args:
-        origin: the file that they were read from, for error messages.
+        origin: the file that the keys were read from, for error messages.
         server: the server's public key.
     """
 

@@ -4,8 +4,9 @@ libzmq scans all topics of an XPUB whenever one of its connections closes, and e
 topic. With a single XPUB, the end of a 3,000-trainer job blocks the lighthouse, and so all other jobs, for 9
 s. The kernel distributes connections among the sockets on a port, so each socket has few topics.
 
-Polling that many sockets costs more than an iteration of the lighthouse's loop, so one epoll descriptor
-watches them all. It is edge-triggered: wait on it only after ``has_input`` has returned False.
+Polling the sockets individually would take longer than the rest of the lighthouse's loop, so one epoll
+descriptor watches them all. That descriptor is edge-triggered: wait on it only after ``has_input`` has
+returned False.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from procguard.transport.zmq.sockets import XPUB, Context, Options, Socket, list
 
 SOCKETS_COUNT = 16
 SILENT_SHARE_MAX = 4
-"""``receive`` reads at most this many times ``count_max`` frames, including the frames that it skips."""
+"""The limit on the frames that ``receive`` reads, including skipped ones, as a multiple of ``count_max``."""
 
 # Plain ints, because an enum argument makes each call 20% slower.
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -41,7 +42,7 @@ class NoticeSockets:
         self._unread = dict(self._by_fd)
         """Sockets that may have input that their edge-triggered descriptor no longer signals."""
         self._in_parts: dict[Socket, bool] = {}
-        """Whether the last frame read from a socket is continued by the next one."""
+        """For each socket, whether it is in the middle of a multipart message."""
         self._subscribers: Counter[bytes] = Counter()
         """The number of sockets with a subscriber, by topic."""
 
@@ -75,8 +76,9 @@ class NoticeSockets:
     def receive(self, count_max: int) -> Iterator[tuple[zmq.Frame, bool]]:
         """Yield up to ``count_max`` frames from listeners, and whether each is part of a multipart message.
 
-        Only a topic's first subscription and last unsubscription are yielded, and the others are skipped.
-        Fewer than ``count_max`` frames mean that no input is left, unless most frames were skipped.
+        Subscription frames are skipped, except for a topic's first subscription and last unsubscription.
+        Reading stops early if too many frames are skipped (see ``SILENT_SHARE_MAX``). Otherwise, yielding
+        fewer than ``count_max`` frames means that no input is left.
         """
         for fd, _ in self._epoll.poll(0):
             self._unread[fd] = self._by_fd[fd]

@@ -42,11 +42,11 @@ class ZmqRankServer:
     """A ROUTER on a free port.
 
     Args:
-        host: the address that the ranks connect to. The server binds it if it is local, and otherwise
-            binds all interfaces, as is needed behind NAT.
+        host: the address that the ranks connect to. If the address is local, the server binds it. Otherwise,
+            as behind NAT, the server binds all interfaces.
         keys: the keys that all ranks of the group share. None disables authentication.
         bind: the address to listen on. If None, it is derived from ``host``.
-        port: 0 takes a free one.
+        port: the port to listen on, or 0 for any free port.
 
     Raises:
         UsageError: the port is in use, or ``bind`` is not of this machine.

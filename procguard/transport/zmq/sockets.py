@@ -36,7 +36,7 @@ MEMBER_QUEUE_COUNT_MAX = 1000
 NOTICE_QUEUE_COUNT_MAX = 250
 """Notifications queued per listener. A listener that falls further behind loses some and requests a resync.
 
-This many fit in libzmq's first queue allocation, so 1,000 listeners that never read cost 16 MiB.
+A full queue fits in libzmq's initial allocation, so 1,000 listeners that never read cost only 16 MiB.
 """
 SUBSCRIPTION_BYTES_MAX = ONE_WAY_BYTES_MAX = 2048
 """The largest frame that a listener can send on its notification connection."""
@@ -118,7 +118,7 @@ def open_socket(context: Context, kind: int, options: Options, keys: Options | N
 
 
 class Advice(NamedTuple):
-    """Suggested fixes for bind errors, worded for the option that set the address."""
+    """Suggested fixes for bind errors. Each server has its own, because the option names differ."""
 
     in_use: str
     port: str
@@ -215,13 +215,13 @@ def endpoint(host: str, port: int | str) -> str:
 def endpoint_from_shared_port(host: str, port: int) -> str:
     """Return a connect endpoint whose local port does not prevent a server from binding that port.
 
-    Otherwise, if a connection got a stopped lighthouse's port as its ephemeral port, the next lighthouse
-    could not bind that port until a minute after the connection closed. libzmq makes the local port reusable
-    if the endpoint includes a source address.
+    While a lighthouse is down, the kernel may assign its port to an outgoing connection. Normally, the next
+    lighthouse could then not bind the port until a minute after that connection closed. libzmq makes the
+    local port reusable if the endpoint includes a source address.
 
     The source address is ``*`` because for any other address, libzmq lists all interfaces on each attempt and
-    aborts the process if no descriptor is free. It is in brackets because an endpoint cannot begin with
-    ``*``.
+    aborts the process if no descriptor is free. The ``*`` is in brackets because an endpoint cannot begin
+    with that character.
     """
     return endpoint(host, port).replace("//", "//[*]:0;")
 

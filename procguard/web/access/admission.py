@@ -2,8 +2,8 @@
 
 - A bearer token in a header is accepted from any address.
 - Browsers send the token in a cookie, and local processes need no token. A page from another site could abuse
-  either, so in these two cases the ``Origin`` header, if present, must match ``Host``. A local request with
-  an unrecognized ``Host`` needs the token, which prevents DNS rebinding.
+  both rules. If such a request has an ``Origin`` header, that header must therefore match ``Host``.
+- A local request with an unrecognized ``Host`` needs the token, which prevents DNS rebinding.
 - A request forwarded by a local proxy counts as remote.
 
 Wrong tokens are rate limited, and repeating the same wrong token counts as a single guess. The correct token
@@ -27,7 +27,7 @@ from procguard.web.api_errors import ApiError
 
 VARIABLE = "PROCGUARD_TOKEN"
 OPEN_PATH = "/healthz"
-"""Needs no token, because it reveals only that the server is running."""
+"""The path that needs no token, because it reveals only that the server is running."""
 PAGES = ("/", "/docs")
 """The paths that accept a token in the URL and move it into a cookie."""
 GUESSES_COUNT_MAX = 10
@@ -217,7 +217,7 @@ def is_loopback(peer: str) -> bool:
 
 
 def _network_of(peer: str) -> str:
-    """Return the rate limit key. IPv6 addresses are grouped by prefix, because one client has many."""
+    """Return the rate limit key. IPv6 is limited by prefix, because a client has many addresses."""
     if ":" in peer and "." not in peer:
         with suppress(ValueError):
             return str(ipaddress.ip_network((peer.partition("%")[0], 64), strict=False))

@@ -21,14 +21,14 @@ RESERVED_COUNT = 64
 """Extra connections reserved for loopback, so that a local operator can still connect."""
 OPEN_FILES_WANTED = 4 * CONNECTIONS_COUNT_MAX
 RECEIVE_S = 30.0
-"""The time limit from connecting to a request's first byte, and again from its first byte to its last."""
+"""The time allowed for a client to begin a request. It then has the same time again to send the rest."""
 SEND_S = 60.0
 """The time allowed for a client to read pending output."""
 HEAD_BYTES_MAX = 1 << 16
 
 
 def connections_max() -> int:
-    """Raise the open file limit if possible, and return a connection limit of at most half of it."""
+    """Try to raise the open file limit. Return the connection limit, which is at most half the file limit."""
     return min(CONNECTIONS_COUNT_MAX, raise_limit(OPEN_FILES_WANTED) // 2)
 
 

@@ -25,7 +25,7 @@ REPORT_BODY_BYTES_MAX = 1 << 23
 """The body size limit for a launcher's heartbeat, which may carry several failure reports."""
 COOKIE_AGE_S = 30 * 24 * 3600
 READY_PATH = "/readyz"
-"""Schedulers may probe this path without a token, in which case the response has only a status code."""
+"""The path of the readiness probe. A request without a token gets only a status code, and no body."""
 _LOG_UPLOAD = re.compile(r"/api/workers/[^/]+/logs/[^/]+")
 
 
@@ -83,7 +83,8 @@ class Gate:
     async def _move_token_to_cookie(self, scope: MutableMapping[str, Any], token: str, send: Send) -> None:
         """Move the token from the URL to an HttpOnly cookie, out of sight of scripts, logs, and onlookers.
 
-        With SameSite=Lax, other sites can send the cookie only by linking here, which is read-only.
+        With SameSite=Lax, a browser sends the cookie from another site only when the user follows a link.
+        Such a request cannot change anything.
         """
         rest = urlencode([(name, value) for name, value in _query(scope) if name != "token"])
         location = scope["path"] + (f"?{rest}" if rest else "")

@@ -60,7 +60,7 @@ class LauncherRoutes:
         self._pools = pools
         self._loop: asyncio.AbstractEventLoop | None = None
         self._waiting: dict[str, asyncio.Future[None]] = {}
-        """One long poll per worker. A launcher that polls again has abandoned its previous request."""
+        """The pending long poll of each worker. A new poll replaces the old one, which has been abandoned."""
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Subscribe to new commands. Call this once the server's event loop is running."""

@@ -58,7 +58,7 @@ class SnapshotResult(NamedTuple):
 
 
 def no_events() -> APIRouter:
-    """Return an ``/api/events`` stub for a standalone lighthouse. Its 204 stops clients from retrying."""
+    """Return an ``/api/events`` stub for a standalone lighthouse. Status 204 stops clients from retrying."""
     router = APIRouter(prefix="/api", tags=["lighthouse"])
 
     @router.get("/events", status_code=204)
