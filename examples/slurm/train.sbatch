@@ -33,6 +33,9 @@ export PROCGUARD_LIGHTHOUSE="$(hostname):$port"
 procguard-lighthouse --port "$port" --bind 0.0.0.0 --insecure --log-level warning &
 lighthouse=$!
 
+# A replica that joins after this run has finished exits immediately, instead of waiting for a second run.
+export PROCGUARD_LAUNCH_ID="$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}"
+
 # --no-kill             Keep the job step running when a node is lost.
 # --kill-on-bad-exit=0  Do not kill the other tasks when one fails.
 # --wait=0              Do not kill the other tasks when one exits early.

@@ -72,8 +72,10 @@ def test_job_stops_before_its_time_limit_without_a_signal(submit: Submit) -> Non
 
 
 def test_each_task_of_a_node_may_be_a_replica(submit: Submit) -> None:
-    job = submit("--nodes=1", "--ntasks-per-node=2", "train.sbatch", "--steps=200")
-    job.until(lambda: job.shown("JobState") == "COMPLETED", "the job ends")
+    job = submit("--nodes=1", "--ntasks-per-node=2", *ENDLESS_JOB)
+    wait_until_training(job, 2)
+    job.signal("USR1")
+    stopped(job, 2)
     assert {replica for replica, *_ in job.log_matches(ENDS)} == {"0", "1"}
 
 
