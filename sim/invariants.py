@@ -709,8 +709,8 @@ class Bounded:
         if replica is None:
             return
         fence = replica._abort._fence
-        self._limit("notified incarnations", len(fence._told), fence_rules.LIVES_MAX)
-        self._limit("ended incarnations", len(fence._ends), fence_rules.LIVES_MAX)
+        self._limit("notified incarnations", len(fence._told), fence_rules.ENDED_INCARNATIONS_MAX)
+        self._limit("ended incarnations", len(fence._ends), fence_rules.ENDED_INCARNATIONS_MAX)
         self._limit("failures kept", len(replica.failures()), abort_rules.FAILURES_KEPT_MAX)
 
     def _limit(self, what: str, count: int, limit: int) -> None:

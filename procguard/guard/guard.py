@@ -60,9 +60,9 @@ _log = logging.getLogger(__name__)
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
-NAMES_TOLD_MAX = 5
+NAMES_SHOWN_MAX = 5
 """The maximum number of workers that the shutdown log message lists."""
-LOOK_INTERVAL_S = 5.0
+CHECK_INTERVAL_S = 5.0
 """The interval between the main loop's checks of the state file lock, the disk space and the terminal."""
 REMOTE_DIRECTORY = "remote"
 JOBS_CLOSE_S = 10.0
@@ -291,7 +291,7 @@ class ProcGuard:
             _log.info("Supervising %d workers from %s", len(self._loaded().workers), self.config_path)
             self._jobs.call(self._start_all)
             while not self._stop_requested.is_set():
-                self._wake.wait(min(LOOK_INTERVAL_S, self._service.watchdog_interval_s or LOOK_INTERVAL_S))
+                self._wake.wait(min(CHECK_INTERVAL_S, self._service.watchdog_interval_s or CHECK_INTERVAL_S))
                 self._wake.clear()
                 self._service.alive()
                 self.state_manager.check_lock()
@@ -325,7 +325,7 @@ class ProcGuard:
             worker_id: configs[worker_id].stop_timeout for worker_id in living if worker_id in configs
         }
         longest_s = longest_stop(timeouts, {w: config.depends_on for w, config in configs.items()})
-        waits = f"; {', '.join(living[:NAMES_TOLD_MAX])}{', ...' if len(living) > NAMES_TOLD_MAX else ''} "
+        waits = f"; {', '.join(living[:NAMES_SHOWN_MAX])}{', ...' if len(living) > NAMES_SHOWN_MAX else ''} "
         waits += f"may take up to {longest_s:g} s to exit; repeat the signal to kill immediately"
         level = logging.ERROR if self._exit_code else logging.INFO
         _log.log(level, "Shutting down: %s%s", self._reason or "stop requested", waits if living else "")

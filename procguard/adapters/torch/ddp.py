@@ -142,7 +142,7 @@ class DistributedDataParallel(nn.Module):
         """The last step, as ``steps_begun`` counts them, whose gradients were reduced."""
         self._begun_in = 0
         """The last step in which a reduction began."""
-        self._gave_frozen = False
+        self._gave_gradients_to_frozen = False
         """Whether the last reduction also gave averaged gradients to frozen layers.
 
         A healing replica needs those gradients if the peer's state unfreezes the layers.
@@ -217,7 +217,7 @@ class DistributedDataParallel(nn.Module):
             if self._order is not None:
                 self._order.commit()
                 self._stale.committed(self._reduced)
-        if self._gave_frozen:
+        if self._gave_gradients_to_frozen:
             for parameter in self._reduced:
                 if not parameter.requires_grad:
                     parameter.grad = None
@@ -410,7 +410,7 @@ class DistributedDataParallel(nn.Module):
         if self._spans_replica and not self._torch_wrappers:  # torch's DDP writes gradients without hooks
             self._stale.reduced(self._reduced)
         self._finished = reduction
-        self._gave_frozen = reduction.gives_frozen
+        self._gave_gradients_to_frozen = reduction.gives_frozen
         self._reduced_in = self._manager.steps_begun()
 
 

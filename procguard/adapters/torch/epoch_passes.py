@@ -37,7 +37,7 @@ class _Pass:
     """This process's number of commits when the pass took its last batch."""
     abstains: bool = False
     """Whether this pass has told the Manager to leave this replica's gradients out of the average."""
-    is_foreign: bool = False
+    is_in_later_epoch: bool = False
     """Whether healing moved this replica to a later epoch than ``epoch``, as of the last batch."""
 
 
@@ -132,7 +132,7 @@ class EpochPasses:
             self._follow_commit(current)
             if current.abstains:
                 manager.abstains = False
-        if self._follows_job and (current.is_foreign or self._loop.commits == current.last_commit):
+        if self._follows_job and (current.is_in_later_epoch or self._loop.commits == current.last_commit):
             self._missed += max(0, schedule.epoch - current.epoch - 1)
 
     def _continues(self, current: _Pass) -> bool:
@@ -152,13 +152,13 @@ class EpochPasses:
     def _admits(self, current: _Pass) -> bool:
         """Handle a step that has just taken a batch, perhaps after a heal. Returns False to end the pass."""
         manager, epoch = self._manager, self._schedule.epoch
-        current.last_commit, current.is_foreign = self._loop.commits, epoch != current.epoch
+        current.last_commit, current.is_in_later_epoch = self._loop.commits, epoch != current.epoch
         if not self._follows_job:
-            current.epoch, current.is_foreign = epoch, False
+            current.epoch, current.is_in_later_epoch = epoch, False
         elif manager.is_rehearsing():
             # Contribute no gradients yet: the job may be in another epoch when this replica joins.
             manager.abstains = current.abstains = True
-        elif current.is_foreign and manager.is_participating():
+        elif current.is_in_later_epoch and manager.is_participating():
             manager.abstains = current.abstains = False
             if self.is_counted or self._counts_from_zero or current.last_commit > current.first_commit:
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
@@ -166,7 +166,7 @@ class EpochPasses:
                 # Continue this pass in the job's epoch instead of ending it. A training loop that tracks the
                 # epoch itself expects every pass to commit at least one step.
                 self._missed += epoch - current.epoch
-                current.epoch, current.is_foreign = epoch, False
+                current.epoch, current.is_in_later_epoch = epoch, False
         elif self._may_have_ended(current) and manager.peer_has_finished():
             self._abandon()
             return False
@@ -175,7 +175,9 @@ class EpochPasses:
     def _follow_commit(self, current: _Pass) -> None:
         if current.abstains and self._loop.commits > current.last_commit:
             self._manager.abstains = current.abstains = False
-            if current.is_foreign:  # the script's code between epochs is about to run on this replica alone
+            if (
+                current.is_in_later_epoch
+            ):  # the script's code between epochs is about to run on this replica alone
                 self._manager.distrust_state()
 
     def undo_peek(self, *, is_loop: bool) -> None:

@@ -15,7 +15,7 @@ import torch
 from procguard.errors import CollectiveMismatch, ProcGuardError
 
 TURNS_MAX = 16
-YIELDS_FOR_STEPS = 32
+SKIP_TURN_WINDOW_STEPS = 32
 """The number of steps after healing during which a replica skips a turn to match its peers. See ``Turns``."""
 
 
@@ -70,7 +70,7 @@ class Turns:
         step = manager.current_step()
         if manager.has_healed():
             self._healed_at = step
-        is_new = self._healed_at is not None and step < self._healed_at + YIELDS_FOR_STEPS
+        is_new = self._healed_at is not None and step < self._healed_at + SKIP_TURN_WINDOW_STEPS
         if is_new and isinstance(manager.errored(), CollectiveMismatch):
             manager.sit_out()
 

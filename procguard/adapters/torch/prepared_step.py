@@ -18,7 +18,7 @@ from procguard.adapters.torch.updates import Updates
 from procguard.errors import CollectiveMismatch, UsageError
 
 UPDATES_MAX = 1000
-DECAYED = 1e-3
+DECAY_WARNING_FACTOR = 1e-3
 """The learning rate decay factor that triggers a warning if it is reached within the first epoch.
 
 Such a fast decay suggests that a scheduler meant to advance per epoch is advancing per step.
@@ -124,12 +124,12 @@ class PreparedStep:
             scheduler = each.scheduler
             if each.scheduler_interval == "step" and isinstance(scheduler, (StepLR, ExponentialLR)):
                 decays = scheduler.last_epoch // getattr(scheduler, "step_size", 1)
-                if scheduler.gamma < 1 and scheduler.gamma**decays < DECAYED:
+                if scheduler.gamma < 1 and scheduler.gamma**decays < DECAY_WARNING_FACTOR:
                     _log.warning(
                         "%s has reduced the learning rate %g-fold within the first epoch, because prepare() "
                         "advances it per step. For a per-epoch schedule, pass scheduler_interval='epoch'",
                         type(scheduler).__name__,
-                        1 / DECAYED,
+                        1 / DECAY_WARNING_FACTOR,
                     )
                     return True
         return False

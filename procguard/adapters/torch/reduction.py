@@ -237,7 +237,7 @@ class Reduction:
                 notes |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
         bucket = self._buckets[number]
         flat = bucket.operand(notes)
-        average = partial(self._reduce, on_lost=partial(_lose, bucket, bucket.flat, self._stream))
+        average = partial(self._reduce, on_lost=partial(_replace_memory, bucket, bucket.flat, self._stream))
         if self._exchange is None:
             average(flat)
         else:
@@ -310,7 +310,7 @@ def notes_needed(check: FiniteCheck | None, order: LaunchOrder | None, ranks: in
     return 0 if order is None else FLAGS
 
 
-def _lose(bucket: Bucket, flat: torch.Tensor, stream: Any) -> None:
+def _replace_memory(bucket: Bucket, flat: torch.Tensor, stream: Any) -> None:
     """Give a bucket new memory, allocated on the same CUDA stream as its old memory."""
     if stream is None:
         bucket.lose(flat)

@@ -49,7 +49,7 @@ other nodes.
 """
 LATE_EXIT_S = 10.0
 """Seconds after the job has finished at which the launcher logs the replicas that are still running."""
-_RESULTS = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
+_FINAL_EXIT_CODES = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
 """Exit codes after which an agent is not restarted."""
 
 
@@ -316,7 +316,7 @@ class Supervision:
             yield Log(f"Replica {name} {how}")
 
     def _has_result(self, group: _Group) -> bool:
-        return group.status.has_result or group.exit_code in _RESULTS
+        return group.status.has_result or group.exit_code in _FINAL_EXIT_CODES
 
     def _start(self, name: str, group: _Group) -> Effect:
         group.state, group.status, group.starts = _State.RUNNING, AgentStatus(), group.starts + 1

@@ -23,7 +23,7 @@ from procguard.wire.messages import Incarnation, Notice, Quorum, QuorumId, Regro
 
 DEPARTURE_GRACE_S = 0.3
 """How long collectives may take to finish after a peer has left gracefully."""
-LIVES_MAX = 10_000
+ENDED_INCARNATIONS_MAX = 10_000
 """The maximum number of ended incarnations that the fence remembers."""
 
 
@@ -146,8 +146,8 @@ def _ends_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:
 
 
 def _put_last(table: dict[Any, Any], key: Any, value: Any) -> None:
-    """Insert an entry as the newest, and evict the oldest if the table exceeds ``LIVES_MAX``."""
+    """Insert an entry as the newest, and evict the oldest if the table exceeds ``ENDED_INCARNATIONS_MAX``."""
     table.pop(key, None)
     table[key] = value
-    if len(table) > LIVES_MAX:
+    if len(table) > ENDED_INCARNATIONS_MAX:
         del table[next(iter(table))]

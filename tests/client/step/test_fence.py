@@ -142,7 +142,7 @@ def test_fencing_works_with_lower_incarnations_after_a_clock_rollback() -> None:
 
 
 def test_the_failure_history_is_bounded_and_drops_the_oldest_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fence_module, "LIVES_MAX", 2)
+    monkeypatch.setattr(fence_module, "ENDED_INCARNATIONS_MAX", 2)
     fence = Fence()
     for name in ("b", "c", "b", "d"):
         fence.receive(notice(name, 5), EPOCH, 0)
