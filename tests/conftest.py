@@ -30,7 +30,7 @@ for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHU
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Keep the garbage collector off the millions of objects that importing the frameworks creates."""
+    """Exclude the millions of objects that the framework imports create from garbage collection."""
     gc.disable()
     try:
         return (yield)
@@ -41,7 +41,8 @@ def pytest_collection():
 
 
 def pytest_configure(config):
-    # Older Hypothesis looks for references to its generator, and cannot see the objects frozen above.
+    # Older Hypothesis versions ask the garbage collector for references to their random generator. After
+    # gc.freeze(), they find none and emit a false warning.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 
 
@@ -56,6 +57,7 @@ os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 # Test processes share a few cores, where idle OpenMP threads would spin.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-# On a loaded machine any example may be slow; a failure prints the line that replays it.
+# Disable Hypothesis deadlines, because any example may be slow on a loaded machine. With print_blob, a
+# failing test prints a decorator that reproduces the failure.
 settings.register_profile("procguard", deadline=None, max_examples=50, print_blob=True)
 settings.load_profile("procguard")

@@ -1,4 +1,8 @@
-"""The leave reason that ``shutdown()`` reports."""
+"""The leave reason that ``shutdown()`` reports.
+
+The leave reason records why a trainer left the job, for example because it finished or failed. Before the
+agent (``procguard-run``) signals a trainer, the agent records its own reason for the signal.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,8 @@ def test_the_leave_reason_in_a_finally_block_reflects_the_exception_and_the_stop
         (LeaveReason.FAILED, LeaveReason.JOB_STOPPED, LeaveReason.FAILED),
     ],
 )
-def test_the_reason_for_an_agents_signal_takes_precedence(tmp_path, signaled, stated, expected):
+def test_the_agents_reason_takes_precedence_over_the_trainers(tmp_path, signaled, stated, expected):
+    """As an exception, a trainer's ``JOB_STOPPED`` is kept if the agent's reason is ``STOPPED``."""
     departure_file = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
     SupervisorLink(tmp_path / "0.json").interrupt(signaled)
     assert departure_file.state(stated, 5) is read_departure(path).reason is expected

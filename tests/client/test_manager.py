@@ -1,6 +1,6 @@
 """The Manager's arguments and startup errors, and one run against a real lighthouse.
 
-test_replica covers the rules of a step.
+The behavior of a single training step is tested in step/test_replica.py.
 """
 
 from __future__ import annotations

@@ -177,7 +177,8 @@ TORCHRUN = {
 }
 
 
-def test_torchruns_environment_sets_the_rank_and_the_run() -> None:
+def test_torchruns_environment_sets_the_rank_and_the_run_id() -> None:
+    """The run ID (``group_run``) changes each time that torchrun restarts its workers."""
     found = resolve(TORCHRUN, replica_id="a")
     assert (found.group_rank, found.group_world_size) == (1, 4)
     assert found.group_run == "none#2 node1:29600"
@@ -190,7 +191,7 @@ def test_rank_arguments_override_torchruns_environment_variables() -> None:
     assert (alone.group_rank, alone.group_world_size, alone.group_run) == (0, 1, "")
 
 
-def test_without_torchrun_the_master_address_identifies_the_run() -> None:
+def test_without_torchrun_the_run_id_is_derived_from_the_master_address() -> None:
     without_torchrun = {name: value for name, value in TORCHRUN.items() if "ELASTIC" not in name}
     assert resolve(without_torchrun, replica_id="a").group_run == "node1:29600"
 

@@ -1,4 +1,9 @@
-"""Progress reports and pauses reach the lighthouse, procguard-run (the agent) and the guard."""
+"""Progress reports and pauses reach the lighthouse, procguard-run (the agent) and the guard.
+
+The guard is the supervisor process that restarts workers. The agent and the guard each have a timer that
+detects a hung trainer. A trainer reports progress through ``beat()``, ``report_progress()`` or its
+``Manager``. A pause is a block of code during which hang detection is suspended.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +91,7 @@ def beats(guard, monkeypatch):
 
 
 @each_report
-def test_a_report_reaches_the_lighthouse_and_the_agent(agent, report):
+def test_a_progress_report_reaches_the_lighthouse_and_the_agent(agent, report):
     stage = Harness()
     report(stage.replica)
     assert stage.membership.status["progress"] == 1
@@ -97,6 +102,10 @@ def test_a_report_reaches_the_lighthouse_and_the_agent(agent, report):
 
 @pytest.mark.parametrize("name", REPORTS)
 def test_all_progress_calls_reset_the_agents_timer_but_only_beat_and_the_manager_start_it(agent, name):
+    """The agent's timer starts at the first ``beat()`` or ``Manager`` report.
+
+    After that, any progress report resets it.
+    """
     now = [0.0]
     watch = StepWatch(60.0, 0, lambda: now[0])
 
@@ -130,7 +139,7 @@ def test_all_progress_calls_reset_the_guards_timer_but_only_beat_and_report_prog
 
 
 @each_pause
-def test_a_pause_reaches_the_lighthouse_and_the_agent_until_the_outermost_ends(agent, pause):
+def test_the_lighthouse_and_the_agent_see_a_pause_until_the_outermost_pause_ends(agent, pause):
     stage = Harness()
     agent()
     with pytest.raises(KeyError), pause(stage.replica):
@@ -196,6 +205,10 @@ def test_under_procguard_run_the_guards_timer_is_started_by_beat_but_not_by_repo
 
 
 def test_report_progress_reuses_an_existing_heart_without_running_its_commands(guard):
+    """A ``Heart`` is a worker's connection to its guard.
+
+    Commands from the guard wait until the next ``beat()``.
+    """
     ran, answers = [], []
     heart = Heart(lambda name, arguments: ran.append(name))
     assert eventually(lambda: report_progress() or heart.connected)
@@ -234,7 +247,7 @@ def test_shutdown_suspends_the_agents_timeout_until_the_next_report_progress(age
     assert restarts_after(lambda: report_progress(3))
 
 
-def test_the_end_of_a_reported_wait_is_sent_immediately(agent):
+def test_the_agent_is_notified_immediately_when_a_quorum_wait_ends(agent):
     manager = Harness().replica
     with manager._phases.during(Phase.QUORUM):
         tick()

@@ -1,4 +1,7 @@
-"""Processes that run the current code communicate with real processes that run earlier releases."""
+"""Processes that run the current code communicate with real processes that run earlier releases.
+
+"Legacy" means release b3093b4, the only release whose wire protocol is incompatible with the current code.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +99,7 @@ def test_trainer_reports_a_legacy_lighthouse_with_an_upgrade_hint(start, lightho
     trainer.expect("version mismatch: the lighthouse.*Upgrade")
 
 
-def test_legacy_worker_is_reported_and_stays_healthy(start):
+def test_guard_logs_a_version_mismatch_once_and_accepts_a_legacy_workers_heartbeats(start):
     guard, worker = start_guard_and_worker(start, "current", LEGACY)
     worker.expect("version mismatch: worker 'w'")
     guard.expect("(?s)(heartbeat from w.*){2}")
@@ -133,7 +136,7 @@ def next_release(tmp_path_factory):
     ("server", "survivor", "cause"),
     [("next", "next", "NEW"), ("next", PREVIOUS, "PROCESS_EXIT"), (PREVIOUS, "next", "FALLBACK")],
 )
-def test_new_failure_cause_reaches_only_capable_peers(
+def test_new_failure_cause_reaches_only_peers_that_support_it(
     server, survivor, cause, next_release, start, lighthouse
 ):
     """A failure cause added in a later release is replaced with a known cause for older peers."""

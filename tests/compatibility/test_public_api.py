@@ -23,12 +23,12 @@ FRAMEWORKS = {
     "transformers": "transformers",
 }
 SUPERSEDED = {
-    # Release 25e89d7 changed these, and the later release takes precedence.
+    # Release 25e89d7 changed these signatures, and the current code follows that release.
     "b3093b4": r"Manager\(quorum_timeout=.*|TrainerSettings\(\w+@\d+\)",
     # This default let an agent report success while other nodes were still running.
     "25e89d7": r"\w+\(exit_barrier_timeout=300\.0\)",
 }
-"""Released facts that were changed on purpose."""
+"""Patterns for the parts of each release's API that were later changed on purpose."""
 
 
 @pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
@@ -67,7 +67,7 @@ def test_public_api_of_each_release_is_still_supported(release, section):
         (lambda a, b=1, *, c: None, ["f requires 1"]),
     ],
 )
-def test_check_reports_only_breaking_changes(changed, broken):
+def test_api_comparison_reports_only_breaking_changes(changed, broken):
     released = surface.object_facts("f", lambda a, b=1: None)
     assert surface.broken_facts(released, surface.object_facts("f", changed)) == broken
 
@@ -97,7 +97,7 @@ def test_old_import_path_resolves_to_the_same_object_as_the_new_one(old, new, na
     )
 
 
-def test_aliases_import_in_a_new_interpreter():
+def test_old_module_paths_can_be_imported_in_a_new_interpreter():
     code = "from procguard import status; import " + ", ".join(f"procguard.{name}" for name in ALIASES)
     subprocess.run(
         [sys.executable, "-c", code + ", procguard.sim.clock"], cwd=REPOSITORY, check=True, timeout=60

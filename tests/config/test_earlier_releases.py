@@ -45,6 +45,7 @@ def test_lighthouse_paths_fall_back_to_the_current_directory(tmp_path, monkeypat
     "recorded_hash", ["cb41b4a4f36d1bd8", "0ec4da257cf31af4"], ids=["b3093b4", "25e89d7"]
 )
 def test_adopted_worker_is_outdated_only_if_its_settings_changed(tmp_path, recorded_hash):
+    """A guard adopts a running worker whose configuration hash was recorded by an earlier release."""
     settings = {"command": "sleep 200"}
     earlier = ProcessManager(tmp_path)
     earlier.register_worker_config("w", settings)

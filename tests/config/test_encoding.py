@@ -25,7 +25,7 @@ def test_unicode_files_load_with_the_same_values(tmp_path, encoding, newline):
 
 @NEWLINES
 @pytest.mark.parametrize("legacy", FILES)
-def test_gbk_is_rejected_with_the_line_and_the_fix(tmp_path, legacy, newline):
+def test_gbk_encoded_file_is_rejected_with_the_line_number_and_a_hint(tmp_path, legacy, newline):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text, "gbk" if name == legacy else "utf-8", newline=newline)
     _, [problem] = ConfigLoader(tmp_path / "guard.yaml").check()

@@ -1,4 +1,8 @@
-"""Loading and validating the lighthouse configuration from a file, the environment and flags."""
+"""Loading and validating the lighthouse configuration from a file, the environment and flags.
+
+The source of a value is the file, environment variable or flag that sets it. The shipped file is
+``configs/lighthouse.yaml``.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +147,7 @@ def test_path_in_the_file_is_relative_to_its_directory(write_yaml: WriteYaml, tm
 
 
 @pytest.mark.parametrize(("text", "address"), [("localhost", "127.0.0.1"), ("127.0.0.2",) * 2, ("::1",) * 2])
-def test_loopback_bind_does_not_require_insecure(text: str, address: str) -> None:
+def test_loopback_bind_does_not_require_the_insecure_option(text: str, address: str) -> None:
     assert load_lighthouse_config(None, {"bind": text}, {}).bind == address
 
 
@@ -166,7 +170,7 @@ def test_bind_may_include_the_port(write_yaml: WriteYaml, text: str, bind: str, 
         assert (config.bind, config.port) == (bind, port)
 
 
-def test_port_from_a_higher_priority_source_overrides_others(write_yaml: WriteYaml) -> None:
+def test_port_is_taken_from_the_source_with_the_highest_priority(write_yaml: WriteYaml) -> None:
     path = write_yaml("bind: 127.0.0.1:1\n")
     assert load_lighthouse_config(path, {"port": 2}, {}).port == 2
     flags = {"bind": "127.0.0.1:4", "port": 4}
@@ -249,7 +253,7 @@ def test_invalid_value_is_reported_even_if_overridden(write_yaml: WriteYaml) -> 
     ]
 
 
-def test_cross_key_constraints_use_the_effective_values(write_yaml: WriteYaml) -> None:
+def test_constraints_between_keys_are_checked_after_overrides(write_yaml: WriteYaml) -> None:
     path = write_yaml("heartbeat_timeout_ms: 100\ndisconnect_grace_ms: 50\n")
     assert load_lighthouse_config(path, {"heartbeat_timeout_ms": 300}, {}).heartbeat_timeout_ms == 300
 
@@ -281,7 +285,7 @@ def test_all_key_conflicts_are_reported() -> None:
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0", "::", "10.0.0.7", "::ffff:10.0.0.7"])
-def test_non_loopback_bind_without_keys_requires_insecure(bind: str) -> None:
+def test_non_loopback_bind_without_auth_keys_requires_the_insecure_option(bind: str) -> None:
     problem = problem_of(overrides={"bind": bind})
     assert problem.startswith(f"bind = {bind!r} (--bind) and insecure = False (default): ")
     assert "--insecure" in problem
@@ -289,7 +293,7 @@ def test_non_loopback_bind_without_keys_requires_insecure(bind: str) -> None:
     assert load_lighthouse_config(None, {"bind": bind, "insecure": True}, {}).bind == bind
 
 
-def test_two_ports_from_one_source_are_rejected() -> None:
+def test_different_ports_in_the_bind_and_port_flags_are_rejected() -> None:
     assert problem_of(overrides={"bind": "127.0.0.1:1", "port": 2}) == (
         "bind = '127.0.0.1:1' (--bind) and port = 2 (--port): two different ports; specify the port only once"
     )
@@ -313,7 +317,7 @@ def test_invalid_bind_is_rejected(bind: str, message: str) -> None:
     assert len(problem.splitlines()) == 1
 
 
-def test_non_loopback_bind_with_a_port_still_requires_insecure() -> None:
+def test_non_loopback_bind_with_a_port_requires_the_insecure_option() -> None:
     assert "--insecure" in problem_of(overrides={"bind": "[::]:29510"})
     config = load_lighthouse_config(None, {"bind": "[::]:29510", "insecure": True}, {})
     assert (config.bind, config.port) == ("::", 29510)

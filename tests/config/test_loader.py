@@ -165,7 +165,7 @@ def test_values_are_expanded_only_once(write_yaml: WriteYaml) -> None:
     assert config.workers[0].log_file == str(path.parent / "a${HOME}/l")
 
 
-def test_state_file_is_resolved_despite_other_errors(write_yaml: WriteYaml) -> None:
+def test_state_file_path_is_resolved_despite_errors_in_other_keys(write_yaml: WriteYaml) -> None:
     for text, file in [
         ("state: {state_file: ~/s.json}\nworkers: 5\n", Path("/home/ada/s.json")),
         ("state: {state_file: a/s.json, auto_save: 7}\n", None),
@@ -403,7 +403,7 @@ def test_an_invalid_value_does_not_hide_other_errors_in_its_worker(write_yaml: W
 @pytest.mark.parametrize(
     "wrong", ["restart_delay: x, restart_delay_max: 0.5", "working_dir: 5, command: ./only-there"]
 )
-def test_a_wrong_value_is_not_blamed_on_another_key(write_yaml: WriteYaml, wrong: str) -> None:
+def test_one_invalid_value_causes_exactly_one_error(write_yaml: WriteYaml, wrong: str) -> None:
     entry = wrong if "command" in wrong else f"command: sleep 1, {wrong}"
     assert len(problems_of(write_yaml(f"workers: [{{worker_id: a, {entry}}}]\n"))) == 1
 
@@ -481,6 +481,7 @@ WORDS = ["workers", "worker_id", "command", "env", "state", "a", "${X}", "~", "5
     )
 )
 def test_any_file_loads_or_yields_located_errors(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
+    """For arbitrary file content, loading either succeeds or reports errors that name the file."""
     path = tmp_path_factory.getbasetemp() / "any_guard.yaml"
     path.write_text(f"workers: {text}\n", encoding="utf-8")
     config, problems = ConfigLoader(path, {}).check()

@@ -27,7 +27,7 @@ def test_parse_worker_accepts_a_mapping_with_the_yaml_keys() -> None:
     assert parse_worker("a", {"worker_id": "a", **COMMAND}).worker_id == "a"
 
 
-def test_lines_are_joined_as_a_shell_joins_them() -> None:
+def test_backslash_continuations_in_a_command_are_joined_as_in_a_shell() -> None:
     command = """python3 train.py \\\n  --lr 3 \\\n  --name "a \\\nb\\\\" 'c \\\nd' \\\n"""
     words = ("python3", "train.py", "--lr", "3", "--name", "a b\\", "c \\\nd")
     assert parse_worker("a", {"command": command}).command == words

@@ -97,6 +97,7 @@ def test_key_path_through_a_recursive_alias_terminates(tmp_path: Path) -> None:
 
 
 def test_merge_keys_fill_in_unset_keys_and_the_first_source_wins(tmp_path: Path) -> None:
+    """With ``<<: [*a, *b]``, a key that is set in both ``a`` and ``b`` takes its value from ``a``."""
     text = (
         "a: &a {x: 1, y: 1}\nb: &b {y: 2, z: 2}\nc: {<<: [*a, *b], z: 3}\nd: &d {<<: *a, w: 4}\ne: {<<: *d}\n"
     )
@@ -133,7 +134,7 @@ def test_oversized_collection_is_rejected_before_the_rest_is_parsed(tmp_path: Pa
         read(tmp_path, text + "@syntax error")
 
 
-def test_large_files_get_the_same_values_lines_and_checks(tmp_path: Path, file: YamlFile) -> None:
+def test_large_files_are_parsed_and_validated_like_small_files(tmp_path: Path, file: YamlFile) -> None:
     padding = "#" * 100_000
     large = read(tmp_path, TEXT + padding)
     assert large.content == file.content

@@ -1,4 +1,4 @@
-"""The frameworks' own ways to apply FSDP2, which they use only on GPUs."""
+"""Training programs in which Accelerate, Transformers or Lightning applies FSDP2, which requires GPUs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training programs on emulated GPUs that ``jobs`` forks, one process per rank."""
+"""Training programs that run on emulated GPUs. The ``jobs`` module forks one process per rank."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def kill_and_rejoin(role, mode, scaled=False, environ=None, **options):
                 Path("trained alone").touch()
                 await_file("restarted joined")
         if manager.num_participants() == 1:
-            time.sleep(0.1)  # paces the job, which bounds the rounding error that accumulates
+            time.sleep(0.1)  # limits the number of steps, and therefore the accumulated rounding error
     result = {
         "weights": weights(model),
         "steps": manager.current_step(),

@@ -1,4 +1,7 @@
-"""With each framework's FSDP2 support, two replicas survive a kill and match one plain PyTorch process."""
+"""Two replicas that use a framework's FSDP2 support survive a kill.
+
+They reach the same weights as a single plain PyTorch process.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Transformers
 
 
 @pytest.mark.parametrize("framework", ["accelerate", "transformers", "lightning"])
-def test_weights_match_one_process_after_a_kill_and_a_rejoin(job, framework):
+def test_weights_match_single_process_training_after_a_kill_and_a_rejoin(job, framework):
     from tests.adapters import framework_reference  # slow to import
 
     train = (framework_reference if framework == "transformers" else reference).train

@@ -91,7 +91,7 @@ def world():
         yield world
 
 
-def test_a_collective_follows_the_work_in_its_stream(cuda, ranks):
+def test_a_collective_waits_for_earlier_kernels_in_its_cuda_stream(cuda, ranks):
     groups, release = ranks.warm(), blocked(cuda, 1)
     values = [full(0, 1), full(1, 2)]
     works = [group.allreduce([each]) for group, each in zip(groups, values, strict=True)]
@@ -101,7 +101,11 @@ def test_a_collective_follows_the_work_in_its_stream(cuda, ranks):
 
 
 @pytest.mark.parametrize("size", [2, LARGE])
-def test_abort_unblocks_an_algorithms_first_collective_while_a_peer_is_late(ranks, size):
+def test_abort_unblocks_a_collective_that_waits_to_connect_to_a_late_peer(ranks, size):
+    """NCCL connects to its peers the first time that it uses each algorithm.
+
+    The tensor size selects the algorithm.
+    """
     group, _ = ranks.warm() if size == LARGE else ranks.connected(2)
     trainer = ranks.start(lambda: group.allreduce([full(0, 1, size)]).wait())
     until(group._ring._quorum.head)  # the barrier that precedes the first collective
@@ -120,7 +124,7 @@ def test_an_abort_during_a_launch_fails_the_collective(ranks, monkeypatch):
     assert isinstance(trainer.exception(DEADLINE_S), CollectiveAborted)
 
 
-def test_abort_frees_the_device_and_leaves_the_tensor(ranks):
+def test_abort_unblocks_the_device_and_leaves_the_input_tensor_unchanged(ranks):
     (group, _), values = ranks.warm(), full(0, 1)
     assert group.allreduce([full(0, 1)], in_place=True).synchronize()
     work = group.allreduce([values])
@@ -145,7 +149,7 @@ def test_python_threads_run_during_a_slow_abort(ranks):
 
 
 @pytest.mark.parametrize("is_first", [False, True])
-def test_a_timeout_ends_the_quorum(ranks, is_first):
+def test_a_collective_that_times_out_fails_and_leaves_its_input_unchanged(ranks, is_first):
     if is_first:
         group, _ = ranks.connected(2, timeout=timedelta(seconds=1))
     else:
@@ -157,7 +161,7 @@ def test_a_timeout_ends_the_quorum(ranks, is_first):
     assert values.tolist() == [1, 1]
 
 
-def test_a_network_error_is_seen_after_overlapping_launches(ranks):
+def test_a_network_error_is_reported_when_several_collectives_were_launched_together(ranks):
     group, _ = ranks.warm()
     variable("link_is_down").value, variable("launch_delay_ms").value = 1, 20
     works = [group.allreduce([full(0, 1)]) for _ in range(3)]
@@ -175,7 +179,7 @@ def test_a_pytorch_that_cannot_abort_is_rejected(monkeypatch):
         ProcessGroupNCCL()
 
 
-def test_two_replicas_on_one_device_get_nccls_reason(ranks):
+def test_two_replicas_on_one_device_get_nccls_duplicate_gpu_error(ranks):
     ranks.make = lambda timeout: group_on(0, timeout)
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
@@ -252,7 +256,7 @@ def test_graph_capture_can_begin_after_a_collective(ranks):
     assert "not supported" in str(ranks.start(capture).exception(DEADLINE_S))
 
 
-def test_an_average_is_delivered_while_the_training_stream_waits_for_a_later_collective(world):
+def test_an_allreduce_result_is_available_while_the_stream_waits_for_a_later_collective(world):
     works = [replica.allreduce(full(rank, rank + 1)) for rank, replica in enumerate(world.replicas)]
     world.replicas[0].allreduce(full(0, 1), "sum", on_lost=lambda: None).synchronize()
     average = works[0].result(DEADLINE_S)
@@ -279,7 +283,9 @@ def test_a_step_does_not_commit_if_a_peer_aborted_even_though_the_local_kernel_f
 
 
 @pytest.mark.parametrize("size", [2, LARGE])
-def test_a_wait_for_a_peer_is_reported_as_collective_wherever_the_host_blocks(world, size):
+def test_a_wait_for_a_peer_is_reported_as_the_collective_phase(world, size):
+    """The phase is the same whether the host blocks in the all-reduce call or in a later ``item()``."""
+
     def train(rank):
         values = full(rank, 1, size)
         world.replicas[rank].allreduce(values, "sum", on_lost=lambda: None).synchronize()
@@ -292,7 +298,7 @@ def test_a_wait_for_a_peer_is_reported_as_collective_wherever_the_host_blocks(wo
     world.memberships[0].wait_for_phase(Phase.COMPUTE)
 
 
-def test_a_wait_for_the_local_device_is_reported_as_compute(cuda, world):
+def test_a_wait_for_the_local_device_is_reported_as_the_compute_phase(cuda, world):
     release = blocked(cuda, 1)
     for rank, replica in enumerate(world.replicas):
         replica.allreduce(full(rank, 1), "sum")

@@ -9,7 +9,7 @@ from procguard.client.checkpoint.transport import HTTPTransport
 from tests.adapters.ranks import LONG
 
 
-def test_a_transfer_waits_for_the_last_update_but_not_for_a_later_collective(cuda):
+def test_a_transfer_waits_for_a_queued_weight_update_but_not_for_a_later_collective(cuda):
     source, target = HTTPTransport(LONG, "127.0.0.1"), HTTPTransport(LONG, "127.0.0.1")
     with torch.cuda.device(3):
         weights = torch.zeros(1000, device="cuda")

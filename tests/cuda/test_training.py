@@ -50,7 +50,7 @@ ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
     ],
     ids=lambda options: "-".join([options["mode"], *list(options)[1:]]),
 )
-def test_weights_match_one_process_after_a_kill_and_a_rejoin(job, options):
+def test_weights_match_single_process_training_after_a_kill_and_a_rejoin(job, options):
     results = kill_and_rejoin(job, "kill_and_rejoin", **options)
     assert_weights(results, results[0]["steps"], 1e-2 if "bf16" in options["mode"] else 1e-5)
     assert not any(each["diverged"] for each in results)
@@ -72,7 +72,7 @@ def test_a_killed_job_resumes_from_its_checkpoint(job, mode):
 
 
 @pytest.mark.parametrize("mode", ["plain", "fsdp"])
-def test_a_steady_step_synchronizes_once_and_sends_only_its_buckets(job, mode):
+def test_a_steady_state_step_has_one_host_sync_and_one_collective_per_gradient_bucket(job, mode):
     for result in job.run("costs", 2, 2, mode=mode):
         assert result["steps"][-3:] == [[1, result["buckets"]]] * 3
 
@@ -106,6 +106,6 @@ def test_only_the_hung_replica_is_evicted(job):
         assert result["failed"] == ["1"] and result["attempts"][-3:] == [[False, 2], [True, 1], [True, 1]]
 
 
-def test_a_stop_signal_ends_a_wait_on_the_device(job):
+def test_a_stop_signal_stops_a_replica_whose_gpu_is_waiting_for_a_peer(job):
     job.start("stops_while_waiting", 1)
     assert job.results(job.start("stops_while_waiting", 0)) == [4]

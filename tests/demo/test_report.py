@@ -1,4 +1,8 @@
-"""The report of a demo run: JSON, table, summary, timeline and violated guarantees."""
+"""The report of a demo run: JSON, table, summary, timeline and violated guarantees.
+
+A guarantee is a condition that the demo checks after a run, such as identical final weights on all replicas.
+A survivor is a replica that a fault did not target.
+"""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ def test_a_fault_is_injected_only_after_its_planned_number_of_normal_steps() -> 
     assert second.step > first.step + 100
 
 
-def test_the_victim_returns_after_the_survivors_have_continued() -> None:
+def test_a_suspended_replica_is_resumed_after_the_survivors_have_trained_without_it() -> None:
     job = simulated_run(Fault(Kind.STOP, "0", 0, 60, 0.0))
     (incident,) = job.history.incidents
     assert set(incident.steps_without_victim) == {"1", "2", "3"}

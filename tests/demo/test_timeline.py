@@ -1,4 +1,8 @@
-"""What ``RunHistory`` infers from the events that replicas log, even if they arrive late or interleaved."""
+"""What ``RunHistory`` infers from the events that replicas log, even if they arrive late or interleaved.
+
+A survivor is a replica that the injected fault did not target. A notification is the lighthouse's message
+that a replica has failed. The notification counts as false if no injected fault explains it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ STOP = Fault(Kind.STOP, "2", 0, 0, 0.5)
 
 
 def trained(*, proactive: bool = True, step: int = 10) -> RunHistory:
-    """Return a chronicle of three replicas that have committed a step together in quorum 5."""
+    """Return the history of three replicas that have committed a step together in quorum 5."""
     history = RunHistory("012", proactive=proactive)
     for replica_id in "012":
         history.add_entry(Stepped(replica_id, 1.0, step, True, 5))
@@ -111,7 +115,7 @@ def test_with_notifications_a_failed_step_does_not_count_as_detection() -> None:
     assert not incident.notified
 
 
-def test_a_restarted_replica_has_healed_at_its_first_shared_commit() -> None:
+def test_a_restarted_replica_counts_as_healed_once_it_commits_a_step_with_its_peers() -> None:
     history, incident = after_fault()
     for replica_id in "01":
         history.add_entry(Stepped(replica_id, 2.5, 20, True, 6))
@@ -125,6 +129,10 @@ def test_a_restarted_replica_has_healed_at_its_first_shared_commit() -> None:
 
 
 def test_a_resumed_replica_has_not_healed_by_finishing_its_old_step() -> None:
+    """After SIGCONT, a replica may commit the step in which it was suspended.
+
+    Only a commit in a new quorum counts as healing.
+    """
     history, incident = after_fault(STOP)
     for replica_id in "01":
         history.add_entry(Stepped(replica_id, 4.0, 20, True, 6))

@@ -29,7 +29,7 @@ def shown_by(view: LineView) -> None:
             view.show(history, "something happens")
 
 
-def test_each_line_is_printed_once() -> None:
+def test_the_line_view_prints_each_line_once() -> None:
     output = io.StringIO()
     shown_by(LineView(Console(file=output, width=120)))
     lines = output.getvalue().splitlines()

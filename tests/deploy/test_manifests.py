@@ -79,7 +79,7 @@ def test_lighthouse_ports_match_in_the_options_container_and_service() -> None:
 def test_quorum_lease_outlasts_rescheduling_the_lighthouse_pod_after_a_node_loss() -> None:
     tolerations = CONTAINERS["lighthouse.yaml"].pod["tolerations"]
     evicted_s = NODE_GRACE_S + max(toleration["tolerationSeconds"] for toleration in tolerations)
-    # 20 s to restart and reconnect
+    # Allow 20 s for the lighthouse to restart and for the replicas to reconnect.
     assert settings_of_lighthouse().standing_lease_ms > (evicted_s + 20) * 1000
 
 
@@ -149,6 +149,7 @@ def test_kubeflows_variables_are_understood() -> None:
     assert (config.node_rank, config.master_addr, config.master_port) == (3, "job-node-0-0.job", 29500)
 
 
-def test_one_group_cannot_exhaust_its_backoff_and_fail_the_jobset() -> None:
+def test_jobs_in_the_jobset_have_the_maximum_backoff_limit() -> None:
+    """Otherwise, repeated failures of one replica group would fail the whole JobSet."""
     (job,) = jobs(of_kind("JobSet", "digits-groups"))
     assert job["backoffLimit"] == 2**31 - 1

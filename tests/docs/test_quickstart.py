@@ -89,6 +89,7 @@ def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
 
 
 def test_readme_example_learns_the_sum(lighthouse, tmp_path, monkeypatch):
+    """The model in the example is trained to predict the sum of its inputs."""
     monkeypatch.chdir(tmp_path)
     (script,) = code_blocks("README.md", "python")
     script, count = re.subn(r"loader\.epochs\(\d+\)", "loader.epochs(4)", script)
@@ -102,6 +103,7 @@ def test_readme_example_learns_the_sum(lighthouse, tmp_path, monkeypatch):
     ("keyword", "step_count"), [("loader.epoch", 80), ("batches_per_step", 100), ("global_batch_size", 100)]
 )
 def test_training_guide_loop_learns_the_sum(lighthouse, keyword, step_count):
+    """The model in the guide is trained to predict the sum of its inputs."""
     from procguard.adapters.torch import prepare
 
     torch.manual_seed(0)

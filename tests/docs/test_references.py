@@ -33,7 +33,7 @@ def test_guard_guide_configuration_loads(tmp_path):
     assert [worker.worker_id for worker in ConfigLoader(path).load().workers] == ["trainer-0", "trainer-1"]
 
 
-def test_public_modules_page_lists_only_recorded_modules():
+def test_public_modules_page_lists_only_modules_in_the_released_api_snapshot():
     named = re.findall(r"`(procguard[\w.]*)`", text_of("docs/reference/public-modules.md"))
     recorded = json.loads(text_of("tests/compatibility/releases/431dd16e/api.json"))
     assert named and set(named) <= set(recorded)

@@ -126,7 +126,7 @@ def save_tiny_gpt(directory):
     transformers.GPT2LMHeadModel(config).save_pretrained(directory)
 
 
-def test_all_examples_are_listed():
+def test_every_script_in_the_examples_directory_has_a_test_case():
     found = {str(each.relative_to(REPOSITORY / "examples")) for each in REPOSITORY.glob("examples/**/*.py")}
     assert found == {*EXAMPLES, "guarded_worker.py"}
 

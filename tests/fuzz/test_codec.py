@@ -80,7 +80,7 @@ def caught(
     return ""
 
 
-def test_the_real_decoder_passes() -> None:
+def test_the_fuzzer_finds_no_bug_in_the_unmodified_decoder() -> None:
     assert not caught(lambda payload: judge_message(WIRE, payload), inputs=1_000)
 
 
@@ -123,7 +123,7 @@ def test_a_slow_input_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     assert failure.text.endswith("s of CPU")
 
 
-def test_same_compares_types_as_well_as_values() -> None:
+def test_the_fuzzers_equality_check_compares_types_as_well_as_values() -> None:
     assert same(HelloWanted(1), HelloWanted(1))
     assert not same(HelloWanted(1), HelloWanted(True))
     assert not same(Beacon(1, 2), (1, 2))
@@ -158,6 +158,10 @@ def test_mutations_produce_varied_frames_with_every_special_value() -> None:
 
 
 def test_memory_growth_is_measured_from_the_end_of_each_workers_first_chunk() -> None:
+    """Each fuzzing process runs its inputs in chunks.
+
+    Its memory use after the first chunk is the baseline.
+    """
     total = Total()
     chunk = run_chunk(SEED, 0, 10)
     for pid, rss_mib in ((1, 50.0), (2, 60.0), (1, 53.0), (2, 61.0)):

@@ -2,6 +2,10 @@
 
 A standing quorum is one that its members reuse across steps without a new request to the lighthouse. A
 regroup is the lighthouse's instruction to request a new quorum at a given step.
+
+A regroup can also declare the quorum over, which means that a peer has already requested a new one. A
+formation is one period during which a standing quorum is reused. "Triggers a request" means that the replica
+requests a new quorum from the lighthouse.
 """
 
 from __future__ import annotations
@@ -173,7 +177,7 @@ def test_a_regroup_of_an_earlier_formation_is_ignored(harness: Harness) -> None:
     assert request_count(harness) == 2
 
 
-def test_a_regroup_before_the_first_collective_requests_again_and_keeps_the_step(harness: Harness) -> None:
+def test_a_regroup_before_the_first_collective_triggers_a_request_and_loses_no_step(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(standing(1, *synced_peers("b", step=6), formation=2))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -182,7 +186,7 @@ def test_a_regroup_before_the_first_collective_requests_again_and_keeps_the_step
     assert harness.pg.aborted == []
 
 
-def test_a_regroup_during_a_collective_aborts_after_a_grace_period(harness: Harness) -> None:
+def test_a_regroup_aborts_a_running_collective_after_a_grace_period(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.observer.regroup(regroup(at_step=6, is_over=True))
@@ -237,14 +241,15 @@ def test_a_peer_exit_during_a_collective_fails_the_step(harness: Harness) -> Non
     assert not harness.replica.should_commit()
 
 
-def test_a_peer_exit_between_steps_requests_a_quorum_with_a_new_id(harness: Harness) -> None:
+def test_a_peer_exit_between_steps_triggers_a_request_for_a_new_quorum_id(harness: Harness) -> None:
     harness.hear(notice("b", 2))
     harness.start(standing(2))
     failures = harness.membership.asked[-1].commit_failures
     assert failures == BROKEN_QUORUM, "the aborted process group needs a new quorum ID"
 
 
-def test_a_peer_that_leaves_after_the_current_step_triggers_a_request_for_the_next(harness: Harness) -> None:
+def test_a_graceful_peer_exit_triggers_a_request_at_the_next_step(harness: Harness) -> None:
+    """The peer leaves after it has finished the current step, so that step still commits."""
     harness.replica.start_quorum()
     harness.replica.allreduce(np.ones(2))
     harness.hear(notice("b", 2, LEFT, step=7))
@@ -272,6 +277,7 @@ def test_an_evicted_replica_does_not_rejoin_on_a_regroup_or_peer_failure(harness
 
 
 def test_an_excluded_replica_does_not_request_a_quorum_during_its_step(harness: Harness) -> None:
+    """A replica is excluded when its peers form a new quorum without it. Its current step then fails."""
     harness.replica.start_quorum()
     harness.observer.excluded(QuorumId(EPOCH, 2))
     harness.replica.allreduce(np.ones(2))
@@ -279,13 +285,13 @@ def test_an_excluded_replica_does_not_request_a_quorum_during_its_step(harness: 
     assert request_count(harness) == 1
 
 
-def test_a_terminated_incarnation_triggers_a_request_at_the_next_step(harness: Harness) -> None:
+def test_an_eviction_between_steps_triggers_a_request_at_the_next_step(harness: Harness) -> None:
     harness.observer.on_evicted(EPOCH, incarnation_id(1), LEFT)
     harness.start(standing(2, own=3))
     assert request_count(harness) == 2
 
 
-def test_an_error_in_the_repeated_request_is_raised_in_the_training_loop(harness: Harness) -> None:
+def test_an_error_in_the_request_after_a_regroup_is_raised_by_wait_quorum(harness: Harness) -> None:
     harness.replica.start_quorum()
     harness.membership.answer(ProcGuardError("no more"))
     harness.observer.regroup(regroup(at_step=6, is_over=True))

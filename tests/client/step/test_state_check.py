@@ -1,4 +1,8 @@
-"""State checks: when checksums are sent, and how a diverged replica heals in the same step."""
+"""State checks: when checksums are sent, and how a diverged replica heals in the same step.
+
+In a state check, the replicas send checksums of their training state with their quorum requests. A replica
+has diverged if its checksum differs from the majority's. To heal is to load the state of a peer.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ def test_a_diverged_replica_heals_in_the_step_that_detects_it(use_async_quorum: 
     close(replica)
 
 
-def test_a_diverged_replica_retries_a_failed_heal_and_reports_once() -> None:
+def test_a_diverged_replica_retries_a_failed_heal_and_reports_the_divergence_once() -> None:
     harness = harness_with(StateCheck(10, heals=True))
     reported: list[Divergence] = []
     harness.replica.on_divergence(reported.append)
@@ -83,7 +87,7 @@ def test_a_diverged_replica_does_not_heal_in_report_mode_or_without_a_majority(
     close(replica)
 
 
-def test_a_majority_replica_serves_the_diverged_one() -> None:
+def test_a_replica_in_the_majority_sends_its_state_to_the_diverged_replica() -> None:
     harness = harness_with(StateCheck(10, heals=True))
     like_ours = harness.replica._state_check.sum_at(10, harness.replica._state.parts)
     b, c = others("b", "c")

@@ -1,4 +1,10 @@
-"""Coordinated stops: the step after which each replica stops."""
+"""Coordinated stops: the step after which each replica stops.
+
+A replica sends its stop request with its next quorum request. The resulting quorum announces the stop to all
+members. The scope of a stop is either one replica (``group``) or all replicas (``job``). A standing quorum is
+one that is reused across steps. A stopping replica saves the final checkpoint if its ``participating_rank()``
+is 0.
+"""
 
 from __future__ import annotations
 
@@ -118,17 +124,18 @@ def test_a_replica_stops_even_if_its_last_step_does_not_commit() -> None:
 
 
 def test_a_job_stop_in_an_abandoned_step_applies_after_the_next_step() -> None:
+    """A quorum announces a job stop, but the replica calls ``start_quorum`` again without committing."""
     harness = standing_harness()
     (other,) = synced_peers("b", step=6)
     harness.observer.regroup(regroup(at_step=0))
     harness.start(standing(1, other._replace(stops=StopScope.JOB), formation=2))
-    harness.start(standing(2))  # the other has stopped
+    harness.start(standing(2))  # the peer has stopped
     assert harness.replica.should_commit()
     assert harness.replica.should_stop()
 
 
 def stopped_while_waiting(harness: Harness, scope: Literal["group", "job"] = "group", **flags: bool) -> None:
-    """Request a stop, and let the membership abandon its wait for a quorum."""
+    """Request a stop while the replica is waiting for a quorum, so that it abandons the wait."""
     harness.replica.request_stop(scope)
     harness.start(QuorumForgone("too few replicas", **flags))
     gradient = np.ones(2)
@@ -146,7 +153,7 @@ def test_a_drain_stops_a_replica_that_waits_for_a_quorum() -> None:
 
 
 def trained_with(first: Participant) -> Harness:
-    """Return a replica whose last step was in a quorum in which ``first`` precedes it."""
+    """Return a replica that has trained in a quorum whose first member is the peer ``first``."""
     harness = Harness(5, max_retries=0)
     harness.membership.can_stand = True
     harness.start(quorum_with(1, first))
@@ -155,6 +162,9 @@ def trained_with(first: Participant) -> Harness:
 
 
 def test_the_first_live_replica_saves_when_all_stop_while_waiting_for_a_quorum() -> None:
+    """If all replicas stop while they wait for a quorum, the first live member of the last quorum saves the
+    checkpoint.
+    """
     harness = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(harness, all_wait=True)
     assert harness.replica.participating_rank() == 1
@@ -168,7 +178,7 @@ def test_the_first_live_replica_saves_when_all_stop_while_waiting_for_a_quorum()
     assert harness.replica.participating_rank() == 0
 
 
-def test_each_stopping_replica_saves_if_peer_liveness_is_unknown() -> None:
+def test_each_stopping_replica_saves_a_checkpoint_if_peer_liveness_is_unknown() -> None:
     harness = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(harness, all_wait=False)
     assert harness.replica.participating_rank() == 0
@@ -178,13 +188,13 @@ def test_each_stopping_replica_saves_if_peer_liveness_is_unknown() -> None:
     assert harness.replica.participating_rank() == 0
 
 
-def test_saving_is_not_left_to_a_peer_that_may_not_have_healed() -> None:
+def test_saving_the_checkpoint_is_not_left_to_a_peer_that_may_not_have_healed() -> None:
     harness = trained_with(peer("A", 2, 3, 1))
     stopped_while_waiting(harness, all_wait=True)
     assert harness.replica.participating_rank() == 0
 
 
-def test_saving_is_not_left_to_a_peer_that_is_unaware_of_the_job_stop() -> None:
+def test_saving_the_checkpoint_is_not_left_to_a_peer_that_is_unaware_of_the_job_stop() -> None:
     harness = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(harness, "job", all_wait=True)
     assert harness.replica.participating_rank() == 0
@@ -217,7 +227,8 @@ def advance_stop_timer(harness, seconds):
 
 
 @pytest.mark.parametrize("step_s", [0.0, 30.0])
-def test_a_stopping_replica_leaves_a_collective_that_takes_longer_than_a_step(step_s):
+def test_a_stopping_replica_abandons_a_collective_after_a_timeout(step_s):
+    """The timeout is the duration of a step plus ``STOP_DEADLINE_S``."""
     harness = waiting_in_collective(step_s)
     advance_stop_timer(harness, step_s + STOP_DEADLINE_S)
     assert harness.replica.errored() is None
@@ -230,7 +241,7 @@ def test_a_stopping_replica_leaves_a_collective_that_takes_longer_than_a_step(st
     assert harness.membership.later == []
 
 
-def test_a_stopping_replica_also_leaves_a_collective_in_its_first_step():
+def test_a_stopping_replica_abandons_a_blocked_collective_in_its_first_step():
     harness = Harness()
     harness.start(standing(0, *synced_peers("b")))
     harness.replica.allreduce(np.ones(2))

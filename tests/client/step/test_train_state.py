@@ -1,4 +1,8 @@
-"""The state that a heal transfers, and what happens when it cannot be loaded."""
+"""The state that a heal transfers, and what happens when it cannot be loaded.
+
+The state consists of named parts, such as the model, and of progress counters, such as the step. A save
+copies the state for a peer that heals. Saves wait while the trainer has disallowed reading the state.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ def state_of(parts: dict[str, dict[str, int]]) -> TrainState:
     return state
 
 
-def test_a_commit_counts_the_step_its_batches_and_its_quorum() -> None:
+def test_a_commit_advances_the_step_and_batch_counters_and_records_the_quorum_id() -> None:
     state = TrainState()
     state.commit(quorum_id=7, batches=4)
     state.commit(quorum_id=9, batches=3)
@@ -130,7 +134,7 @@ def test_allow_read_does_not_interrupt_a_save_in_progress() -> None:
 
 
 def test_a_failed_load_keeps_the_count_of_commit_failures() -> None:
-    """The failure count makes the next plan choose another source."""
+    """The replica needs the failure count to choose a different peer for its next heal."""
     healer = TrainState()
     healer.fail()
     with pytest.raises(CheckpointError):

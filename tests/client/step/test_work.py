@@ -86,7 +86,7 @@ class Harness:
         return waiting()
 
 
-def test_finish_runs_before_the_result_becomes_visible() -> None:
+def test_the_finish_callback_runs_before_the_result_becomes_visible() -> None:
     harness = Harness()
     harness.inner.future.set_result("reduced")
     assert harness.work.wait()
@@ -121,7 +121,7 @@ def test_a_wait_that_takes_too_long_is_reported_while_the_work_is_still_in_fligh
     assert harness.work.wait(ZERO)
     assert harness.errors == [late]
     assert harness.work.get_future().result() == "buffers", "the future resolves after the timeout"
-    harness.inner.future.set_exception(ABORTED)  # the abort that the report causes
+    harness.inner.future.set_exception(ABORTED)  # reporting the timeout aborts the collective
     assert harness.work.get_future().result(0) == "buffers"
 
 
@@ -156,7 +156,7 @@ def test_a_wrapped_future_returns_its_default_on_timeout() -> None:
     assert len(harness.errors) == 1
 
 
-def test_an_error_in_finish_is_reported_and_completes_the_work() -> None:
+def test_an_error_in_the_finish_callback_is_reported_and_the_work_completes() -> None:
     def broken() -> None:
         raise ValueError("output array is read-only")
 
@@ -201,7 +201,7 @@ class Op(Enum):
     AVG = 1
 
 
-def test_the_nonfinite_check_covers_both_parts_of_complex_buffers() -> None:
+def test_the_nonfinite_check_covers_the_imaginary_part_of_complex_buffers() -> None:
     buffers = [np.ones(1, np.int32), np.array([complex(1, np.inf)])]
     assert [is_finite(part) for part in floating(buffers)] == [True, False]
 

@@ -1,6 +1,8 @@
 """A worker's heartbeats with a guard, without one, and across guard restarts.
 
 A guard is the supervisor process that monitors and restarts workers.
+
+A worker registers by sending a hello message, and the guard replies with a welcome message or a rejection.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A preloaded library replaces the CUDA runtime (``runtime.cpp``) and NCCL (``nccl
 replaces each CUDA kernel with its CPU version. Everything above that is PyTorch's own code: the caching
 allocator, stream pools, autograd's device threads, FSDP2 and ``ProcessGroupNCCL``.
 
-It shows ordering, blocking and memory use. It shows nothing about speed, drivers or hardware.
+The emulator can test ordering, blocking and memory use. It cannot test speed, drivers or hardware.
 """
 
 from __future__ import annotations

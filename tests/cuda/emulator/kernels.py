@@ -1,7 +1,7 @@
 """Replaces PyTorch's CUDA kernels with its CPU kernels, which run when the stream reaches them.
 
-Like a real kernel, a queued one knows only addresses. If the allocator hands its memory to another stream too
-early, or the host reads a result without synchronizing, values come out wrong.
+Like a real kernel, a queued kernel holds only the addresses of its tensors. Results are therefore wrong if
+the allocator reuses that memory for another stream too early, or if the host reads it without synchronizing.
 
 Random operators draw from the CPU generator, so CUDA's generator state is not exercised.
 """

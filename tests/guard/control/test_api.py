@@ -34,7 +34,7 @@ def test_each_command_reaches_the_guard() -> None:
     assert [w["worker_id"] for w in dispatch("status")[0]["workers"]] == ["w0", "w1"]
 
 
-def test_null_selects_all_workers_and_duplicate_ids_are_removed() -> None:
+def test_ids_none_selects_all_workers_and_duplicate_ids_are_removed() -> None:
     assert dispatch("stop", ids=None)[0] == {"w0": True, "w1": True}
     assert dispatch("stop", ids=["w1", "w1"])[1] == [("stop", ["w1"], False)]
 

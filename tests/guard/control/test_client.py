@@ -128,7 +128,7 @@ def test_closed_connection_raises_guard_unreachable(directory: Path) -> None:
         client.ask("stop", ids=["w0"])
 
 
-def test_a_kept_connection_survives_a_restart_of_the_guard(directory: Path) -> None:
+def test_an_open_client_reconnects_after_a_restart_of_the_guard(directory: Path) -> None:
     with ControlClient(directory / "s.json.sock") as client:
         for _ in range(3):
             with fake_guard(directory):

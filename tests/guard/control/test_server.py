@@ -1,4 +1,7 @@
-"""The control server's socket lifecycle, and the isolation of its clients from each other."""
+"""The control server's socket lifecycle, and the isolation of its clients from each other.
+
+The registry has one entry (a file) per running guard, so that clients can find the guard's socket.
+"""
 
 from __future__ import annotations
 
@@ -282,7 +285,7 @@ def test_client_that_never_reads_is_dropped_without_blocking_others(
             silent.send(STATUS)
 
 
-def test_longest_idle_connection_is_evicted_at_the_limit(harness: Harness) -> None:
+def test_longest_idle_client_is_evicted_at_the_connection_limit(harness: Harness) -> None:
     first, second, *others = harness.clients(CONNECTIONS_MAX)
     first.request()  # The first client is no longer the longest idle.
     new_client = harness.client()
@@ -291,7 +294,7 @@ def test_longest_idle_connection_is_evicted_at_the_limit(harness: Harness) -> No
     assert not any(client.is_disconnected(0.0005) for client in (first, *others))
 
 
-def test_client_that_never_reads_is_evicted_at_the_limit(harness: Harness) -> None:
+def test_client_that_never_reads_is_evicted_at_the_connection_limit(harness: Harness) -> None:
     harness.commands.workers = [worker("w" * 10_000) for _ in range(50)]
     for silent in harness.clients(CONNECTIONS_MAX):
         silent.send(STATUS)

@@ -90,7 +90,7 @@ def test_file_that_is_not_a_socket_is_kept(short_dir: Path) -> None:
     assert path.read_text() == "precious"
 
 
-def test_exactly_one_concurrent_claim_succeeds(short_dir: Path) -> None:
+def test_only_one_of_several_concurrent_attempts_to_bind_the_socket_succeeds(short_dir: Path) -> None:
     path = short_dir / "s.sock"
     claim(path).close()
     listeners, refusals = [], []

@@ -1,4 +1,8 @@
-"""The conditions under which a guard exits because no worker is running or will restart."""
+"""The conditions under which a guard exits because no worker is running or will restart.
+
+Such an exit is called completion. ``restart_always`` in a test name means the worker setting ``restart:
+always``.
+"""
 
 from __future__ import annotations
 

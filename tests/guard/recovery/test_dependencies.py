@@ -65,7 +65,7 @@ def test_dependents_exit_first_and_unrelated_workers_do_not_wait(trigger):
     [{"stop_all_on_failure": True}, {"stop_all_on_failure": False}, {"enable_auto_recovery": False}],
     ids=str,
 )
-def test_dependents_are_skipped_if_a_dependency_fails_during_the_wait(settings):
+def test_dependents_are_not_started_if_a_dependency_crashes_at_startup(settings):
     guard = make_guard(settings)
     outcomes = []
     guard.failures.subscribe(outcomes.append)

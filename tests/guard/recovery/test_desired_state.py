@@ -60,6 +60,10 @@ def test_stop_for_reload_returns_the_unkillable_workers(guard: Guard) -> None:
 def test_next_guard_starts_the_right_workers_after_an_interrupted_reload(
     world: World, tmp_path: Path, kill_point: int
 ) -> None:
+    """A guard is killed during a reload.
+
+    The next guard must run all workers of the new configuration, without restarting the unchanged ones.
+    """
     path = tmp_path / "state.json"
     first = Guard(world, path, CHAIN, lambda place: None, {})
     first.failures.resume(CHAIN)

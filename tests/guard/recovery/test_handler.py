@@ -1,4 +1,14 @@
-"""How FailureHandler responds to worker failures and operator commands, in virtual time."""
+"""How FailureHandler responds to worker failures and operator commands, in virtual time.
+
+A guard is the supervisor process that owns the handler. The "next guard" is a guard that starts later with
+the same state file. In a recovery, the handler stops workers (the stop phase) and then restarts them (the
+start phase). Tasks are work items that are assigned to workers. The watchdog reason is the stop reason that
+is recorded for a hung worker.
+
+In test names, ``stop_all`` means the setting ``stop_all_on_failure``, with which a recovery also restarts the
+healthy workers. ``restart_always`` and ``restart_never`` mean the worker settings ``restart: always`` and
+``restart: never``.
+"""
 
 from __future__ import annotations
 
@@ -189,7 +199,7 @@ def test_hang_during_the_checkpoint_hook_keeps_the_watchdog_reason(machine: Mach
     assert guard.manager.reasons["b"] == Stop(StopReason.WATCHDOG, "no heartbeat")
 
 
-def test_a_report_of_a_process_that_was_replaced_since_is_dropped(machine: Machine) -> None:
+def test_failure_report_for_an_earlier_pid_of_a_restarted_worker_is_ignored(machine: Machine) -> None:
     guard = machine.running()
     before = machine.world.living["b"].pid
     guard.failures.restart(["b"])
@@ -311,14 +321,14 @@ def test_tasks_move_to_the_least_loaded_worker_and_the_failed_one_stays_down(mac
     assert guard.state.get_worker_state("a")["left_out"] == ""
 
 
-def test_worker_that_receives_a_task_is_restarted_without_stop_all(machine: Machine) -> None:
+def test_worker_that_receives_a_task_is_restarted_even_if_stop_all_is_off(machine: Machine) -> None:
     guard = machine.running(**REASSIGN, **NO_STOP_ALL)
     machine.fail(guard, "c")
     assert guard.manager.asked == ["stop a", "stop c", "start a"]
     assert machine.world.living["a"].tasks == ("ta", "tc")
 
 
-def test_a_worker_without_tasks_restarts_even_if_tasks_may_move(machine: Machine) -> None:
+def test_failed_worker_without_tasks_restarts_even_with_task_reassignment(machine: Machine) -> None:
     guard = machine.running(by_id(worker("a"), worker("b")), **REASSIGN)
     assert machine.fail(guard, "a").restarted == ("a", "b")
 
@@ -331,6 +341,7 @@ def test_failed_workers_keep_their_tasks_if_no_worker_is_healthy(machine: Machin
 
 
 def test_tasks_are_queued_for_the_next_start_if_no_worker_remains(machine: Machine) -> None:
+    """All workers have failed permanently, so their tasks go to the next worker that is started."""
     guard = machine.running(workers_with_tasks("ab", restart="never"), **REASSIGN, **NO_STOP_ALL)
     machine.fail(guard, "a", "b")
     assert guard.state.task_queue() == ["ta", "tb"]
@@ -431,14 +442,14 @@ def test_without_stop_all_only_the_worker_at_its_restart_limit_stays_down(machin
     assert not guard.state.get_worker_state("a")["exhausted"]
 
 
-def test_restart_never_leaves_the_failed_worker_stopped(machine: Machine) -> None:
+def test_failed_worker_stays_stopped_if_its_restart_policy_is_never(machine: Machine) -> None:
     guard = machine.running(by_id(worker("a", restart="never"), worker("b")))
     outcome = machine.fail(guard, "a")
     assert outcome.left_out == (("a", "configured with restart: never"),)
     assert set(machine.world.living) == {"b"}
 
 
-def test_restart_always_reruns_only_that_worker_after_a_clean_exit(machine: Machine) -> None:
+def test_clean_exit_of_a_restart_always_worker_restarts_no_other_worker(machine: Machine) -> None:
     guard = machine.running()
     machine.world.end("a", WorkerState.FINISHED)
     assert guard.failures.handle_end(["a"]).restarted == ("a",)
@@ -475,6 +486,7 @@ def test_restart_always_worker_is_started_only_once_by_a_recovery(machine: Machi
 
 
 def test_failure_during_a_rerun_after_a_clean_exit_gets_its_own_recovery(machine: Machine) -> None:
+    """Worker "b" fails while "a" is being restarted after a clean exit. A separate recovery handles "b"."""
     guard = machine.running(workers_with_tasks("a", restart="always") | workers_with_tasks("bc"))
 
     def crash(worker_id: str) -> None:
@@ -573,7 +585,7 @@ def test_stop_all_recovery_fails_if_a_worker_cannot_be_killed(machine: Machine) 
     assert set(machine.world.living) == {"c"}
 
 
-def test_slow_stop_costs_one_attempt_and_the_recovery_continues(machine: Machine) -> None:
+def test_recovery_succeeds_on_the_second_attempt_if_the_stop_phase_times_out(machine: Machine) -> None:
     guard = machine.running(recovery_timeout=20.0)
     guard.manager.on_stop = lambda worker_id: guard.advance(10.0)
     outcome = machine.fail(guard, "b")
@@ -636,7 +648,7 @@ def test_recovery_waits_for_the_quorum(machine: Machine) -> None:
     assert machine.world.living["c"].environment["FROM_ADAPTER"] == "c"
 
 
-def test_missing_quorum_restarts_all_workers_up_to_the_attempt_limit(machine: Machine) -> None:
+def test_all_workers_restart_up_to_max_recovery_attempts_if_no_quorum_forms(machine: Machine) -> None:
     guard = machine.running(
         adapter=SlowQuorumAdapter(machine, 10_000.0), recovery_timeout=20.0, max_recovery_attempts=2
     )
@@ -800,7 +812,7 @@ def test_manually_started_worker_is_kept_by_the_next_guard(machine: Machine) -> 
     assert set(machine.world.living) == {"a", "b"}
 
 
-def test_operator_restart_does_not_count_toward_the_limit(machine: Machine) -> None:
+def test_operator_restart_does_not_count_toward_the_restart_limit(machine: Machine) -> None:
     guard = machine.running(workers_with_tasks("ab", max_restarts=1))
     for _ in range(5):
         assert guard.failures.restart(["a"]) == {"a": True}
@@ -808,7 +820,7 @@ def test_operator_restart_does_not_count_toward_the_limit(machine: Machine) -> N
     assert guard.state.get_worker_state("a")["restarts"] == 0
 
 
-def test_commands_return_false_for_each_worker_that_failed(machine: Machine) -> None:
+def test_commands_return_false_for_workers_that_cannot_be_stopped_or_started(machine: Machine) -> None:
     guard = machine.running()
     guard.manager.unkillable = {"a"}
     assert guard.failures.stop(["a", "b"]) == {"a": False, "b": True}
@@ -857,6 +869,10 @@ def test_next_guard_performs_a_pending_delayed_start(machine: Machine) -> None:
 
 
 def test_exit_while_no_guard_runs_is_a_failure_if_other_workers_run(machine: Machine) -> None:
+    """One worker exits while the guard is down.
+
+    The next guard finds the other workers running, and starts a recovery.
+    """
     machine.running()
     machine.world.end("b")
     guard = machine.guard()
@@ -868,6 +884,10 @@ def test_exit_while_no_guard_runs_is_a_failure_if_other_workers_run(machine: Mac
 def test_worker_stopped_by_an_incomplete_shutdown_has_not_failed(
     machine: Machine, c_is_unreachable: bool
 ) -> None:
+    """A guard stops only some workers before it exits.
+
+    The next guard starts them without counting a failure.
+    """
     configs = workers_with_tasks("ab", restart="never") | workers_with_tasks("c")
     guard = machine.running(configs)
     if c_is_unreachable:  # If it is reachable, "c" is still exiting when the guard is killed.
@@ -938,6 +958,9 @@ def join_background_threads(guard: Guard) -> None:
 
 @pytest.mark.parametrize("graceful", [True, False])
 def test_finished_worker_runs_again_only_after_a_graceful_shutdown(machine: Machine, graceful: bool) -> None:
+    """The next guard reruns a finished worker if the previous guard shut down gracefully, but not if it was
+    killed.
+    """
     guard = machine.running()
     machine.world.end("c", WorkerState.FINISHED)
     guard.failures.worker_finished("c")
@@ -966,7 +989,7 @@ def test_worker_that_is_being_started_is_not_marked_finished(machine: Machine) -
 
     def noted(worker_id: str) -> None:
         guard.manager.on_start = lambda worker_id: None
-        # After start() has reset the record of "c", but before it spawns "c".
+        # This runs after start() has reset the record of "c", but before start() spawns "c".
         guard.failures._desired.record_finished(["c"])
 
     guard.manager.on_start = noted
@@ -977,6 +1000,10 @@ def test_worker_that_is_being_started_is_not_marked_finished(machine: Machine) -
 
 
 def test_stale_clean_exit_is_not_recorded_after_a_later_failure(machine: Machine) -> None:
+    """A worker finishes, is restarted, and crashes before its first exit is recorded.
+
+    It must not be marked as finished.
+    """
     guard = machine.running()
     with guard.failures._desired._starting:
         machine.world.end("c", WorkerState.FINISHED)
@@ -988,6 +1015,10 @@ def test_stale_clean_exit_is_not_recorded_after_a_later_failure(machine: Machine
 
 
 def test_close_waits_for_pending_records_and_ignores_later_ones(machine: Machine) -> None:
+    """``close()`` waits for the thread that records a finished worker.
+
+    Workers that finish after ``close()`` are not recorded.
+    """
     guard = machine.running()
     closing = threading.Thread(target=guard.failures.close, daemon=True)
     with guard.failures._desired._starting:
@@ -1004,7 +1035,7 @@ def test_close_waits_for_pending_records_and_ignores_later_ones(machine: Machine
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_remote_workers_that_return_together_are_handled_in_one_batch(machine: Machine) -> None:
+def test_remote_workers_that_reconnect_together_are_handled_in_one_batch(machine: Machine) -> None:
     guard = machine.running(**NO_STOP_ALL)
     for worker_id in ABC:
         machine.world.unreachable[worker_id] = {}
@@ -1053,6 +1084,10 @@ def test_operator_start_skips_the_restart_delay(machine: Machine) -> None:
 
 
 def test_worker_killed_by_on_supervisor_death_is_not_a_failure(machine: Machine) -> None:
+    """With ``on_supervisor_death: kill``, a worker dies with its guard.
+
+    The next guard starts it without a recovery.
+    """
     configs = workers_with_tasks("a", on_supervisor_death="kill") | workers_with_tasks("b")
     machine.running(configs)
     machine.world.end("a")
@@ -1178,7 +1213,7 @@ def test_invalid_settings_are_rejected(config: dict[str, Any], reported: str) ->
     assert str(caught.value).startswith(reported)
 
 
-def test_recovery_without_a_state_file(caplog: pytest.LogCaptureFixture) -> None:
+def test_recovery_works_without_a_state_file(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     manager = FakeManager(World(), ABC, lambda place: None)
     failures = FailureHandler(StateManager(), manager, None)
