@@ -1,4 +1,4 @@
-"""A pytest plugin (``-p tests.on_procguard``) that runs torchft on ProcGuard, installed before collection."""
+"""A pytest plugin (``-p tests.on_procguard``) that runs torchft's own tests on ProcGuard."""
 
 from __future__ import annotations
 
@@ -20,8 +20,11 @@ EXIT_STATUS = pytest.StashKey[int]()
 
 @pytest.fixture(autouse=True)
 def lock_random_draws(request, monkeypatch):
-    """The replicas are threads that share one generator. torchft's tests seed it and build the model under a
-    lock, but draw batches without it, so a fast replica can change the initial weights of a slow one."""
+    """Make ``torch.rand`` and ``torch.randint`` hold the lock under which torchft's tests build their models.
+
+    The replicas are threads that share one random number generator. Without the lock, a fast replica that
+    draws a batch can change the initial weights of a slow replica.
+    """
     lock = getattr(request.module, "INIT_LOCK", None)
 
     def locked(draw, *args, **kwargs):
@@ -34,7 +37,7 @@ def lock_random_draws(request, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def reuse_quorums(request, monkeypatch):
-    """Also cover quorum reuse, as with ``procguard-lighthouse``, unless a replica must join at once."""
+    """Enable quorum reuse, except in the upscale tests, where a new replica must join immediately."""
     if "upscale" not in request.node.name:
         monkeypatch.setattr("procguard.adapters.torchft.lighthouse_server.STANDING_LEASE_S", 45.0)
 

@@ -2,6 +2,9 @@
 
 A beacon periodically announces the last sequence number of a job's notices. A listener that has missed
 notices requests them again with a resync.
+
+The listener is the process that receives notices for a trainer. The epoch is a number that increases with
+each lighthouse start. A turn is one iteration of the lighthouse's event loop.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ def names(batch: NoticeBatch) -> list[str]:
 
 
 class TestBatches:
-    def test_all_failures_of_one_batch_are_one_notice_batch(self) -> None:
+    def test_failures_reported_together_are_published_in_one_notice_batch(self) -> None:
         scenario = Scenario()
         doomed = [f"r{number:03d}" for number in range(500)]
         scenario.join("a", *doomed)
@@ -42,7 +45,7 @@ class TestBatches:
         (batch,) = scenario.batches()
         assert sorted(names(batch)) == doomed
 
-    def test_each_batch_has_the_next_number_of_its_job(self) -> None:
+    def test_notice_batches_are_numbered_consecutively_within_each_job(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "c", "other:a", "other:b")
         scenario.kill("a")
@@ -115,6 +118,7 @@ class TestResync:
     def test_a_listener_behind_the_log_gets_the_last_notice_of_each_replica(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        """The listener has missed batches that the bounded notice log no longer holds."""
         monkeypatch.setattr(notice_log, "BATCHES_MAX", 4)
         scenario = Scenario()
         scenario.join("a")
@@ -134,7 +138,7 @@ class TestResync:
         scenario.send(a.listener_peer, Resync(a.token, EPOCH, 0))
         assert names(scenario.expect(a, NoticeBatch)) == ["a"]
 
-    def test_unpublished_notices_are_not_sent_twice(self) -> None:
+    def test_a_resync_omits_notices_that_are_about_to_be_published(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.join("b")
@@ -201,7 +205,7 @@ class TestSnapshot:
         assert jobs("") == ["other", "third", "train"]
         assert jobs("none such") == []
 
-    def test_only_the_newest_notices_are_shown(self) -> None:
+    def test_a_snapshot_shows_only_the_newest_notices(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         for _ in range(30):

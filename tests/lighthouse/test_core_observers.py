@@ -26,7 +26,7 @@ def answer(scenario, name):
     return {each.replica_id: (each.step, len(each.ranks)) for each in quorum.participants}
 
 
-def test_peers_serve_at_a_step_boundary_and_continue_without_the_observer():
+def test_peers_serve_their_state_at_a_step_boundary_and_continue_without_the_observer():
     scenario = training("a", "b")
     scenario.request_quorum("new", report=OBSERVES)
     scenario.request_quorum("a", step=8, report=SERVES)
@@ -40,7 +40,7 @@ def test_peers_serve_at_a_step_boundary_and_continue_without_the_observer():
     scenario.expect_quorum("a", "b")
 
 
-def test_a_peer_that_waits_for_a_quorum_serves_immediately():
+def test_a_peer_that_waits_for_a_quorum_serves_its_state_immediately():
     scenario = training("a", "b", min_replicas=2)
     scenario.kill("b")
     scenario.request_quorum("a", step=8, report=SERVES)
@@ -49,13 +49,13 @@ def test_a_peer_that_waits_for_a_quorum_serves_immediately():
 
 
 @pytest.mark.parametrize(("step", "report"), [(7, SERVES), (0, StepReport())], ids=["not ahead", "older"])
-def test_an_observer_without_a_source_is_answered_immediately(step, report):
+def test_an_observer_is_answered_immediately_if_no_peer_can_serve_newer_state(step, report):
     scenario = training("a", report=report)
     scenario.request_quorum("new", step=step, report=OBSERVES)
     assert answer(scenario, "new") == {"new": (step, 1)}
 
 
-def test_an_observer_stops_waiting_for_peers_that_take_no_step():
+def test_an_observer_stops_waiting_if_no_peer_reaches_a_step_boundary_in_time():
     scenario = training("a")
     scenario.request_quorum("new", report=OBSERVES)
     scenario.advance(WAIT_S + 1)

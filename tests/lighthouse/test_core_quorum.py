@@ -1,4 +1,9 @@
-"""Quorums: when they form, which members they contain, and which request a response answers."""
+"""Quorums: when they form, which members they contain, and which request a response answers.
+
+A member numbers its quorum requests, and the number of a request is its round. A member is suspect if it has
+lost its connection but has not been marked as failed. A notice is a failure notification. An incarnation is
+one membership of a replica, from joining until it fails or leaves.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +74,7 @@ class TestForming:
         assert b.ranks == (Rank("handle of b", "password of b"),)
         assert quorum.quorum_id.epoch == scenario.core.epoch
 
-    def test_one_batch_of_requests_is_one_decision_and_one_message(self) -> None:
+    def test_requests_that_arrive_together_are_answered_with_one_shared_message(self) -> None:
         scenario = Scenario()
         names = [f"r{number:03d}" for number in range(200)]
         scenario.join(*names)
@@ -153,7 +158,7 @@ class TestForming:
         scenario.request_quorum("a", "b")
         assert scenario.expect_quorum("a", "b").quorum_id == second
 
-    def test_a_starting_member_does_not_block_the_others(self) -> None:
+    def test_a_new_member_that_has_sent_no_request_does_not_block_a_quorum(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.join("n")
         scenario.request_quorum("a", "b")
@@ -163,7 +168,7 @@ class TestForming:
         scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b", "n")
 
-    def test_waiting_requests_survive_the_failure_of_others(self) -> None:
+    def test_pending_requests_form_a_quorum_when_the_missing_member_fails(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a", "b")
         scenario.expect_no_quorum()
@@ -207,7 +212,9 @@ class TestForming:
 
 class TestSuspects:
     @pytest.mark.parametrize("show_alive", [Scenario.reconnect, Scenario.send_heartbeat])
-    def test_a_suspect_member_is_not_a_candidate_but_keeps_its_request(self, show_alive) -> None:
+    def test_the_request_of_a_suspect_member_is_kept_but_counts_only_after_it_recovers(
+        self, show_alive
+    ) -> None:
         scenario = scenario_of("a", "b")
         scenario.request_quorum("b")
         scenario.cut("b")
@@ -227,7 +234,7 @@ class TestSuspects:
 
 
 class TestRounds:
-    def test_a_repeated_round_gets_the_same_answer(self) -> None:
+    def test_a_repeated_request_for_the_same_round_gets_the_same_response(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.request_quorum("a", "b")
         quorum = scenario.expect_quorum("a", "b")
@@ -254,7 +261,7 @@ class TestRounds:
         scenario.repeat_request("a")
         scenario.expect("a", QuorumFormed)
 
-    def test_the_answer_goes_to_the_connection_that_asked_last(self) -> None:
+    def test_the_response_goes_to_the_connection_of_the_latest_request(self) -> None:
         scenario = scenario_of("a")
         a = scenario.trainer("a")
         asks = QuorumRequest(a.token, 9.0, participant(a))
@@ -272,7 +279,7 @@ class TestRounds:
         scenario.repeat_request("b")
         assert scenario.expect("b", QuorumFormed).quorum == quorum
 
-    def test_a_request_repeated_while_it_waits_is_one_request(self) -> None:
+    def test_repeating_a_pending_request_does_not_create_a_second_request(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.request_quorum("a")
         for _ in range(10):
@@ -296,7 +303,7 @@ class TestRounds:
         assert scenario.expect_quorum("a", "b").participants[0].round == a.round
         assert scenario.count("quorum requests of an older round") == 2
 
-    def test_a_late_request_does_not_displace_a_later_one(self) -> None:
+    def test_a_delayed_request_for_an_older_round_does_not_replace_the_pending_request(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.join("b")
@@ -330,6 +337,7 @@ class TestRounds:
         scenario.expect_no_quorum()
 
     def test_a_withdrawal_alone_does_not_count_as_a_request(self) -> None:
+        """A member withdraws a request by sending it with a time to live of zero."""
         scenario = scenario_of("a", "b")
         scenario.request_quorum("b")
         with scenario.one_batch():
@@ -377,7 +385,7 @@ class TestMinReplicas:
         scenario.request_quorum("a")
         scenario.expect_waiting("a", Reason.TOO_FEW_REPLICAS, have=1, need=2)
 
-    def test_a_min_replicas_value_that_conflicts_with_the_jobs_is_rejected(self) -> None:
+    def test_a_member_whose_min_replicas_differs_from_that_of_its_job_is_rejected(self) -> None:
         scenario = Scenario()
         scenario.join("a", min_replicas=2)
         other = scenario.join("b", min_replicas=3)

@@ -1,7 +1,8 @@
-"""Property test of the core with valid messages, lost connections, stalls and delays in random order.
+"""Property test of the lighthouse core with valid messages, lost connections and delays in random order.
 
-The simulated peers do not follow the client protocol. They send hellos with true and false claims, heartbeats
-of ended incarnations, and exit reports for live processes. The invariants must hold after every step.
+The simulated peers do not follow the client protocol. They make true and false claims about their earlier
+membership, send heartbeats after they have failed, and report the exit of live processes. The invariants must
+hold after every step.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ class Checked(Scenario):
         return trainers
 
     def turn(self) -> None:
-        """End a turn, and check that each waiting member receives the reason within a beacon interval."""
+        """End a loop iteration, and check that waiting members learn in time why they have no quorum."""
         effects = self.end_turn()
         heard = {effect.job_id for effect in effects if isinstance(effect, Publish)}
         received = {

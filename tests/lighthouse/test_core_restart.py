@@ -1,7 +1,10 @@
 """After a lighthouse restart, live members keep their incarnation, absent ones fail, and no job splits.
 
-A reconnecting member claims its incarnation and its last quorum. The other members of that quorum are the
-claimed members, which the new lighthouse waits for.
+An incarnation identifies one membership of a replica, from joining until it fails or leaves (ends). The epoch
+is a number that increases with each lighthouse start. The listener is a trainer's monitor process.
+
+A reconnecting member reports (claims) its incarnation and its last quorum in a Hello message. The other
+members of that quorum are the claimed members, which the new lighthouse waits for.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ class TestReconnecting:
         scenario.request_quorum("a", "b")
         scenario.expect_quorum("a", "b")
 
-    def test_members_that_do_not_reconnect_fail_after_two_timeouts(self) -> None:
+    def test_members_that_do_not_reconnect_fail_after_twice_the_heartbeat_timeout(self) -> None:
         scenario = trained("a", "b", "c")
         scenario.restart()
         scenario.silence("c")
@@ -123,7 +126,7 @@ class TestReconnecting:
         scenario.expect_no_notice()
         assert scenario.state("b") is ALIVE
 
-    def test_a_claim_may_name_a_member_that_was_replaced_already(self) -> None:
+    def test_a_claimed_member_that_was_already_replaced_is_reported_as_superseded(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         old = scenario.trainer("b").incarnation
@@ -208,7 +211,7 @@ class TestManyMembersReconnecting:
 
 
 class TestFirstQuorumAfterRestart:
-    def test_a_new_member_waits_for_those_from_before_the_restart(self) -> None:
+    def test_a_new_member_waits_for_the_members_from_before_the_restart(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.restart()
@@ -229,7 +232,7 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(0.2)
         scenario.expect_quorum("n")
 
-    def test_a_new_member_is_answered_as_soon_as_the_wait_is_over(self) -> None:
+    def test_a_new_member_gets_a_quorum_as_soon_as_the_reconnection_period_ends(self) -> None:
         scenario = Scenario(restarted=True, settings=SETTINGS._replace(heartbeat_timeout_s=0.6))
         scenario.join("n")
         scenario.request_quorum("n")
@@ -245,6 +248,7 @@ class TestFirstQuorumAfterRestart:
         scenario.expect_quorum("n")
 
     def test_a_quorum_without_claimed_members_needs_the_join_timeout(self) -> None:
+        """Only a new member requests a quorum. The quorum forms once the join timeout has expired."""
         scenario = trained("a", "b")
         scenario.restart()
         scenario.silence("b")
@@ -305,7 +309,7 @@ class TestFirstQuorumAfterRestart:
 
 
 class TestClaims:
-    def test_the_latest_claimed_quorum_counts(self) -> None:
+    def test_the_newest_claimed_quorum_determines_which_members_are_awaited(self) -> None:
         scenario = trained("a", "b", "c")
         with_all = scenario.trainer("a").claimed
         scenario.kill("c")
@@ -341,7 +345,7 @@ class TestClaims:
         scenario.advance(3.0)
         scenario.expect_no_notice()
 
-    def test_a_later_incarnation_than_the_ended_one_is_awaited(self) -> None:
+    def test_a_claimed_member_is_awaited_even_if_its_earlier_incarnation_has_ended(self) -> None:
         scenario = trained("a", "b")
         first = scenario.trainer("b")
         scenario.silence("b")
@@ -377,7 +381,10 @@ class TestClaims:
         scenario.expect(first, Rejoin)
         assert scenario.member("a").incarnation == second.incarnation
 
-    def test_the_claim_of_another_member_supersedes_an_earlier_incarnation(self) -> None:
+    def test_an_incarnation_is_superseded_if_a_peer_claims_a_newer_one(self) -> None:
+        """Replica b reconnects with an old incarnation, but a's last quorum contains a newer incarnation of
+        b.
+        """
         scenario = trained("a", "b")
         first = scenario.trainer("b")
         scenario.silence("b")
@@ -413,7 +420,7 @@ class TestClaims:
         scenario.request_quorum("a", "b")
         assert scenario.expect_quorum("a", "b").quorum_id == current.quorum_id
 
-    def test_claimed_members_of_this_epoch_are_not_awaited(self) -> None:
+    def test_a_claimed_member_with_an_incarnation_from_the_current_epoch_is_not_awaited(self) -> None:
         scenario = Scenario(restarted=True)
         liar = scenario.new_trainer("liar", incarnation=Incarnation(EPOCH - 1, 1))
         ours = Incarnation(EPOCH, 2)
@@ -421,7 +428,7 @@ class TestClaims:
         scenario.reconnect(liar)
         assert [m.replica_id for m in scenario.job().members] == ["liar"]
 
-    def test_the_age_of_a_claimed_quorum_counts_from_its_claim(self) -> None:
+    def test_the_age_of_a_claimed_quorum_is_measured_from_the_time_of_the_claim(self) -> None:
         scenario = trained("a", "b")
         scenario.advance(100.0)
         scenario.restart()
@@ -494,7 +501,7 @@ class TestEpochs:
         persisted = [effect.epoch for effect in scenario.effects if isinstance(effect, PersistEpoch)]
         assert persisted == list(range(EPOCH + 1, scenario.core.epoch + 1))
 
-    def test_ids_grow_across_restarts(self) -> None:
+    def test_quorum_ids_increase_across_lighthouse_restarts(self) -> None:
         scenario = trained("a", "b")
         ids = [scenario.trainer("a").claimed.quorum_id]
         for _ in range(3):
@@ -533,7 +540,7 @@ class TestPartlyAnsweredQuorum:
         scenario.advance(10.0)
         scenario.expect_nothing("b", Excluded)
 
-    def test_a_claimed_quorum_is_not_invalidated_without_a_pending_request(self) -> None:
+    def test_a_claimed_quorum_stays_valid_if_no_member_waits_long_for_a_new_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(10.0)

@@ -2,6 +2,11 @@
 
 A standing quorum is one that its members reuse across steps without a new request to the lighthouse. A
 regroup is the lighthouse's instruction to request a new quorum at a given step.
+
+The standing lease is the time for which members may reuse the quorum without a response from the lighthouse.
+A member is silent if its heartbeats do not arrive. A notice is a failure notification, and a resync is a
+request for missed notices and regroups. After a lighthouse restart, each member reports (claims) its last
+quorum.
 """
 
 from __future__ import annotations
@@ -197,7 +202,7 @@ class TestJoiningReplicaRequests:
             scenario.repeat_request("c")
         assert len(regroups(scenario)) == 1
 
-    def test_a_regroup_step_that_is_never_reached_is_replaced_by_an_immediate_regroup(self) -> None:
+    def test_an_immediate_regroup_follows_if_no_member_reaches_the_scheduled_step(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
@@ -217,6 +222,10 @@ class TestJoiningReplicaRequests:
         assert regroups(scenario)[1:] == [named._replace(is_over=True)]
 
     def test_the_wait_of_a_joining_replica_does_not_exclude_a_slightly_late_member(self) -> None:
+        """The joining replica has waited longer than the join timeout.
+
+        That wait must not count against a member whose request arrives just after the request of its peer.
+        """
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
@@ -263,6 +272,7 @@ class TestUnreachableMembers:
         assert {scenario.state("a"), scenario.state("b")} == {MemberState.ALIVE}
 
     def test_a_late_disconnect_does_not_fail_members_that_went_silent_together(self) -> None:
+        """Both members stop sending heartbeats, and the connection of one member closes 25 seconds later."""
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(25.0)
@@ -308,7 +318,7 @@ class TestUnreachableMembers:
         scenario.expect_nothing("c", QuorumFormed)
         scenario.advance(3.0)
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
-        scenario.expect_nothing("c", QuorumFormed)  # they may still return with the newer state
+        scenario.expect_nothing("c", QuorumFormed)  # a and b may still return with newer state
         scenario.advance(scenario.settings.join_timeout_s)
         scenario.expect_quorum("c")
 

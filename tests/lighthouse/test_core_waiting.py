@@ -1,4 +1,10 @@
-"""Waiting for a quorum: timeouts, which members are awaited, and what waiting members receive."""
+"""Waiting for a quorum: timeouts, which members are awaited, and what waiting members receive.
+
+The join timeout limits how long a majority waits for the remaining members (stragglers) to request a quorum.
+A member is overdue if it has sent no request for so long that it no longer counts toward the size of a
+majority. A beacon is a periodic message from the lighthouse, and a turn is one iteration of its event loop.
+The listener is a trainer's monitor process.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +99,7 @@ class TestJoinTimeout:
         ]
         assert received.peers == (b"connected anew",)
 
-    def test_the_join_timeout_runs_only_while_enough_members_ask(self) -> None:
+    def test_the_join_timeout_runs_only_while_a_majority_has_requested_a_quorum(self) -> None:
         scenario = scenario_of("a", "b", "c", "d", "e")
         scenario.request_quorum("a", "b", "c")
         scenario.advance(40.0)
@@ -123,7 +129,7 @@ class TestJoinTimeout:
         scenario.end_turn()
         scenario.expect_quorum("a", "b")
 
-    def test_a_straggler_that_fails_in_the_same_turn_is_not_excluded(self) -> None:
+    def test_a_straggler_that_fails_as_the_join_timeout_expires_is_failed_and_not_excluded(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a", "b")
         for now, names in ((59.5, "abc"), (60.6, "ab")):
@@ -155,7 +161,7 @@ class TestProgressBound:
         scenario.expect_quorum("a")
         scenario.expect("b", Excluded)
 
-    def test_a_member_is_overdue_after_ten_of_its_longest_steps(self) -> None:
+    def test_a_member_is_overdue_after_ten_times_its_longest_step_duration(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.advance(20.0)
         scenario.request_quorum("a", "b")
@@ -166,7 +172,7 @@ class TestProgressBound:
         scenario.advance(1.5)
         scenario.expect_waiting("a", Reason.PREVIOUS_MEMBERS_MISSING, have=1, need=2)
 
-    def test_time_spent_waiting_is_not_part_of_a_step(self) -> None:
+    def test_time_spent_waiting_for_a_quorum_does_not_count_toward_the_step_duration(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.request_quorum("b", ttl_s=30.0)
         scenario.advance(30.0)
@@ -198,7 +204,7 @@ class TestProgressBound:
 
 
 class TestShrinkOnly:
-    def test_new_members_wait_during_shrink_only_and_receive_the_reason(self) -> None:
+    def test_a_shrink_only_request_keeps_new_members_waiting_until_the_next_quorum(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.kill("c")
         scenario.join("c", "d", "e")
@@ -212,7 +218,7 @@ class TestShrinkOnly:
 
 
 class TestWaiters:
-    def test_waiting_members_receive_the_reason_with_each_beacon(self) -> None:
+    def test_waiting_members_receive_the_reason_for_the_wait_with_each_beacon(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a")
         scenario.expect_nothing("a", QuorumWaiting)
@@ -226,13 +232,13 @@ class TestWaiters:
         scenario.advance(2.0)
         scenario.expect_nothing("a", QuorumWaiting)
 
-    def test_missing_members_are_named(self) -> None:
+    def test_a_waiting_member_receives_the_names_of_the_missing_members(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a", "b")
         scenario.advance(0.5)
         assert scenario.expect("b", QuorumWaiting).missing == ("c",)
 
-    def test_the_snapshot_shows_the_reason(self) -> None:
+    def test_the_status_snapshot_shows_why_no_quorum_has_formed(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.request_quorum("a", "b")
         assert scenario.job().waiting == (Reason.PREVIOUS_MEMBERS_MISSING, 2, 3, ("c",))

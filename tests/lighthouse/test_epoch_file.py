@@ -1,7 +1,7 @@
-"""The state directory: the epoch increases at every start, and an unusable directory is handled.
+"""The lighthouse's state directory: storing the epoch, and handling a directory that is unusable.
 
-The tests may run as root, which ignores permissions, so they use paths that are read-only or full for every
-user.
+The epoch is a number that increases at every lighthouse start. The tests may run as root, which ignores
+permissions, so they use paths that are read-only or full for every user.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def test_a_raised_epoch_is_remembered(start: Start) -> None:
 
 
 @pytest.mark.parametrize("clock_ms", [-5, 0, EPOCH_MAX, EPOCH_MAX * 2])
-def test_an_absurd_clock_is_ignored(clock_ms: int) -> None:
+def test_an_implausible_wall_clock_time_is_not_used_as_the_epoch(clock_ms: int) -> None:
     assert first_epoch(clock_ms) == 1
     assert first_epoch(clock_ms, stored=41) == 42
 
@@ -91,7 +91,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("content", BROKEN.values(), ids=BROKEN.keys())
-def test_a_broken_file_is_set_aside_never_overwritten(start: Start, content: bytes) -> None:
+def test_a_corrupt_epoch_file_is_renamed_and_not_overwritten(start: Start, content: bytes) -> None:
     path = start().path
     path.write_bytes(content)
     epoch_file = start()
@@ -110,7 +110,7 @@ def test_two_broken_files_are_both_kept(start: Start) -> None:
     assert [path and path.read_text(encoding="utf-8") for path in kept] == ["first", "second"]
 
 
-def test_a_file_of_a_newer_version_is_left_alone(start: Start) -> None:
+def test_a_file_from_a_newer_version_is_rejected_and_not_modified(start: Start) -> None:
     path = start().path
     content = '{"version": 2, "epoch": 5, "more": 1}'
     path.write_text(content, encoding="utf-8")
@@ -151,7 +151,7 @@ def test_a_read_only_directory_is_an_error() -> None:
     startup_error(Path("/proc/1/procguard"))  # not even root makes a directory in /proc
 
 
-def test_a_full_disk_is_named(start: Start) -> None:
+def test_saving_the_epoch_on_a_full_disk_raises_an_error_that_names_the_cause(start: Start) -> None:
     epoch_file = start()
     Path(f"{epoch_file.path}.tmp").symlink_to("/dev/full")
     with pytest.raises(StateError, match="No space left on device"):

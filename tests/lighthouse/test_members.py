@@ -1,4 +1,8 @@
-"""The member state machine allows exactly the transitions in its table."""
+"""The member state machine allows exactly the transitions in its table.
+
+A member is a replica that has joined the lighthouse. It is overdue if it has requested no quorum for so long
+that it no longer counts toward the size of a majority. The listener is a trainer's monitor process.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +113,7 @@ def test_only_a_hello_from_the_listener_updates_the_listener_address() -> None:
     assert (one.process, one.progress_timeout_s) == (HELLO.process, 5.0)
 
 
-def test_a_member_is_complete_with_all_its_ranks() -> None:
+def test_a_member_is_complete_only_when_all_its_ranks_have_joined() -> None:
     one = member()
     one.group_world_size = 2
     assert not one.complete
@@ -118,7 +122,7 @@ def test_a_member_is_complete_with_all_its_ranks() -> None:
     assert one.complete
 
 
-def test_a_member_is_overdue_after_both_the_join_timeout_and_ten_of_its_steps() -> None:
+def test_a_member_is_overdue_once_idle_for_both_the_join_timeout_and_ten_step_durations() -> None:
     one = member()
     assert not one.overdue(now=70.0, join_timeout_s=60.0)
     assert one.overdue(now=70.1, join_timeout_s=60.0)

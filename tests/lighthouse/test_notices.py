@@ -1,4 +1,9 @@
-"""The bounded log of failure notifications, which numbers batches and replays them on request."""
+"""The bounded log of failure notifications, which numbers batches and replays them on request.
+
+A notice is one failure notification. A reader requests a replay with its epoch (which identifies a lighthouse
+start) and the number of the last batch that it received. The reader is behind the log if the log has dropped
+batches that the reader missed. It is ahead of the log if its number is higher than any batch's.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +92,7 @@ def test_last_of_returns_the_latest_notice_of_a_replica() -> None:
     assert log.last_of("b") == notice("b"), "available before it is published"
 
 
-def test_the_last_notices_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_last_notice_is_kept_for_a_limited_number_of_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "REPLICAS_MAX", 3)
     log = log_of((notice("a"), notice("b"), notice("c")), (notice("a", 2),), (notice("d"),))
     assert [name for name in "abcd" if log.last_of(name)] == ["a", "c", "d"], "the oldest notice goes first"

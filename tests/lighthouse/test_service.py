@@ -1,6 +1,11 @@
 """The lighthouse event loop: timeouts, the order of its actions, and robustness against bad peers.
 
 Time is virtual: ``FakeTransport.wait`` advances the clock, and no test sleeps.
+
+A turn is one iteration of the loop, and a stall is a period in which the loop did not run. A flood is a
+continuous stream of incoming frames. The core is the state machine that the loop drives, and its effects are
+the actions that it requests. A notice is a failure notification, and a listener is a trainer's monitor
+process.
 """
 
 from __future__ import annotations
@@ -224,7 +229,9 @@ def test_a_heartbeat_in_the_inbox_is_read_before_deadlines_are_checked(lighthous
     assert lighthouse.state("a") is MemberState.ALIVE
 
 
-def test_a_wait_ends_at_the_next_deadline_and_within_half_an_interval(lighthouse: Lighthouse) -> None:
+def test_the_loop_waits_until_the_next_deadline_but_at_most_half_a_heartbeat_interval(
+    lighthouse: Lighthouse,
+) -> None:
     lighthouse.until(lambda: lighthouse.clock() > 53.0, within_s=4.0)
     assert max(lighthouse.wire.waits) == INTERVAL_S / 2
     assert min(lighthouse.wire.waits) >= 0.0
@@ -272,7 +279,7 @@ def test_a_stall_within_a_turn_does_not_fail_a_member_with_a_queued_heartbeat(
     assert lighthouse.counter("stalls of the lighthouse's own loop") == 1
 
 
-def test_a_gap_shorter_than_an_interval_is_not_a_stall(lighthouse: Lighthouse) -> None:
+def test_a_pause_shorter_than_the_heartbeat_interval_is_not_a_stall(lighthouse: Lighthouse) -> None:
     for _ in range(20):
         lighthouse.clock.sleep(INTERVAL_S * 0.9)
         lighthouse.turn()
@@ -296,9 +303,10 @@ def test_during_a_flood_deadlines_are_checked_and_live_members_stay_alive(lighth
     assert lighthouse.counter("stalls of the lighthouse's own loop") == 0
 
 
-def test_during_a_flood_a_leave_is_published_after_its_batch(
+def test_a_flood_does_not_delay_the_notice_that_a_member_left(
     lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The notice is published right after the batch of frames that contains the Leave message."""
     a = lighthouse.join("a")
     published_at: list[float] = []
     monkeypatch.setattr(lighthouse.wire, "publish", lambda frame: published_at.append(lighthouse.clock()))
@@ -393,7 +401,7 @@ def test_a_heartbeat_on_the_notice_connection_renews_the_lease_and_is_not_answer
     assert len(lighthouse.wire.sent) == answers, "one-way frames are never answered"
 
 
-def test_a_listener_is_welcomed_when_its_subscription_is_seen(lighthouse: Lighthouse) -> None:
+def test_a_listener_gets_its_welcome_message_only_after_it_has_subscribed(lighthouse: Lighthouse) -> None:
     topic = listener_topic(b"x" * 8)
     lighthouse.receives(hello("a", topic))
     lighthouse.turn()
@@ -464,7 +472,7 @@ def test_a_refused_key_is_logged_once_and_counted_each_time(
     assert lighthouse.counter("refused keys") == 150
 
 
-def test_many_refused_keys_are_logged_once_a_second_and_forgotten(
+def test_many_refused_keys_are_logged_once_a_second_and_use_bounded_memory(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     count = 3 * REFUSALS_KEPT_MAX
@@ -543,7 +551,7 @@ def test_a_full_disk_does_not_stop_training(caplog: pytest.LogCaptureFixture) ->
     assert f"epoch {EPOCH + 6}: /state: no space left" in caplog.text
 
 
-def test_log_lines_of_the_core_have_job_and_replica(
+def test_log_records_of_the_core_include_the_job_id_and_the_replica_id(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -610,7 +618,7 @@ def test_the_service_runs_until_stop_returns_true(lighthouse: Lighthouse) -> Non
     assert len(lighthouse.wire.waits) == 3
 
 
-def test_members_get_notices_through_a_network() -> None:
+def test_a_lost_connection_is_reported_to_the_other_member_over_an_in_memory_network() -> None:
     lighthouse, network = Lighthouse(), MemoryNetwork()
     lighthouse.service = Service(
         lighthouse.core, network.lighthouse(), lighthouse.persist, lighthouse.clock, lighthouse.pause

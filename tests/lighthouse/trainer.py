@@ -1,4 +1,4 @@
-"""A simulated trainer process with its listener, for ``Scenario``."""
+"""A simulated trainer process with its listener (monitor process), for ``Scenario``."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Trainer:
         self.claimed: QuorumClaim | None = None
         self.sends_heartbeats = False
         self.over = False
-        """Whether a Rejoin has ended the current incarnation."""
+        """Whether the lighthouse has ended this trainer's membership with a Rejoin message."""
         self.threaded = False
         self.stopped = False
         self.phase = Phase.STARTING

@@ -129,7 +129,7 @@ def test_steps_lost_after_killing_all_replicas_must_be_reported_on_the_console(h
 
 
 @pytest.mark.parametrize(("resumed", "count"), [(10, 0), (0, 1)])
-def test_relaunch_must_resume_from_the_checkpoint(history, resumed, count):
+def test_a_relaunched_job_must_resume_from_its_checkpoint(history, resumed, count):
     history.log("checkpoint", 0, step=10)
     history.fault(killed=[0, 1], relaunched=True)
     history.train(resumed + 1, 25)
@@ -144,7 +144,7 @@ def test_restarting_all_surviving_replicas_is_a_violation_even_without_lost_step
 
 
 @pytest.mark.parametrize(("excused_s", "count"), [(0, 1), (10, 1), (29, 0)])
-def test_stall_counts_only_while_commits_are_possible(history, excused_s, count):
+def test_time_without_commits_is_a_violation_only_while_the_faults_allow_commits(history, excused_s, count):
     history.record.pauses.append((history.now, history.now + excused_s))
     history.now += 30
     history.train(21, 22)
@@ -192,6 +192,7 @@ def test_older_checkpoint_must_not_replace_the_final_one(history):
 
 
 def test_an_exit_is_premature_even_if_the_last_step_was_reached_before_a_rollback(history):
+    """The job reaches its last step, is rolled back, and a node then exits with 0 while steps remain."""
     history.fault(killed=[0, 1])
     history.console += b"20 steps were lost\n"
     history.train(1, 3)

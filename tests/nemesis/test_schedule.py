@@ -50,14 +50,14 @@ def test_plans_for_a_fixed_layout_cover_every_fault_that_applies_to_it():
     }
 
 
-def test_chosen_faults_select_a_layout_and_features():
+def test_a_plan_has_the_layout_and_features_that_its_requested_faults_need():
     plan = make_plan(1, Settings(), names=["lighthouse_cut", "preempt"])
     assert plan.layout.separate
     assert plan.features == {Feature.CHECKPOINTS, Feature.STOP_SIGNALS}
 
 
 @pytest.mark.parametrize("seed", [1, 8, 20])
-def test_printed_command_selects_the_same_plan(seed, capsys):
+def test_the_printed_replay_command_reproduces_the_plan(seed, capsys):
     plan = make_plan(seed, Settings(run_args=("--warm-restart",), pace_s=0.1))
     words = shlex.split(command_for(plan))[3:]
     assert {"--run-args=--warm-restart", "--pace=0.1"} <= set(words)
@@ -88,7 +88,7 @@ def test_invalid_options_are_rejected(arguments, named, capsys):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
-def test_layout_matches_the_launchers_placement(layout):
+def test_a_layout_places_replicas_on_the_same_nodes_as_procguard_run(layout):
     from procguard.agent.replicas.layout import shares
 
     assert Layout.parse(str(layout)) == layout

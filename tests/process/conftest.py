@@ -1,4 +1,4 @@
-"""The guard's fixtures for real processes."""
+"""Re-exports the fixtures that run real worker processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Adoption after a guard is killed with SIGKILL: no worker is duplicated, lost or leaked."""
+"""Adoption after a guard is killed with SIGKILL: no worker is duplicated, lost or leaked.
+
+The guard is the process that supervises workers. A new guard adopts the running workers of the previous
+guard, which keeps a record file for each. The reaper is a helper process that kills workers when their guard
+dies.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +112,7 @@ def test_worker_whose_pid_was_not_recorded_yet_is_adopted(manager: ProcessManage
     assert record["pid"] == pid
 
 
-def test_recorded_start_without_a_live_process_counts_as_an_unknown_exit(
+def test_recorded_worker_that_is_no_longer_running_is_reported_as_an_unknown_exit(
     manager: ProcessManager, heard: EventRecorder
 ) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": SLEEP_FOREVER})
@@ -195,6 +200,7 @@ def test_close_can_leave_workers_to_the_next_guard(tmp_path: Path) -> None:
 def test_on_supervisor_death_kill_kills_the_worker_and_its_children(
     manager: ProcessManager, tmp_path: Path
 ) -> None:
+    """The worker's ``on_supervisor_death`` setting is ``kill``, and its guard is killed."""
     pids = tmp_path / "pids"
     script = f"trap '' TERM; setsid sleep 1000 & echo $! >> {pids}; sleep 1000"
     killed, kept = killed_guard(

@@ -74,7 +74,9 @@ def test_termination_message_is_appended_except_after_a_stop() -> None:
 @pytest.mark.parametrize(
     ("status", "likely"), [(0, False), (1 << 8, True), (6 | CORE_DUMPED, True), (9, False), (None, False)]
 )
-def test_wait_status_decides_if_stderr_may_explain_the_exit(status: int | None, likely: bool) -> None:
+def test_wait_status_determines_whether_stderr_may_contain_the_cause_of_the_exit(
+    status: int | None, likely: bool
+) -> None:
     assert may_have_message(status) is likely
 
 

@@ -1,4 +1,8 @@
-"""The lifecycle of one worker in virtual time, with requests and events in any order."""
+"""The lifecycle of one worker in virtual time, with requests and events in any order.
+
+Orphans are the descendants of a worker that are still running after its main process has exited. A process is
+unkillable if it keeps running after SIGKILL.
+"""
 
 from __future__ import annotations
 
@@ -235,7 +239,7 @@ def test_unkillable_worker_is_reported_and_not_waited_for() -> None:
     assert harness.state is WorkerState.STOPPED
 
 
-def test_unkillable_orphan_fails_starts_and_stops() -> None:
+def test_start_and_stop_requests_fail_while_an_orphan_is_unkillable() -> None:
     harness = Harness().running()
     harness.step(MainProcessExited(0))
     harness.step(OrphansFound(1))
@@ -252,7 +256,7 @@ def test_adopted_process_becomes_running() -> None:
     assert harness.state is WorkerState.RUNNING
 
 
-def test_overdue_stop_sends_sigkill_and_still_waits_the_full_time_for_the_exit() -> None:
+def test_wait_after_sigkill_is_not_shortened_if_the_stop_timeout_is_handled_late() -> None:
     harness = Harness().running()
     harness.step(StopRequested(2, OPERATOR))
     assert harness.advance(3600.0) == [KillProcessGroup()]

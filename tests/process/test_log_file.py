@@ -1,4 +1,8 @@
-"""Log offsets stay stable across rotations, even with a SIGKILL between any two system calls."""
+"""Log offsets stay stable across rotations, even with a SIGKILL between any two system calls.
+
+An offset is a position in all the output ever written to a log, including output that was rotated out. A log
+copy (``LogCopy``) is the guard's local copy of a remote worker's log.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +123,7 @@ def test_offsets_continue_after_external_truncation_or_removal(path: Path, name:
     assert LogFile(path).read(0, ALL) == LogPart(1000, b"new", 1003)
 
 
-def test_advance_moves_a_new_log_to_a_known_offset(path: Path) -> None:
+def test_advance_shifts_the_offsets_of_a_log_forward_to_the_given_offset(path: Path) -> None:
     append(path, b"new")
     log = LogFile(path)
     log.advance(3)

@@ -169,7 +169,9 @@ def test_dev_null_is_not_rotated_and_a_fifo_without_a_reader_is_rejected(
         log_files.open(tmp_path / "fifo", bytes_max=4096, backups=1)
 
 
-def test_check_interval_after_a_rotation_follows_the_growth_rate(log_files: LogFiles, tmp_path: Path) -> None:
+def test_interval_between_size_checks_depends_on_how_fast_the_log_grows(
+    log_files: LogFiles, tmp_path: Path
+) -> None:
     path = tmp_path / "x.log"
     os.close(log_files.open(path, bytes_max=SIZE_MAX, backups=0))
     write(path, bytes(4 * SIZE_MAX))
@@ -184,7 +186,7 @@ def test_removed_log_file_is_tolerated(log_files: LogFiles, tmp_path: Path) -> N
     assert log_files.tail(path, 100) == b""
 
 
-def test_next_check_is_due_before_the_size_limit_is_reached() -> None:
+def test_next_size_check_is_due_before_the_log_reaches_its_size_limit() -> None:
     assert next_check_s(0, 0, 1.0, 1000) == CHECK_INTERVAL_S
     assert next_check_s(100, 10, 1.0, 1000) == CHECK_INTERVAL_S
     assert next_check_s(600, 800, 1.0, 1000) == 0.5

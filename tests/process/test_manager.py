@@ -1,4 +1,8 @@
-"""ProcessManager with real processes: starts, exits, stops and orphan cleanup."""
+"""ProcessManager with real processes: starts, exits, stops and orphan cleanup.
+
+An orphan is a descendant of a worker that is still running after the worker has exited. The host program is
+the program that uses the ProcessManager.
+"""
 
 from __future__ import annotations
 
@@ -340,6 +344,9 @@ def test_listener_outlives_its_trainer_and_close_waits_for_it(
     caplog: pytest.LogCaptureFixture,
     crash: bool,
 ) -> None:
+    """The listener is the monitor process that reports a trainer's exit, so it must not be killed as an
+    orphan.
+    """
     caplog.set_level("INFO")
     marker = tmp_path / "marker"
     listener = f"echo ready; while kill -0 $0; do sleep 0.01; done; sleep 0.3; echo dead > {marker}"

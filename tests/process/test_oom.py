@@ -7,7 +7,7 @@ from pathlib import Path
 from procguard.process.oom import OomWatch, counter_files
 
 
-def test_each_counter_increase_is_reported_once(tmp_path: Path) -> None:
+def test_each_increase_of_the_oom_kill_counter_is_reported_once(tmp_path: Path) -> None:
     events = tmp_path / "memory.events"
     events.write_text("low 0\noom 3\noom_kill 3\n")
     watch = OomWatch([tmp_path / "missing", tmp_path, events])

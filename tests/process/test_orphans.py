@@ -1,4 +1,8 @@
-"""Distinguishing a worker's descendants from other processes of the host program."""
+"""Distinguishing a worker's descendants from other processes of the program that supervises the worker.
+
+That program is the host program. A token identifies one run of a worker. The worker's descendants inherit the
+token in an environment variable.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,9 @@ def test_reading_process_tokens_raises_when_out_of_descriptors() -> None:
 
 
 @pytest.mark.parametrize("adopted", [False, True])
-def test_process_is_found_by_one_of_several_nested_tokens(finder: OrphanFinder, adopted: bool) -> None:
+def test_process_is_found_if_its_environment_lists_the_token_among_other_tokens(
+    finder: OrphanFinder, adopted: bool
+) -> None:
     search = [OrphanSearch(KEY, pid=-1, start_ticks=0, adopted=adopted)]
     with (
         process(SLEEP_FOREVER, f"above:{TOKEN}:below") as matching,
@@ -95,7 +101,9 @@ def test_child_whose_parent_exits_during_the_search_is_found(
         assert child in {found.pid for found in finder.find([OrphanSearch(KEY, -1, 0)], [])[KEY]}
 
 
-def test_reused_session_id_does_not_match(finder: OrphanFinder) -> None:
+def test_unrelated_process_that_reuses_the_session_id_of_a_worker_is_not_an_orphan(
+    finder: OrphanFinder,
+) -> None:
     with process(SLEEP_FOREVER) as other:
         search = OrphanSearch(KEY, pid=other.pid, start_ticks=1, adopted=True)
         assert finder.find([search], []) == {KEY: []}
@@ -124,6 +132,7 @@ def test_zombies_of_the_host_program_are_not_reaped(finder: OrphanFinder) -> Non
 def test_an_orphan_seen_alive_is_reaped_even_if_it_leads_a_session(
     finder: OrphanFinder, tmp_path: Path
 ) -> None:
+    """The finder sees the orphan while it is running, and so still recognizes it once it is a zombie."""
     pids = tmp_path / "pids"
     script = f"setsid sh -c 'echo $$ > {pids}; read x < {tmp_path}/gate' & exit 0"
     os.mkfifo(tmp_path / "gate")

@@ -40,7 +40,7 @@ def ticks_of(pid: int) -> int:
     return stat.start_ticks
 
 
-def test_reaper_and_guard_agree_on_constants_and_start_ticks() -> None:
+def test_reaper_and_guard_use_the_same_constants_and_process_start_times() -> None:
     assert START_VARIABLE.encode() + b"=" == reaper.VARIABLE
     assert reaper.LISTENER == LISTENER
     assert reaper.KEY_LENGTH == records.KEY_LENGTH
@@ -74,6 +74,10 @@ def test_reaper_works_without_pythons_pidfd_functions() -> None:
 
 
 def test_reaper_spares_an_earlier_run_of_a_worker_and_kills_nothing_after_quit() -> None:
+    """The reaper kills only the latest run of each worker.
+
+    After the QUIT message, it exits without killing.
+    """
     with process(SLEEP_FOREVER, TOKEN) as old, process(SLEEP_FOREVER) as guard:
         with running_reaper(guard.pid, ticks_of(guard.pid)) as first:
             assert first.stdin is not None

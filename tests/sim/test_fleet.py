@@ -1,4 +1,8 @@
-"""Full simulations: fixed schedules keep every invariant, and a seed reproduces a run exactly."""
+"""Full simulations: fixed schedules keep every invariant, and a seed reproduces a run exactly.
+
+A schedule lists the faults of one simulated run. To fail a member is to mark it as failed at the lighthouse.
+A listener is a trainer's monitor process.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ def test_quarantine_finds_the_faulty_replica_during_other_faults(seed, most):
     assert run(schedule_of(seed, 2, most)).violations == []
 
 
-def test_a_replica_that_joins_at_the_end_of_a_quorums_first_step_costs_no_step():
+def test_no_step_is_lost_if_a_replica_joins_at_the_end_of_a_quorums_first_step():
     assert run(schedule_of(4596, 2, 8)).violations == []
 
 

@@ -18,8 +18,8 @@ from sim.schedule import undisturbed, with_gray
 
 
 @pytest.mark.parametrize("gray_kind", GrayKind, ids=lambda gray_kind: gray_kind.name.lower())
-def test_only_the_culprit_is_quarantined_and_all_train_again_afterward(gray_kind, monkeypatch):
-    if gray_kind is GrayKind.LATE:  # the others commit between its three failed steps
+def test_only_the_faulty_replica_is_quarantined_and_all_replicas_train_afterward(gray_kind, monkeypatch):
+    if gray_kind is GrayKind.LATE:  # Peers commit between the faulty replica's three failed steps.
         monkeypatch.setattr("sim.fleet.GRAY_COMMITS", 20)
     ranks = 2 if gray_kind in (GrayKind.ERROR, GrayKind.CUT) else 1
     schedule = with_gray(
@@ -32,7 +32,7 @@ def test_only_the_culprit_is_quarantined_and_all_train_again_afterward(gray_kind
     assert quarantined <= set(schedule.gray.culprits)
 
 
-def test_each_invariant_catches_a_mutant():
+def test_the_gray_failure_invariants_catch_injected_bugs():
     mutants = ["failed probes are ignored", "a bad batch is blamed on its replica"]
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         caught = [each.invariant for each in pool.imap(run_mutant, mutants)]

@@ -27,18 +27,19 @@ def test_a_seed_always_gives_the_same_run():
 
 
 @pytest.mark.parametrize("kind", [Kind.PAUSE_ALL_NODES, Kind.RESET_CONNECTIONS, Kind.KILL_LIGHTHOUSE])
-def test_replicas_that_span_nodes_finish_without_a_restart(kind):
+def test_replicas_that_span_nodes_finish_without_a_restart_despite_a_temporary_fault(kind):
     plan = JobPlan(1, nodes=4, script=Script(steps=12), faults=(Fault(kind, step=2, length_s=25.0),))
     trace = trace_of(plan)
     assert (trace.count("starts as"), trace.count("EXITS with 0")) == (4, 4)
 
 
-def test_a_job_that_loses_all_ranks_resumes_and_reports_the_loss():
+def test_a_job_whose_ranks_are_all_killed_resumes_and_reports_the_number_of_lost_steps():
     kill = Fault(Kind.KILL_ALL_RANKS, step=7, delay_s=0.1)
     trace = trace_of(JobPlan(1, workers=2, script=Script(steps=9, save_every=4), faults=(kill,)))
     assert "The job lost 3 steps in total" in trace and "EXITS with 0" in trace
 
 
 def test_the_command_line_traces_a_combined_schedule():
+    """The ``--combined`` and ``--trace`` options together print the trace of a run until the job exits."""
     result = CliRunner().invoke(main, ["--combined", "--seed", "2", "--trace"])
     assert result.exit_code == 0 and "EXITS with" in result.output

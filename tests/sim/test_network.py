@@ -53,7 +53,7 @@ def test_frames_are_delayed_and_queued_until_connected(net: RecordingNetwork) ->
     assert [(when, what.payload) for when, what in net.received] == [(0.04, b"early"), (1.01, b"later")]  # type: ignore[attr-defined]
 
 
-def test_frames_of_one_connection_keep_their_order_and_those_of_two_do_not(net: RecordingNetwork) -> None:
+def test_frames_stay_in_order_within_a_connection_but_not_across_connections(net: RecordingNetwork) -> None:
     slow, fast = net.member(net.path(jitter_s=0.5)), net.member()
     net.clock.run_until(3.0)
     for number in range(50):
@@ -65,7 +65,7 @@ def test_frames_of_one_connection_keep_their_order_and_those_of_two_do_not(net: 
     assert arrived.index(b"fast 49") < arrived.index(b"slow 10")
 
 
-def test_a_lost_packet_comes_200_ms_later_and_what_follows_waits_behind_it(net: RecordingNetwork) -> None:
+def test_a_lost_packet_is_retransmitted_after_200_ms_and_delays_later_packets(net: RecordingNetwork) -> None:
     path = net.path()
     member = net.member(path)
     net.clock.run_until(1.0)
@@ -159,7 +159,7 @@ def test_a_published_frame_may_be_lost(net: RecordingNetwork) -> None:
     assert 20 < len(member.notices(100)) < 80
 
 
-def test_a_process_exit_flushes_and_disconnects_but_a_lost_host_does_not(
+def test_an_exiting_process_delivers_its_last_frame_and_disconnects_but_a_lost_host_does_neither(
     net: RecordingNetwork,
 ) -> None:
     ending, vanishing = net.member(), net.member(gone := net.path())

@@ -7,7 +7,7 @@ from sim.schedule import Kind, schedule_of
 SEEDS = range(1, 400)
 
 
-def test_a_schedule_lasts_20_seconds_and_has_three_faults_or_more() -> None:
+def test_a_schedule_lasts_at_least_20_seconds_and_has_several_faults() -> None:
     schedules = [schedule_of(seed) for seed in SEEDS]
     assert all(
         schedule.length_s >= 20.0 and len(schedule.faults) >= 3 - schedule.is_gentle for schedule in schedules
@@ -15,7 +15,7 @@ def test_a_schedule_lasts_20_seconds_and_has_three_faults_or_more() -> None:
     assert {fault.kind for schedule in schedules for fault in schedule.faults} == set(Kind)
 
 
-def test_enough_members_remain_for_a_quorum() -> None:
+def test_a_schedule_never_permanently_removes_so_many_members_that_no_quorum_can_form() -> None:
     for schedule in map(schedule_of, SEEDS):
         gone = sum(fault.kind is Kind.GONE for fault in schedule.faults)
         assert len(schedule.names) - gone >= max(2, schedule.min_replicas)

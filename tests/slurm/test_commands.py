@@ -23,7 +23,7 @@ def test_node_list_without_brackets_is_split(jobs):
     assert jobs == [core.Job(7, 0, "FAILED", 2, ("left", "right"))]
 
 
-def test_usage_error_is_not_resubmitted(jobs):
+def test_job_that_exits_with_a_usage_error_is_not_resubmitted(jobs):
     runner = core.RunnerCore(core.Options(1, RestartPolicy(10, 3600, 10, 600)))
     runner.step(core.Polled([]), 0)
     runner.step(core.Submitted(0, 7), 0)

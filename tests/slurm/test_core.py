@@ -1,4 +1,7 @@
-"""When ``procguard slurm`` resubmits a replica's job and which nodes it excludes, in virtual time."""
+"""When ``procguard slurm`` resubmits a replica's job and which nodes it excludes, in virtual time.
+
+The runner is the ``procguard slurm`` process, which submits one Slurm job per replica.
+"""
 
 from __future__ import annotations
 
@@ -84,6 +87,10 @@ def test_timeouts_preemptions_and_node_failures_do_not_count_as_restarts(state: 
 
 
 def test_exit_code_143_is_not_a_failure() -> None:
+    """A job exits with 143 (128 + SIGTERM) when it is stopped.
+
+    It is resubmitted, and its node is not excluded.
+    """
     sim = Simulation(replicas=4)
     sim.poll()
     for replica in range(3):
@@ -97,7 +104,7 @@ def test_exit_code_143_is_not_a_failure() -> None:
     assert sim.excluded == ()
 
 
-def test_repeated_immediate_stops_are_rate_limited() -> None:
+def test_resubmission_is_rate_limited_if_a_job_keeps_stopping_right_after_it_starts() -> None:
     sim = Simulation()
     sim.poll()
     started = 0

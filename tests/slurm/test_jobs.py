@@ -1,4 +1,7 @@
-"""The example sbatch file on a real three-node Slurm cluster."""
+"""The example sbatch file on a real three-node Slurm cluster.
+
+The agent is ``procguard-run``, which starts and supervises the workers of one node.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def test_job_stops_before_its_time_limit_without_a_signal(submit: Submit) -> Non
     job.until(lambda: job.shown("Restarts") == "1", "the job is requeued")
 
 
-def test_each_task_of_a_node_may_be_a_replica(submit: Submit) -> None:
+def test_each_slurm_task_on_a_node_can_run_its_own_replica(submit: Submit) -> None:
     job = submit("--nodes=1", "--ntasks-per-node=2", *ENDLESS_JOB)
     wait_until_training(job, 2)
     job.signal("USR1")
@@ -105,7 +108,7 @@ def test_elastic_group_continues_without_a_lost_node(submit: Submit, directory: 
     assert job.shown("ExitCode") == "137:0", "the highest of all tasks"
 
 
-def test_stale_finished_marker_is_removed_when_training_starts(directory: Path) -> None:
+def test_finished_file_of_an_earlier_run_is_removed_when_training_starts(directory: Path) -> None:
     finished = directory / "finished"
     finished.touch()
     with Lighthouse("--port=0") as lighthouse:

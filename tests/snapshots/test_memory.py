@@ -28,16 +28,15 @@ V1_IN_A_CONTAINER = {
 
 
 @pytest.mark.parametrize(("files", "spare_mib"), [({}, 690), (V2, 50), (V1_IN_A_CONTAINER, 50)])
-def test_spare_memory_excludes_a_tenth_of_the_tightest_limit_and_the_peak_usage_of_each_rank(
-    tmp_path, files, spare_mib
-):
+def test_spare_memory_leaves_a_margin_and_room_for_the_peak_usage_of_each_rank(tmp_path, files, spare_mib):
+    """The margin is a tenth of the tightest memory limit, which is the machine's or a cgroup's."""
     for name, content in (MACHINE | files).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(content)
     assert spare_bytes(2, tmp_path) == spare_mib * MIB
 
 
-def test_reserving_a_slot_raises_if_spare_memory_runs_out_midway():
+def test_allocating_a_snapshot_buffer_raises_if_spare_memory_runs_out_midway():
     slot, spare = Slot(), iter([1 << 40, 0])
     try:
         with pytest.raises(MemoryError):

@@ -1,4 +1,8 @@
-"""When ``Schedule`` takes snapshots and checkpoints, and which buffers it may overwrite."""
+"""When ``Schedule`` takes snapshots and checkpoints, and which buffers it may overwrite.
+
+A snapshot is a copy of the training state in a memory buffer. A checkpoint is a snapshot that one replica,
+the writer, saves to disk.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ def test_cheap_snapshots_are_taken_in_every_step():
 @pytest.mark.parametrize("cost_s", [0.04, 0.5, 3.0])
 def test_expensive_snapshots_use_between_half_and_all_of_the_overhead_budget(cost_s):
     taken, total_s = snapshot_steps(cost_s)
-    assert OVERHEAD / 2 < (len(taken) - 2) * cost_s / total_s <= OVERHEAD  # the first two are forced
+    assert OVERHEAD / 2 < (len(taken) - 2) * cost_s / total_s <= OVERHEAD  # two initial snapshots are forced
 
 
 def test_a_replica_requests_an_overdue_checkpoint_only_once_it_becomes_the_writer():
@@ -40,7 +44,7 @@ def test_a_replica_requests_an_overdue_checkpoint_only_once_it_becomes_the_write
     assert [vote.wants_checkpoint for vote in votes] == [False, False, False, True]
 
 
-def test_a_failed_write_is_retried_before_the_interval_ends():
+def test_a_failed_checkpoint_write_is_retried_before_the_next_checkpoint_is_due():
     schedule = Schedule([0], 0, NEVER, 0.0)
     schedule.write_failed(5.0)
     assert not schedule.vote(1, 6.0, leads=True).wants_checkpoint
@@ -48,7 +52,7 @@ def test_a_failed_write_is_retried_before_the_interval_ends():
 
 
 @given(st.integers(2, 3), st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=40))
-def test_a_copy_never_replaces_the_last_complete_snapshot_or_one_being_written(buffers, rounds):
+def test_a_new_snapshot_never_overwrites_the_only_complete_one_or_one_being_saved(buffers, rounds):
     schedule = Schedule(list(range(buffers)), 1, 3, 0.0)
     complete, written, last = set(), None, None
     for step, (copy_failed, is_slow) in enumerate(rounds, 1):

@@ -1,4 +1,4 @@
-"""``block_syscall.py NUMBER ERRNO COMMAND...``: run a command under a seccomp filter that fails one call."""
+"""``block_syscall.py NUMBER ERRNO COMMAND...``: run a command with one system call blocked by seccomp."""
 
 from __future__ import annotations
 

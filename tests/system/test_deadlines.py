@@ -1,4 +1,7 @@
-"""Deadlines and timeouts: expiry, renewal, stalls and heap size, and comparison with a naive model."""
+"""Deadlines and timeouts: expiry, renewal, stalls and heap size, and comparison with a naive model.
+
+A stall is a period in which the process that checks the deadlines did not run.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,7 @@ def test_after_a_long_stall_every_deadline_has_its_full_length_again() -> None:
     assert due(deadlines, 52.0) == ["b"]
 
 
-def test_a_short_stall_delays_a_long_timeout_by_twice_the_stall() -> None:
+def test_a_short_stall_extends_a_long_timeout_by_twice_the_duration_of_the_stall() -> None:
     deadlines: Timeouts[str] = Timeouts()
     deadlines.start("a", 0.0, 60.0)
     deadlines.prolong_all(30.0, 0.25)

@@ -90,7 +90,7 @@ def test_a_helper_that_exits_with_a_code_is_restarted(tmp_path, wait_for_starts,
     assert "exited with code 3" in caplog.text
 
 
-def test_only_if_killed_does_not_restart_a_helper_that_exits_with_a_code(tmp_path, wait_for_starts):
+def test_a_helper_that_exits_with_a_code_is_not_restarted_if_only_if_killed_is_set(tmp_path, wait_for_starts):
     with closing(HelperProcess("helper", "exit", cwd=tmp_path)) as helper:
         first = helper.process
         helper.keep_running("the helper", 0.0, only_if_killed=True)

@@ -74,7 +74,7 @@ def test_json_lines_include_nonempty_extra_fields_and_the_traceback(pipe: Pipe) 
     assert second["traceback"].endswith("ValueError: three")
 
 
-def test_a_traceback_follows_its_line(pipe: Pipe) -> None:
+def test_a_traceback_is_written_after_its_log_message(pipe: Pipe) -> None:
     with written_log("text", "info", pipe.writing):
         try:
             raise ValueError("three")
@@ -143,7 +143,7 @@ def test_a_log_file_is_readable_only_by_its_owner(tmp_path: Path) -> None:
         assert stat.S_IMODE((tmp_path / "logs" / "guard.log").stat().st_mode) == 0o600
 
 
-def test_log_level_is_restored(pipe: Pipe) -> None:
+def test_log_level_is_restored_when_the_log_writer_is_closed(pipe: Pipe) -> None:
     before = LOGGER.getEffectiveLevel()
     with written_log("text", "critical", pipe.writing):
         LOGGER.error("suppressed")

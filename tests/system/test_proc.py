@@ -81,6 +81,7 @@ def test_parse_stat_detects_an_exiting_process(letter: str, flags: int) -> None:
 
 
 def test_a_hidden_exit_status_is_distinguished_from_zero() -> None:
+    """The kernel shows an exit status of 0 to a reader that lacks permission to inspect the process."""
     assert parse_stat(stat_line(start_code=1)).exit_status is None
     assert parse_stat(stat_line(start_code=0)).exit_status == 0
 

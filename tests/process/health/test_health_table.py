@@ -29,7 +29,7 @@ def test_events_of_unknown_workers_are_ignored() -> None:
     assert table.tick(1e9) == []
 
 
-def test_each_worker_is_ticked_at_its_own_deadline() -> None:
+def test_each_worker_is_checked_at_its_own_deadline() -> None:
     table = HealthTable()
     for at, worker_id in enumerate("abc"):
         table.add(worker_id, RULES)
@@ -91,7 +91,7 @@ def test_monitor_stall_resets_all_deadlines() -> None:
     assert failed(table, 510.0) == ["a", "b"]
 
 
-def test_no_deadline_is_missed_in_random_order() -> None:
+def test_no_deadline_is_missed_under_random_events() -> None:
     """Compare the table with a model that checks every worker at every step."""
     seed = 0
     rng = random.Random(seed)

@@ -1,4 +1,8 @@
-"""ProcessMonitor with real processes and a fake process manager, including its own errors."""
+"""ProcessMonitor with real processes and a fake process manager, including its own errors.
+
+A monitor stall is a period in which the monitor's own loop did not run. A notify worker is one that sends
+sd_notify(3) messages such as ``READY=1``.
+"""
 
 from __future__ import annotations
 
@@ -243,7 +247,7 @@ def test_event_overrides_an_older_status_snapshot() -> None:
         assert recorder.monitor.get_status("w") is HealthStatus.DEAD
 
 
-def test_failures_in_one_wakeup_share_one_callback_call() -> None:
+def test_failures_in_one_loop_iteration_are_passed_to_the_callback_together() -> None:
     processes = FakeProcesses()
     with running_monitor(process_manager=processes) as recorder:
         names = [f"w{number}" for number in range(20)]
@@ -298,7 +302,7 @@ def test_slow_failure_callback_does_not_block_monitoring() -> None:
         until(lambda: calls == [["a"], ["b", "c"]])
 
 
-def test_failure_already_recovered_is_not_delivered() -> None:
+def test_failure_is_not_passed_to_the_callback_if_the_worker_has_already_restarted() -> None:
     processes = FakeProcesses()
     recovering, calls = threading.Event(), []
 
@@ -533,6 +537,9 @@ def test_ready_sent_before_registration_is_applied(tmp_path: Path, caplog: pytes
 
 
 def test_reused_pidfd_number_does_not_fail_a_worker() -> None:
+    """An exit event for a closed pidfd can arrive after a live worker's pidfd has reused the descriptor
+    number.
+    """
     with running_monitor() as recorder, process(WAIT) as worker:
         recorder.monitor.register_worker("w", {"pid": worker.pid})
         pidfd = recorder.monitor._workers._workers["w"].pidfd

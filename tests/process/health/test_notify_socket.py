@@ -128,7 +128,9 @@ def test_empty_socket_yields_no_datagrams(notify: NotifySocket) -> None:
     assert notify.receive() == []
 
 
-def test_descriptors_sent_with_a_barrier_are_closed(notify: NotifySocket, sender: socket.socket) -> None:
+def test_file_descriptors_attached_to_a_barrier_message_are_closed(
+    notify: NotifySocket, sender: socket.socket
+) -> None:
     reading, writing = os.pipe()
     before = len(os.listdir("/proc/self/fd"))
     socket.send_fds(sender, [b"BARRIER=1"], [writing] * 200)

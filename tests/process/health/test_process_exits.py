@@ -36,7 +36,7 @@ def test_event_subclass_is_converted_like_its_base_class() -> None:
     assert from_worker_event(Killed("w", exit_, 1.5)) == ProcessExit(Ended(True, "exit code 3"), exit_)
 
 
-def test_start_event_is_converted_and_unkillable_event_is_ignored() -> None:
+def test_worker_started_becomes_a_process_start_and_worker_unkillable_is_ignored() -> None:
     assert from_worker_event(WorkerStarted("w", 7, 1.5)) == ProcessStart(7, 1.5)
     assert from_worker_event(WorkerUnkillable("w", 7, 1.5)) is None
 

@@ -96,7 +96,7 @@ def test_writes_to_a_pipe_or_device_count_as_output() -> None:
         tree.close()
 
 
-def test_a_process_belongs_to_the_worker_among_its_ancestors() -> None:
+def test_a_process_belongs_to_a_worker_if_it_is_that_worker_or_its_descendant() -> None:
     with process("sleep 1000 & wait", python=False) as shell, process(WAIT) as unrelated:
         until(lambda: len(descendants(shell.pid)) == 1)
         child = descendants(shell.pid)[0]
@@ -129,6 +129,7 @@ sys.stdin.read()
 
 
 def test_daemonized_descendant_is_matched_by_its_start_token(tmp_path: Path) -> None:
+    """The start token is the value of ``PROCGUARD_START``, which a worker's descendants inherit."""
     log = tmp_path / "log"
     token = {"PROCGUARD_START": "a1b2"}
     with (

@@ -1,4 +1,9 @@
-"""The health rules of one worker, in virtual time."""
+"""The health rules of one worker, in virtual time.
+
+The start period is the time that a worker gets to start up. A worker is idle if it writes no output and its
+CPU and memory use are below their thresholds. A notify worker is one that sends sd_notify(3) messages such as
+``READY=1``. A monitor stall is a period in which the monitor's own loop did not run.
+"""
 
 from __future__ import annotations
 
@@ -284,7 +289,7 @@ def test_worker_that_announces_its_stop_gets_the_stop_timeout_instead_of_the_hea
     assert worker.advance(0.1).causes == [Cause.NOT_STOPPING]
 
 
-def test_clean_exit_after_stopping_is_not_a_failure() -> None:
+def test_clean_exit_after_a_stopping_notification_is_not_a_failure() -> None:
     worker = (
         SimulatedWorker()
         .send(Heartbeat(), Stopping())
@@ -311,17 +316,17 @@ def test_idle_detection_waits_for_the_start_period() -> None:
     assert worker.advance(10.0).causes == [Cause.IDLE]
 
 
-def test_idle_detection_is_off_without_zombie_detection() -> None:
+def test_idle_worker_does_not_fail_if_idle_detection_is_disabled() -> None:
     worker = SimulatedWorker(NO_IDLE_DETECTION).advance(1000.0)
     assert (worker.causes, worker.samples[False]) == ([], 0)
 
 
-def test_cpu_at_the_threshold_is_not_idle() -> None:
+def test_worker_is_idle_only_if_its_cpu_use_is_below_the_threshold() -> None:
     assert SimulatedWorker().advance(1000.0, cpu=0.0101).causes == []
     assert SimulatedWorker().advance(1000.0, cpu=0.0099).causes == [Cause.IDLE]
 
 
-def test_memory_at_the_threshold_is_not_idle() -> None:
+def test_worker_whose_memory_use_equals_the_threshold_is_not_idle() -> None:
     worker = SimulatedWorker()
     worker.root = Usage(0.0, 100 * MIB, (1, 0))
     assert worker.advance(1000.0).causes == []
@@ -349,7 +354,7 @@ def test_a_shell_that_waits_for_its_trainer_is_not_hung() -> None:
     assert worker.advance(30.0).causes == [Cause.IDLE]
 
 
-def test_memory_of_children_counts_and_tree_sampling_is_rate_limited() -> None:
+def test_memory_of_child_processes_counts_as_activity_and_is_sampled_at_a_limited_rate() -> None:
     worker = SimulatedWorker()
     worker.children = Usage(0.0, 500 * MIB)
     assert worker.advance(1000.0).causes == []
@@ -470,7 +475,7 @@ def test_url_response_from_the_previous_run_is_ignored() -> None:
     assert worker.send(UrlCheckDone(2, True, "HTTP status 200")).status is HealthStatus.HEALTHY
 
 
-def test_stuck_url_check_keeps_counting_as_failures() -> None:
+def test_url_check_that_never_returns_counts_as_repeated_failures() -> None:
     worker = (
         tick_if_due(SimulatedWorker(SERVER))
         .complete_url_check(True)
@@ -534,6 +539,10 @@ def test_monitor_stall_resets_the_idle_timer() -> None:
 
 
 def test_progress_reports_renew_and_pause_the_heartbeat_timeout_but_do_not_start_it():
+    """Only a heartbeat starts the timeout.
+
+    A progress report then renews it, or suspends it if the report declares a pause.
+    """
     health = WorkerHealth(NO_IDLE_DETECTION)
     health.step(Started(1), 0.0)
     health.step(Reported(1, Report(1, step=1)), 1.0)

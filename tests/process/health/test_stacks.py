@@ -49,7 +49,9 @@ def test_stacks_are_collected_through_a_registered_faulthandler_signal(tmp_path:
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGKILL, STACK_SIGNAL, 0, -1, 4242])
-def test_a_signal_that_is_not_caught_is_never_sent(number: int, tmp_path: Path) -> None:
+def test_stack_dump_signal_is_not_sent_to_a_worker_that_has_no_handler_for_it(
+    number: int, tmp_path: Path
+) -> None:
     with process(WAIT, output=tmp_path / "err") as worker:
         until(lambda: state_letter_of(worker.pid) == "S")
         taken = take_stacks(worker.pid, [(worker.pid, number)])
@@ -64,7 +66,7 @@ def test_no_stacks_are_collected_if_stderr_is_not_a_regular_file() -> None:
         assert worker.poll() is None
 
 
-def test_missing_py_spy_and_signal_handler_are_explained() -> None:
+def test_result_explains_that_py_spy_and_the_signal_handler_are_missing() -> None:
     with process(WAIT) as worker:
         taken = take_stacks(worker.pid)
         assert taken.text == ""

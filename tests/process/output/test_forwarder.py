@@ -41,7 +41,7 @@ def test_guard_and_workers_share_a_stdout_that_is_a_socket(tmp_path):
     assert any("INFO" in line for line in lines)
 
 
-def test_output_waits_for_a_reader_across_a_guard_restart(tmp_path):
+def test_output_is_kept_across_a_guard_restart_until_the_fifo_has_a_reader(tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with ProcessManager(tmp_path) as manager:
@@ -68,7 +68,7 @@ def test_stalled_or_closed_reader_does_not_affect_the_worker(tmp_path, monkeypat
 
 @pytest.mark.parametrize("log_file", [None, "/dev/null"])
 @pytest.mark.parametrize("redirect", ["", "> own.log"])
-def test_output_of_a_child_counts_as_activity(tmp_path, log_file, redirect):
+def test_output_of_a_child_process_counts_as_activity_of_the_worker(tmp_path, log_file, redirect):
     os.mkfifo(tmp_path / "input")
     settings = {"command": ["sh", "-c", f"(cat input {redirect}); true"], "working_dir": str(tmp_path)}
     with ProcessManager(tmp_path) as manager:

@@ -44,7 +44,7 @@ def running(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("detach", [os.unlink, rename, rename_and_create, remove_directory])
-def test_output_continues_at_the_same_path_and_offset(running, detach):
+def test_output_continues_at_the_same_path_and_offset_after_the_log_is_moved_or_deleted(running, detach):
     log, output = running
     offset, expected = log.read(None, 0).end, b""
     detach(log.path)
