@@ -23,7 +23,7 @@ REPOSITORY = Path(__file__).parents[2]
 
 
 def master_port() -> int:
-    """Return a port such that jobs on it and on the next port both find their lighthouse ports free."""
+    """Return a master port P. The lighthouse ports derived from both P and P + 1 are free."""
     for _ in range(100):
         port = free_ports()
         with suppress(OSError):

@@ -1,4 +1,9 @@
-"""The agent's state machine: when workers start, which failures count, and how a run ends."""
+"""The agent's state machine: when workers start, which failures count, and how a run ends.
+
+A round is one start of the workers on the nodes that a rendezvous selected. A round is canceled when the
+workers must restart because of another node, for example one that joined or failed. A node is unfit if it
+should not run workers any more. Adopted workers were started by an earlier agent.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +90,7 @@ def test_a_failure_is_reported_before_all_workers_are_stopped_and_restarted() ->
     assert effects_of(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
 
 
-def test_without_a_restart_left_the_run_has_failed() -> None:
+def test_a_failure_ends_the_run_if_no_restarts_are_left() -> None:
     core = running()
     effects_of(core, WorkerExited(1, ERROR_EXIT), WorkersStopped())
     outcome = outcome_of(effects_of(core, FailureCounted(False)))
@@ -102,7 +107,7 @@ def test_a_non_retryable_exit_code_fails_the_run_without_a_restart(code: int) ->
     assert outcome_of(effects_of(core, WorkersStopped())).ending is Ending.FAILED
 
 
-def test_the_unfit_node_exit_code_makes_the_node_leave() -> None:
+def test_the_unfit_node_exit_code_makes_the_node_leave_the_rendezvous() -> None:
     core = running()
     leave, stop = effects_of(core, WorkerExited(0, Exit(ExitKind.ERROR, UNFIT_NODE)))
     assert leave == Leave()

@@ -40,11 +40,11 @@ def test_port_0_is_rejected_for_several_nodes():
 
 
 @pytest.mark.parametrize("text", ["a", " a_b.c-d:0 ", "10.0.0.1:65535", "[::1]", "[fd00::2]:7", "fd00::2:7"])
-def test_endpoints_are_split_like_torch(text):
+def test_endpoints_are_split_into_host_and_port_as_in_torch(text):
     utils = pytest.importorskip("torch.distributed.elastic.rendezvous.utils")
     assert split(text, 5) == utils.parse_rendezvous_endpoint(text, 5)
 
 
-def test_fallback_ports_do_not_overlap():
+def test_fallback_lighthouse_ports_of_different_master_ports_do_not_overlap():
     used = [lighthouse_ports(port)[1] + extra for port in range(29500, 30000) for extra in (0, 1)]
     assert len(set(used)) == len(used)

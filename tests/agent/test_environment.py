@@ -34,10 +34,11 @@ def test_omp_num_threads_defaults_to_1_only_if_unset() -> None:
 
 @pytest.mark.parametrize(("listed", "seen"), [({}, "1"), ({"CUDA_VISIBLE_DEVICES": "4, 6"}, "6")])
 def test_a_virtual_local_rank_sees_its_own_device_only(listed: dict[str, str], seen: str) -> None:
+    """With ``--virtual-local-rank``, each worker gets ``LOCAL_RANK=0`` and one visible GPU."""
     found = environment(virtual=True, **listed)
     assert (found["LOCAL_RANK"], found["CUDA_VISIBLE_DEVICES"], found["RANK"]) == ("0", seen, "4")
 
 
-def test_too_few_devices_are_a_clear_error() -> None:
+def test_fewer_visible_gpus_than_workers_is_a_usage_error() -> None:
     with pytest.raises(UsageError, match=r"no device for local rank 1.*CUDA_VISIBLE_DEVICES=3"):
         environment(virtual=True, CUDA_VISIBLE_DEVICES="3")

@@ -1,4 +1,8 @@
-"""``procguard-run`` does not mistake a healthy job for a hung one, and still detects a later hang."""
+"""``procguard-run`` does not mistake a healthy job for a hung one, and still detects a later hang.
+
+The hook is the code that ``procguard-run`` loads into each Python worker to report progress and stacks. A
+pause is a ``pause_progress()`` block, which suspends the progress timeout.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ def train(seconds):
 """
 
 
-def test_deleted_temporary_files_are_restored(run):
+def test_hang_detection_still_works_after_its_temporary_files_are_deleted(run):
     program = FAKE_COLLECTIVES + (
         "train(0.5)\n"
         "for path in glob.glob('procguard_*'): shutil.rmtree(path)\n"
@@ -42,7 +46,7 @@ def test_the_hook_survives_exec(run):
     assert "hung: no collective progress" in errors
 
 
-def test_a_pause_ends_with_an_exec(run):
+def test_a_pause_ends_when_the_worker_calls_exec(run):
     program = (
         "import os, sys\nfrom procguard.client import *\nreport_progress(1)\nwith pause_progress():\n"
         "    os.execv(sys.executable, [sys.executable, '-c', 'import time; time.sleep(100)'])"
@@ -52,6 +56,7 @@ def test_a_pause_ends_with_an_exec(run):
 
 
 def test_a_lost_hook_is_reported_and_is_not_a_hang(run):
+    """The worker closes the hook's file descriptors, so the agent stops receiving progress reports."""
     running = run(FAKE_COLLECTIVES + "train(0.5)\nos.closerange(3, 100)\ntrain(3)", "--progress-timeout=1")
     _, errors = running.communicate()
     assert running.returncode == 0, errors

@@ -1,4 +1,9 @@
-"""Multi-node jobs with real agents and a lighthouse, in which nodes fail, leave and join."""
+"""Multi-node jobs with real agents and a lighthouse, in which nodes fail, leave and join.
+
+An agent is the ``procguard-run`` process of one node. A spare is a node that waits because the job already
+has its maximum number of nodes. The retry code is exit code 200, which means that the job may succeed if it
+is launched again.
+"""
 
 from __future__ import annotations
 
@@ -180,6 +185,7 @@ def test_losing_node_0_and_its_lighthouse_exits_with_the_retry_code(run: Run, tm
 
 
 def test_finished_node_fails_if_node_0_is_lost_with_its_lighthouse(run: Run, tmp_path: Path) -> None:
+    """Node 1's worker succeeds, but node 0, which hosts the lighthouse, is killed before it finishes."""
     options = ("--nnodes=2", f"--master-port={master_port()}", "--rdzv-conf=connect_timeout=3")
     job = Job(run, tmp_path, *options)
     job.touch("1.done")

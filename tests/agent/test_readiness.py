@@ -56,7 +56,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
     return {"PATH": str(tmp_path), "CUDA_VISIBLE_DEVICES": "0, 1"}
 
 
-def test_a_restart_waits_until_the_memory_is_free(environment: dict[str, str]) -> None:
+def test_a_restart_waits_until_gpu_memory_is_free(environment: dict[str, str]) -> None:
     gpus = FakeGpus("0, 10\n1, 7", "0, 70000\n1, 7", "0, 30000\n1, 7", "0, 11\n1, 7")
     memory = GpuMemory(environment, gpus, lambda: gpus.now)
     memory.await_free()
@@ -86,7 +86,7 @@ def test_nvidia_smi_is_run_only_if_it_is_on_the_path(environment: dict[str, str]
     assert without.last_command == [""]
 
 
-def test_a_node_that_is_not_fit_never_starts_a_worker(run: Run, tmp_path: Path) -> None:
+def test_a_node_that_fails_its_node_check_never_starts_a_worker(run: Run, tmp_path: Path) -> None:
     running = run("open('started', 'w')", "--node-check=sh -c 'echo broken; exit 1'")
     _, errors = running.communicate()
     assert running.returncode == 94

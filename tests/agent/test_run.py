@@ -174,6 +174,7 @@ def test_a_usage_error_is_one_line_and_exit_code_2(run: Run) -> None:
 def test_workers_of_a_killed_agent_are_terminated_if_the_worker_count_changes(
     run: Run, tmp_path: Path
 ) -> None:
+    """The new agent requests a different number of workers, so it cannot adopt the old workers."""
     options = ("--on-agent-death=keep", "--rdzv-id=job", "--log-dir=logs")
     first = run(WAIT_WITH_CHILD, "--nproc-per-node=2", *options)
     pids = pids_in(tmp_path / "pids", 4)
@@ -203,7 +204,7 @@ while not received.wait(0.01):
     assert running.returncode == 0
 
 
-def test_run_path_reports_an_exception_without_the_record_decorator(run: Run) -> None:
+def test_the_run_path_option_reports_an_exception_without_the_record_decorator(run: Run) -> None:
     program = "import sys\nprint(__name__, sys.argv[1:])\nraise ValueError('boom')\n"
     running = run(program, "--run-path", arguments=("-m", "x"))
     output, errors = running.communicate()
@@ -212,7 +213,7 @@ def test_run_path_reports_an_exception_without_the_record_decorator(run: Run) ->
     assert "\n  ValueError: boom\n" in errors.partition("FAILED")[2]
 
 
-def test_too_few_devices_are_a_usage_error_and_cause_no_restart(run: Run) -> None:
+def test_fewer_gpus_than_workers_is_a_usage_error_and_causes_no_restart(run: Run) -> None:
     options = ("--nproc-per-node=2", "--max-restarts=3", "--virtual-local-rank")
     running = run(PRINT_RANKS, *options, CUDA_VISIBLE_DEVICES="0")
     _, errors = running.communicate()
@@ -221,7 +222,7 @@ def test_too_few_devices_are_a_usage_error_and_cause_no_restart(run: Run) -> Non
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_stop_signal_reaches_a_trainer_behind_a_shell_once(run: Run, number: int) -> None:
+def test_a_stop_signal_reaches_a_trainer_started_by_a_shell_exactly_once(run: Run, number: int) -> None:
     program = (
         f"import signal; wanted = [{number:d}]; signal.pthread_sigmask(signal.SIG_BLOCK, wanted)\n"
         "print('ready', flush=True); signal.sigwait(wanted); print('saved', signal.sigtimedwait(wanted, 0.3))"

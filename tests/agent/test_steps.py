@@ -1,4 +1,9 @@
-"""How an agent uses its workers' step reports to detect hangs and to count restarts that make no progress."""
+"""How an agent uses its workers' step reports to detect hangs and to count restarts that make no progress.
+
+The progress timeout limits the time between steps. A learned timeout (``auto``) is derived from the observed
+step times. A stalled restart is one that makes no progress. A pause is a ``pause_progress()`` block, which
+suspends the timeout. A replica is left behind when its peers form a quorum without it.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +101,10 @@ def test_a_learned_timeout_causes_a_restart_only_after_enough_steps_were_observe
     ("timeout", "has_manager", "restarts"), [(60.0, False, True), (None, False, False), (60.0, True, False)]
 )
 def test_hang_after_collectives_causes_a_restart(timeout, has_manager, restarts):
-    """The restart requires an explicit progress timeout and a script that has no Manager to report steps."""
+    """A script that runs collectives but reports no steps is restarted when the collectives stop.
+
+    This applies only if the progress timeout is set explicitly and the script has no Manager.
+    """
     worker = WatchedWorker(timeout)
     worker.watch.on_report(Report(100, collectives=True))
     if has_manager:
@@ -142,6 +150,7 @@ def test_a_timeout_before_the_first_step_only_warns():
 
 @pytest.mark.parametrize(("next_ranks", "restarts"), [([0], True), ([5], False)])
 def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ranks, restarts):
+    """After a restart with the same ranks, the first step may take twice as long as at the first start."""
     worker = WatchedWorker(10.0)
     worker.steps(1, 100.0)
     worker.watch.begin_round(1, RANKS, next_ranks)
@@ -164,6 +173,7 @@ def test_a_long_step_is_not_overdue_if_earlier_steps_were_long() -> None:
 
 
 def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_that_hung():
+    """After a hang, the restarted workers get twice the timeout until they pass the step that hung."""
     worker = WatchedWorker("auto")
     worker.steps(1000, 1.0)
     for step, timeout_s in (990, 60.0), (1100, 120.0), (1200, 60.0), (1300, 60.0):
@@ -226,6 +236,7 @@ def test_a_line_that_is_not_a_step_report_is_not_parsed(line: bytes) -> None:
 
 @pytest.mark.parametrize("is_worker_older", [True, False])
 def test_step_reports_and_pauses_work_across_releases(run, tmp_path, is_worker_older):
+    """The worker and the agent may come from different ProcGuard releases."""
     program = "from procguard.client import *; import time\nreport_step(7)\n"
     program += "with pause_progress(): time.sleep(1.5)\nprint('survived', flush=True); time.sleep(1000)"
     if is_worker_older:
@@ -238,7 +249,7 @@ def test_step_reports_and_pauses_work_across_releases(run, tmp_path, is_worker_o
     assert "after step 7" in errors
 
 
-def test_a_hang_without_a_restart_exits_with_1_rather_than_143(run: Run) -> None:
+def test_a_hang_with_no_restarts_left_exits_with_1_rather_than_143(run: Run) -> None:
     program = "import time; from procguard.client import report_step; report_step(7); time.sleep(1000)"
     running = run(program, "--progress-timeout=0.5")
     _, errors = running.communicate()
@@ -297,6 +308,7 @@ time.sleep(1000)
 
 @pytest.mark.parametrize(("last_steps", "stalled"), [([80, 10, 20, 30], 0), ([50, 50, 50, 50], 3)])
 def test_progress_after_a_rollback_is_relative_to_the_last_attempt(last_steps, stalled):
+    """After a rollback, an attempt makes progress if it reaches a higher step than the previous attempt."""
     steps = Steps(follows_rollbacks=True)
     for attempt, step in enumerate(last_steps):
         steps.report(1, step)

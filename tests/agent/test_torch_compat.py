@@ -28,7 +28,7 @@ def config(tmp_path, **options):
 
 
 def test_queue_and_shared_value_survive_a_restart(tmp_path):
-    """Runs in a subprocess, because multiprocessing's resource tracker lives as long as its parent."""
+    """The test uses a subprocess, because multiprocessing's resource tracker would outlive the test."""
     command = [sys.executable, "-m", "tests.agent.scripts.functions", str(tmp_path)]
     assert subprocess.check_output(command, cwd=REPOSITORY, text=True, timeout=120) == "{0: 'done'} 1 2 2\n"
 
@@ -47,6 +47,7 @@ def test_logs_specs_entry_point_is_instantiated(tmp_path):
 
 
 def test_timer_file_may_be_an_empty_placeholder(tmp_path, monkeypatch):
+    """An empty regular file at ``TORCHELASTIC_TIMER_FILE`` is replaced with the timer's named pipe."""
     path = tmp_path / "timers"
     path.touch()
     monkeypatch.setenv(agent.TORCHELASTIC_ENABLE_FILE_TIMER, "1")

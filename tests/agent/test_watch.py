@@ -1,4 +1,7 @@
-"""Detecting hangs from expired timers or uninterruptible sleep (state D), and the HTTP health check."""
+"""Detecting hangs from expired timers or uninterruptible sleep (state D), and the HTTP health check.
+
+A timer is a deadline that a worker sets with PyTorch's ``FileTimerClient`` and releases when it is done.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def test_a_malformed_timer_is_rejected(request_line: bytes) -> None:
         Timers().take(request_line)
 
 
-def test_timers_are_bounded() -> None:
+def test_the_number_of_timers_is_limited() -> None:
     timers = Timers()
     for number in range(TIMERS_COUNT_MAX):
         timers.take(line(number))
@@ -119,7 +122,7 @@ def test_an_idle_connection_does_not_block_the_health_port(monkeypatch: pytest.M
         health.close()
 
 
-def test_connections_to_the_health_port_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_health_port_connections_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health_port, "CONNECTIONS_COUNT_MAX", 1)
     health = HealthPort(0, lambda: 0.0)
     address = "127.0.0.1", health.port
@@ -145,7 +148,7 @@ def test_an_expired_timer_kills_the_worker_and_restarts_all_workers(run: Run, tm
     assert list(tmp_path.glob("logs/*/attempt_0/1/stacks.txt"))
 
 
-def test_a_hang_without_a_restart_is_the_cause_in_the_report(run: Run) -> None:
+def test_a_hang_with_no_restarts_left_is_reported_as_the_first_failure(run: Run) -> None:
     running = run(HANG, "--nproc-per-node=2", TORCHELASTIC_ENABLE_FILE_TIMER="1")
     _, errors = running.communicate()
     assert running.returncode == 128 + signal.SIGKILL

@@ -53,7 +53,7 @@ def segment():
     path.unlink(missing_ok=True)
 
 
-def test_each_restart_can_create_the_shared_memory_of_a_killed_worker_again(run, segment):
+def test_a_restarted_worker_can_recreate_the_shared_memory_of_a_killed_worker(run, segment):
     job = run(SEGMENT, "--max-restarts=2", arguments=(segment.name, "crash"))
     assert job.communicate(timeout=60)[0].count("created") == 3
     assert not segment.exists()
@@ -81,7 +81,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     until(lambda: not Path(name).exists(), "the segment is removed")
 
 
-def test_the_default_store_outlives_rank_0_and_is_empty_for_each_new_group(run):
+def test_the_default_store_outlives_rank_0_and_is_empty_for_each_new_worker_group(run):
     pytest.importorskip("torch")
     options = "--nproc-per-node=2", "--max-restarts=1", f"--master-port={free_ports()}"
     job = run(STORE, *options, GLOO_SOCKET_IFNAME="lo")

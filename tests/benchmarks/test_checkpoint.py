@@ -1,4 +1,4 @@
-"""The checkpoint benchmark runs, and reports all its targets."""
+"""A small run of the checkpoint benchmark. A target is a limit that a measured value should meet."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.checkpoint import main
 pytestmark = pytest.mark.chaos
 
 
-def test_a_small_run_reports_every_target_and_equal_weights():
+def test_a_small_run_reports_every_target_and_equal_model_weights():
     pytest.importorskip("torch", "2.9")
     flags = "--json --megabytes 100 --saves 1 --kills 1 --spacing 4 --interval 2"
     result = CliRunner().invoke(main, flags.split(), catch_exceptions=False)

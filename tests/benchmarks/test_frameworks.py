@@ -1,4 +1,4 @@
-"""A small run of the benchmark that compares Lightning and Transformers steps with their own DDP."""
+"""A small run of the benchmark that times Lightning and Transformers steps with ProcGuard and with DDP."""
 
 from __future__ import annotations
 

@@ -18,6 +18,6 @@ def test_the_job_recovers_from_errors_and_nans_with_correct_weights(backend, ran
     assert all(target["met"] for target in report["targets"] if "trials" in target["name"])
 
 
-def test_a_short_soak_has_no_quarantine():
+def test_a_short_soak_run_quarantines_no_replica():
     report = report_of("gray_soak", "--seconds=5", "--replicas=3", "--per-core=1")
     assert all(target["met"] for target in report["targets"])

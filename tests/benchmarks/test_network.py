@@ -14,7 +14,7 @@ pytestmark = [
 pytest.importorskip("torch", reason="PyTorch is not installed")
 
 
-def test_gradients_and_state_cross_the_link_once():
+def test_gradients_and_healing_state_are_each_sent_over_the_network_only_once():
     report = report_of("network", "--mib=8", "--batch=8", "--mbit=800", "--turns=1", "--no-torchft")
     found = {case["name"]: case["max"] for case in report["cases"]}
     for mode in ("plain", "fsdp"):

@@ -1,4 +1,8 @@
-"""Generating docs/benchmarks.md from the saved benchmark reports and the handwritten notes."""
+"""Generating docs/benchmarks.md from the saved benchmark reports and the handwritten notes.
+
+The notes contain placeholders such as ``{{quorum; torchft; 8}}``, which select results from the reports. A
+case is one measured quantity in a report.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +34,13 @@ def test_generated_files_are_current() -> None:
 
 
 def test_page_gives_the_origin_of_every_benchmark() -> None:
+    """The page template has a ``{{NAME}}`` placeholder for each benchmark in the suite."""
     template = (NOTES / "page.md").read_text("utf-8")
     assert [one.name for one in SUITE if "{{" + one.name + "}}" not in template] == []
 
 
 @pytest.mark.parametrize("benchmark", SUITE, ids=lambda benchmark: benchmark.name)
-def test_each_benchmark_accepts_its_suite_flags(benchmark: Benchmark) -> None:
+def test_each_benchmark_accepts_the_flags_that_the_suite_passes_to_it(benchmark: Benchmark) -> None:
     command = import_module(f"benchmarks.{benchmark.name}").main
     for flags in benchmark.flags:
         command.make_context(benchmark.name, flags.split())
@@ -72,5 +77,5 @@ def test_a_result_shows_a_median_only_with_enough_finished_trials(times_ms, text
     ("value", "shown"),
     [(0, "0"), (0.0994, "0.0994"), (2.585, "2.58"), (99.96, "100"), (1234567, "1,234,567")],
 )
-def test_figures_have_three_digits(value: float, shown: str) -> None:
+def test_numbers_below_1000_are_rounded_to_three_significant_digits(value: float, shown: str) -> None:
     assert number(value) == shown

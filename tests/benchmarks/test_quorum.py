@@ -10,7 +10,7 @@ from benchmarks.quorum import BARE, PROCGUARD, TORCHFT, Times, latency_ms
 from tests.benchmarks.running import cases, report_of
 
 
-def test_a_round_lasts_from_the_last_request_to_the_last_reply() -> None:
+def test_quorum_latency_is_the_time_from_the_last_request_to_the_last_reply() -> None:
     assert latency_ms([Times(1.0, 3.007), Times(3.0, 3.004), Times(2.0, 3.006)]) == pytest.approx(7.0)
 
 

@@ -1,4 +1,7 @@
-"""The report format that all benchmarks share."""
+"""The report format that all benchmarks share.
+
+A case is one measured quantity with its samples. A target is a limit that a measured value should meet.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from benchmarks.report import Case, Report, Target, quantile
 @pytest.mark.parametrize(
     ("share", "value"), [(0.0, 1), (0.01, 1), (0.5, 2), (0.51, 3), (0.75, 3), (0.99, 4), (1.0, 4)]
 )
-def test_a_quantile_is_one_of_the_values(share: float, value: int) -> None:
+def test_a_quantile_is_one_of_the_samples_and_is_not_interpolated(share: float, value: int) -> None:
     assert quantile([4, 2, 3, 1], share) == value
 
 

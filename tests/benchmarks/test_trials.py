@@ -18,7 +18,7 @@ class Clock:
 
 
 @pytest.mark.parametrize(("overlap", "expected"), [(False, [60, 120]), (True, [60, 61])])
-def test_trials_overlap_only_on_request(monkeypatch, overlap, expected) -> None:
+def test_trials_run_concurrently_only_if_overlap_is_set(monkeypatch, overlap, expected) -> None:
     clock, finished = Clock(), []
     monkeypatch.setattr(trials, "time", clock)
 

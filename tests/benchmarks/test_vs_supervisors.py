@@ -1,4 +1,7 @@
-"""A small run of the comparison with other supervisors. If none is installed, only the guard runs."""
+"""A small run of the benchmark that compares the guard, ProcGuard's process supervisor, with other ones.
+
+If no other supervisor is installed, only the guard is measured.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ WHERE = ("", ", neighbour prints 100 lines/s")
 
 
 @pytest.mark.chaos
-def test_a_small_run_reports_the_guards_cases() -> None:
+def test_a_small_run_reports_the_measurements_of_the_guard() -> None:
     report = report_of("vs_supervisors", "--kills=1", "--idle=2", "--window=0.1", "--settle=1")
     assert cases(report) >= {
         *((f"{what}{where}: ProcGuard", 1, "ms") for what in WHAT for where in WHERE),

@@ -1,4 +1,4 @@
-"""A small run of the benchmark of HTTP commands and remote agents."""
+"""A small run of the benchmark of HTTP commands and remote agents (launchers)."""
 
 from __future__ import annotations
 

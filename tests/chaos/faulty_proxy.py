@@ -17,13 +17,13 @@ class Fault(str, Enum):
     """A network fault that the proxy can inject."""
 
     CUT = "cut"
-    """Every connection is reset, also each new one."""
+    """All existing and new connections are reset."""
     HELD = "held"
     """Data is held back until the fault is cleared."""
     LOST = "lost"
     """Data is silently dropped. Connections that lost data stay dead permanently."""
     NO_ANSWERS = "no answers"
-    """Requests arrive, but responses are dropped. Connections that lost one never deliver another."""
+    """Requests arrive, but responses are dropped. An affected connection never recovers."""
 
 
 class FaultyProxy:

@@ -1,6 +1,6 @@
 """Forks the replicas of ``tests.chaos.framework_replica``; see ``tests.forkserver``.
 
-``python -m tests.chaos.framework_forkserver loop``, or ``lightning``, or ``transformers``.
+Usage: ``python -m tests.chaos.framework_forkserver {loop,lightning,transformers}``.
 """
 
 from __future__ import annotations

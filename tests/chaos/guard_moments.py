@@ -33,7 +33,7 @@ STOP_S = 0.15
 START_S = 0.05
 READY_S = 0.1
 OVERSHOOT = 1.1
-"""Kill times range over this multiple of the recovery duration, so some fall after its end."""
+"""The latest kill time, as a multiple of the recovery duration. Some kills thus come after the recovery."""
 
 WORKER_SCRIPT = """
 import fcntl, json, os, signal, sys, time
@@ -86,11 +86,11 @@ class Schedule(NamedTuple):
 
     victims: tuple[str, ...]
     delays_s: tuple[float, ...]
-    """The delay from killing the workers to killing the guard, then from each guard start to its kill."""
+    """The delay before each guard kill, measured first from the worker kills and then from each restart."""
 
 
 def schedule_of(seed: int, chain_s: float, moments: int = 50) -> Schedule:
-    """Return a seed's schedule of one to three guard kills. Successive seeds sweep across the recovery."""
+    """Return a seed's schedule of one to three guard kills. The first kill time varies with the seed."""
     rng = random.Random(seed)
     victims = rng.sample(sorted(TASKS), rng.choice((1, 1, 2)))
     first = (seed % moments + rng.random()) / moments * chain_s * OVERSHOOT

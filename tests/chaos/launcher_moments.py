@@ -4,9 +4,9 @@
     python -m tests.chaos.launcher_moments --kind network --seed 17
 
 Around each fault, the worker receives a command or crashes. Afterward it must be in the last requested state.
-A file lock detects two live copies of it. Signals are not idempotent, so the worker counts them: an
-acknowledged signal must arrive exactly once, and any other at most once. At the end, the guard's copy of the
-output must match the worker's byte for byte.
+A file lock detects two live copies of the worker. The worker counts the signals that it receives. A signal
+that the guard acknowledged must arrive exactly once, and an unacknowledged signal at most once. At the end,
+the guard's copy of the worker's output must match the original byte for byte.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from tests.lighthouse.running import free_ports
 WORKER = "far"
 HEARTBEAT_TIMEOUT_S = 1.5
 OUTAGE_S_MAX = 3.0
-"""Outages are both shorter and longer than the heartbeat timeout."""
+"""The longest outage. It exceeds the heartbeat timeout, so that some outages cause a timeout."""
 BEFORE_S_MAX = 0.3
 """The maximum time between a command and the fault, in either order."""
 FAULTS_PER_SEED = 5

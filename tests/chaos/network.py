@@ -45,7 +45,7 @@ class LinkConditions(NamedTuple):
     jitter_s: float = 0.0
     """The maximum random deviation from the delay, drawn per packet."""
     hole_bytes: int = PACKET_BYTES_MAX
-    """Longer packets are silently dropped, as by a router that sends no ICMP (an MTU black hole)."""
+    """The largest packet size that passes. Larger packets are silently dropped (an MTU black hole)."""
 
 
 HEALTHY = LinkConditions()
@@ -91,7 +91,7 @@ def _private_namespace() -> Iterator[None]:
 
 
 class Network:
-    """Named hosts, each in its own namespace. The thread that enters the context runs on the first.
+    """Named hosts, each in its own namespace. The thread that enters the context runs on the first host.
 
     Use it as a context manager, which removes all namespaces and devices on exit.
     """

@@ -3,7 +3,7 @@
     python -m tests.chaos.reload_moments --moments 50
     python -m tests.chaos.reload_moments --seed 17 --reload-s 0.51
 
-The new file has added, removed, changed and unchanged workers, and a renamed one that keeps its task. Stops
+The new config has added, removed, changed and unchanged workers, and a renamed one that keeps its task. Stops
 and starts are slowed down, so that the kill can hit each of them. Every worker holds file locks on its name
 and its tasks, which detect duplicates. At the end, exactly the configured workers must run with their new
 settings, the unchanged worker must keep its process, and a graceful stop must leave no process behind.
@@ -30,7 +30,7 @@ from tests.cli.guards import Guard, environ_of, lines, python, worker
 
 STOP_S = 0.1
 OVERSHOOT = 1.1
-"""Kill times range over this multiple of the reload duration, so some fall after its end."""
+"""The latest kill time, as a multiple of the reload duration. Some kills thus come after the reload."""
 SECTIONS = {
     "communication": {"adapter_type": "tests.chaos.guard_moments:SlowAdapter", "adapter_config": {}},
     "monitoring": {"zombie_detection": False},
@@ -41,13 +41,13 @@ class Schedule(NamedTuple):
     """The fault schedule for one seed."""
 
     delays_s: tuple[float, ...]
-    """The delay from the start of the reload to killing the guard, then from each guard start to its kill."""
+    """The delay before each guard kill, measured first from the reload request and then from each restart."""
     edited: bool
-    """The file changes once more before the next guard starts."""
+    """Whether the configuration file changes again before the next guard starts."""
 
 
 def schedule_of(seed: int, reload_s: float, moments: int = 20) -> Schedule:
-    """Return a seed's schedule of one to three guard kills. Successive seeds sweep across the reload."""
+    """Return a seed's schedule of one to three guard kills. The first kill time varies with the seed."""
     rng = random.Random(seed)
     first = (seed % moments + rng.random()) / moments * reload_s * OVERSHOOT
     more = [rng.uniform(0, 2 * reload_s) for _ in range(rng.choice((0, 0, 1, 2)))]

@@ -31,7 +31,7 @@ REPLICAS, FAULTS = 3, 20
 FAULT_SIGNALS = [signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM]
 """SIGTERM is a preemption signal, after which a replica leaves gracefully."""
 ABSENT_S = 2.0
-"""A replica that has taken no step for this long counts as absent."""
+"""The time without a training step after which a replica counts as absent."""
 STOPPED_S = 2.0
 STEP_S = 0.1
 STEPS_AFTERWARDS = 50

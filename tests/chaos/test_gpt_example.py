@@ -75,7 +75,7 @@ def job(directory, count, *options):
                 replica.kill()
 
 
-def test_resume_after_a_total_loss_and_heal_after_a_killed_rank(tmp_path):
+def test_job_resumes_after_all_replicas_are_killed_and_heals_after_one_rank_is_killed(tmp_path):
     with job(tmp_path, 1, "--save-every=4"):
         deadline = time.monotonic() + DEADLINE_S
         while not (tmp_path / "checkpoints" / "step-000000004.dcp").exists():

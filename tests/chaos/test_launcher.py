@@ -1,6 +1,7 @@
-"""Fail the guard, the remote agent or the network between them, using the scenario in ``launcher_moments``.
+"""Inject faults into the guard, the remote agent (launcher) or the network between them.
 
-The default suite runs one seed. ``-m chaos`` runs fifty faults of each kind.
+The scenario is in ``launcher_moments``. The default suite runs one seed. ``-m chaos`` runs fifty faults of
+each kind.
 """
 
 from __future__ import annotations

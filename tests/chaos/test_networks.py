@@ -67,7 +67,7 @@ def test_trainers_use_the_simulated_network(network: Network, job: Job, trio: li
     assert addresses == {trainer.pid: trainer.replica_id for trainer in trio}
 
 
-def test_packet_loss_and_delay_fail_no_step(network: Network, job: Job, trio: list[Trainer]) -> None:
+def test_packet_loss_and_delay_cause_no_step_to_fail(network: Network, job: Job, trio: list[Trainer]) -> None:
     before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
     steps = [committed(trainer) for trainer in trio]
     network.everywhere(LOSSY)
@@ -98,7 +98,7 @@ def test_a_host_partitioned_in_one_direction_is_evicted_and_rejoins(
     assert victim.incarnation not in victim.faulted_incarnations
 
 
-def test_an_mtu_black_hole_fails_no_member(network: Network, job: Job, trio: list[Trainer]) -> None:
+def test_an_mtu_black_hole_causes_no_eviction(network: Network, job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
     dropped = network.dropped
     network.between("c", LIGHTHOUSE, HOLE)
@@ -112,7 +112,7 @@ def test_an_mtu_black_hole_fails_no_member(network: Network, job: Job, trio: lis
     assert [trainer.incarnation for trainer in trio] == before
 
 
-def test_a_brief_full_partition_fails_no_member(network: Network, job: Job, trio: list[Trainer]) -> None:
+def test_a_brief_full_partition_causes_no_eviction(network: Network, job: Job, trio: list[Trainer]) -> None:
     """The partition is shorter than the lease, and lost packets are retransmitted."""
     before = [(trainer.incarnation, len(trainer.events_of("step", committed=False))) for trainer in trio]
     network.everywhere(CUT)

@@ -5,8 +5,8 @@
         guard.until(lambda: guard.states() == {"a": "running", "b": "running"}, "both run")
 
 Every wait has the same timeout, which is long enough for a loaded machine. On a timeout, the failure message
-includes the guard's status and output. On exit, all processes with the guard's tag are killed. Leftover
-processes fail the test if the guard was still running and ``graceful`` is set.
+includes the guard's status and output. On exit, the guard and all its descendants are killed. If ``graceful``
+is set and the guard is still running, it is first stopped gracefully, and leftover processes fail the test.
 """
 
 from __future__ import annotations

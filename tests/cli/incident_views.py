@@ -26,7 +26,7 @@ LEFT = Cause(CauseKind.LEFT)
 
 
 def incident(number: int, replica_id: str, **changes: Any) -> IncidentView:
-    """Return an incident of a killed replica that has healed. Successive numbers are a minute apart."""
+    """Return an incident of a killed replica that has healed. Incidents are spaced a minute apart."""
     view = IncidentView(
         number=number,
         replica_id=replica_id,

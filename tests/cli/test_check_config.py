@@ -88,7 +88,7 @@ def test_json_output_contains_the_config_or_the_problems(path: Path) -> None:
     assert result["problems"][1]["place"] == f"{path}, line 3"
 
 
-def test_environment_values_are_not_shown(path: Path) -> None:
+def test_values_of_environment_variables_are_not_shown(path: Path) -> None:
     path.write_text("workers: [{worker_id: a, command: sleep 1, env: {TOKEN: hunter2, A: b}}]\n")
     found = check(path, "--json")
     assert "hunter2" not in found.output

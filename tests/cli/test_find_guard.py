@@ -1,4 +1,8 @@
-"""Guard discovery by flag, environment variable or registry, and the errors for ambiguous cases."""
+"""Guard discovery by flag, environment variable or registry, and the errors for ambiguous cases.
+
+A guard is ProcGuard's process supervisor. Each running guard registers in a runtime directory (the registry),
+and its control socket is next to its state file.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +68,7 @@ def test_a_guard_is_found_after_its_config_file_has_become_invalid(short_dir: Pa
 def test_an_environment_variable_in_the_state_path_selects_among_guards_of_one_config(
     short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Two guards share a config whose state file is ``${JOB}/s.json``. ``JOB`` selects one of the guards."""
     config = short_dir / "job.yaml"
     config.write_text("state: {state_file: '${JOB}/s.json'}\n")
     (short_dir / "a").mkdir()

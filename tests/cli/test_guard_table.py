@@ -160,12 +160,14 @@ def test_control_characters_in_names_are_escaped() -> None:
         ({"state": "finished", "last_exit": {"text": "exit code 0", "at": NOW}}, "exit code 0"),
     ],
 )
-def test_the_details_show_the_cause_and_the_next_action(fields: dict[str, Any], expected: str) -> None:
+def test_the_details_column_shows_the_exit_cause_and_the_next_action(
+    fields: dict[str, Any], expected: str
+) -> None:
     assert describe_worker(fields, NOW).startswith(expected)
     assert bool(describe_worker(fields, NOW)) == bool(expected)
 
 
-def test_cpu_and_memory_usage_do_not_count_as_a_change() -> None:
+def test_snapshots_that_differ_only_in_cpu_and_memory_usage_count_as_unchanged() -> None:
     before = snapshot(UP, WAITING)
     assert without_usage(before) == without_usage(
         snapshot({**UP, "cpu_percent": 3.0, "rss_bytes": 1}, WAITING)

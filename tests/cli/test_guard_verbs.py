@@ -100,6 +100,7 @@ def test_a_failed_command_exits_with_1(guard: FakeCommands) -> None:
 
 @pytest.mark.parametrize("verb", ["start", "stop", "restart"])
 def test_a_command_requires_known_workers_or_all_but_not_both(guard: FakeCommands, verb: str) -> None:
+    """``start``, ``stop`` and ``restart`` take either the names of existing workers or ``--all``."""
     shown = procguard(verb)
     assert shown.exit_code == 2
     assert f"procguard {verb} WORKER..." in shown.stderr
@@ -277,7 +278,9 @@ def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
     assert printed.err.count(b"still following w0's files") == 1
 
 
-def test_lines_of_two_streams_never_mix(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+def test_lines_of_two_followed_log_files_never_mix(
+    tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]
+) -> None:
     paths = {stream: tmp_path / stream for stream in ("stdout", "stderr")}
     writes = [("stdout", "half of"), ("stderr", "error\n"), ("stdout", " a line\n"), ("stdout", "more\n")]
     with closing(LogPrinter("w0", paths, 0, follow=True, json_wanted=False)) as printer:

@@ -40,7 +40,7 @@ def test_terminal_escapes_from_a_trainer_are_not_printed(render):
     assert "\033" not in render(stalled_job("\033[2J"))
 
 
-def test_status_names_each_problem_and_prints_the_stack():
+def test_status_names_each_unhealthy_replica_and_prints_the_stack_of_the_stalled_replica():
     text = as_text(Snapshot(7, 600.0, SETTINGS, (stalled_job(),), ()), Address("localhost", 1))
     states = [line.split()[:2] for line in text.splitlines() if "7.1" in line]
     assert states == [["a", "alive"], ["b", "quarantined"], ["c", "straggler"], ["d", "alive"]]

@@ -1,4 +1,4 @@
-"""Formatting of a job's incidents."""
+"""Formatting of a job's incidents. An incident is a replica's failure or graceful departure."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_control_characters_from_a_replica_are_escaped() -> None:
     assert cells[1:3] == ("b\\x07", "exited with code 1 (\\x1b[2Jgone\\n)")
 
 
-def test_a_departure_is_listed_only_if_it_had_a_cost() -> None:
+def test_a_graceful_departure_is_listed_only_if_it_cost_steps_or_time() -> None:
     quiet = {"departure": True, "cause": LEFT, "steps_lost": 0}
     view = job(
         incident(1, "a", **quiet, seconds_lost=0.0),

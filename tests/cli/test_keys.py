@@ -41,7 +41,7 @@ ME = Listed(OPERATOR, "me")
         "DIR --members=a b c --operator=me",
     ],
 )
-def test_new_accepts_several_members_in_any_argument_order(words: str) -> None:
+def test_keys_new_accepts_several_members_in_any_argument_order(words: str) -> None:
     made = keys("new", *words.split())
     assert made.exit_code == 0, made.stderr
     assert listed() == {A, B, C, ME}
@@ -50,13 +50,14 @@ def test_new_accepts_several_members_in_any_argument_order(words: str) -> None:
 
 
 def test_a_member_name_is_not_mistaken_for_a_missing_directory() -> None:
+    """``keys new --members a b DIR`` is a usage error. The last name is not taken as the directory."""
     made = keys("new", "--members", "a", "b", "DIR")
     assert made.exit_code == 2
     assert "Missing argument 'DIR'" in made.stderr
     assert list(Path().iterdir()) == []
 
 
-def test_new_requires_member_names() -> None:
+def test_keys_new_requires_member_names() -> None:
     assert "--members" in keys("new", "DIR").stderr
     assert keys("new", "DIR", "--members").exit_code == 2
 

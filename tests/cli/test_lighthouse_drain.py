@@ -1,4 +1,7 @@
-"""``procguard drain`` survives a lighthouse restart. ``test_job_with_keys`` tests it on a real job."""
+"""``procguard drain``, which makes a replica leave gracefully, survives a lighthouse restart.
+
+``test_job_with_keys`` tests the command on a real job.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ class DrainDuringRestart:
 
     Args:
         reconnect_at: The time at which each replica reconnects.
-        in_quorum: Whether the replicas were in a quorum, so that each one's claim names the other.
+        in_quorum: Whether the replicas were in a quorum, so that each reports the other on reconnecting.
     """
 
     def __init__(self, reconnect_at: dict[str, float], *, in_quorum: bool = False) -> None:
@@ -44,7 +47,7 @@ class DrainDuringRestart:
         self.scenario.reconnect(*[who for who, at in self.reconnect_at.items() if at == self.scenario.now])
 
 
-def test_the_drain_is_repeated_when_the_replica_reconnects_after_a_restart(
+def test_the_drain_request_is_resent_when_the_replica_reconnects_to_the_restarted_lighthouse(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     drain = DrainDuringRestart({"b": 1.0})
@@ -63,12 +66,13 @@ def test_the_wait_for_a_replica_that_left_during_the_outage_is_bounded(
 
 
 def test_drain_waits_until_a_member_of_the_previous_quorum_reconnects() -> None:
+    """Replica "a" reconnects first and reports that "b" was in its quorum, so the command waits for "b"."""
     drain = DrainDuringRestart({"a": 0.5, "b": 1.5}, in_quorum=True)
     wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
     assert drain.requested_at == [1.5]
 
 
-def test_the_wait_is_extended_while_other_replicas_reconnect() -> None:
+def test_the_wait_for_the_drained_replica_is_extended_while_other_replicas_reconnect() -> None:
     drain = DrainDuringRestart({"a": 1.5, "b": 3.0})
     wait_for_drain(drain.draining, drain.snapshot_now, drain.request_drain, drain.pause)
     assert drain.requested_at == [3.0]

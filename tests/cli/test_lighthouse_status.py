@@ -126,6 +126,7 @@ def test_a_group_shows_each_of_its_ranks() -> None:
 
 
 def test_a_standing_quorum_is_shown_as_cached() -> None:
+    """A standing quorum is one that replicas reuse for later steps without a request to the lighthouse."""
     assert JOB.quorum is not None
     job = JOB._replace(quorum=JOB.quorum._replace(stands=True))
     assert "  Quorum 7.3, 1 h 1 min old, cached: a, b" in as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
@@ -190,14 +191,14 @@ def test_control_characters_in_names_are_escaped() -> None:
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_no_wait_reason_is_shown_as_its_enum_name(reason: Reason) -> None:
+def test_wait_reasons_are_never_shown_as_raw_enum_names(reason: Reason) -> None:
     job = JOB._replace(waiting=QuorumWaiting(reason, 0, 1, ()), quorum=None)
     text = as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
     assert "  No quorum yet\n  Waiting: " in text
     assert reason.name not in text
 
 
-def test_json_output_uses_names_and_plain_values() -> None:
+def test_json_output_uses_field_names_enum_names_and_plain_values() -> None:
     snapshot = json.loads(json.dumps(as_json(SNAPSHOT)))
     assert snapshot["epoch"] == 7
     assert snapshot["settings"]["heartbeat_interval_s"] == 0.1
@@ -365,7 +366,7 @@ def test_status_does_not_import_the_demo_dependencies(arguments: list[str]) -> N
     assert shown.stdout.splitlines()[-1] == "[]"
 
 
-def test_an_elastic_job_shows_its_round() -> None:
+def test_an_elastic_job_shows_its_rendezvous_round() -> None:
     waiting = RoundWaiting(RoundReason.GOES_ON, 1, 0, ())
     status = RunStatus(7, 0, RoundId(7, 3), "b is gone: left", 2, RunEnd.OPEN, "", waiting)
     job = JOB._replace(job_id="rdzv/job", quorum=None, run=RunView(status, ("b", "a")))

@@ -2,6 +2,9 @@
 
 Listener processes, which send heartbeats and receive failure notifications, run only in tests that need them.
 ``tests/test_torchft.py`` covers complete jobs with listener processes.
+
+A group is a replica group: the ranks of one replica. A standing quorum is a cached quorum, which a replica
+reuses for its next step without a request to the lighthouse.
 """
 
 from __future__ import annotations
@@ -178,7 +181,7 @@ def test_a_commit_failure_causes_a_new_quorum_id(groups: Groups) -> None:
     assert failed.commit_failures == 2
 
 
-def test_ranks_share_a_quorum_and_each_gets_its_own_handles(groups: Groups) -> None:
+def test_ranks_share_a_quorum_and_each_gets_its_own_reconfigure_handles(groups: Groups) -> None:
     groups.start("a", ranks=2)
     first, second = results(groups.request_quorum("a", 0, step=3), groups.request_quorum("a", 1, step=3))
     assert (first.quorum_id, first.max_step) == (second.quorum_id, second.max_step)
@@ -234,7 +237,7 @@ def test_a_manager_that_was_shut_down_never_joins_again(groups: Groups) -> None:
         ManagerClient(groups.servers["a"].address(), connect_timeout=SHORT)
 
 
-def test_a_notification_aborts_the_quorum_of_the_exited_peer(
+def test_a_failure_notification_aborts_the_quorum_that_contained_the_exited_peer(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PROCGUARD_PROACTIVE_RECOVERY", "1")
@@ -249,7 +252,7 @@ def test_a_notification_aborts_the_quorum_of_the_exited_peer(
 
 
 def test_at_equal_steps_a_group_heals_from_the_one_with_the_later_commit(groups: Groups) -> None:
-    """One group was excluded while the other repeated the step with a third, so their weights differ."""
+    """Both groups report step 1, but only "a" committed that step in a quorum, so "b" heals from "a"."""
     for name in ("a", "b"):
         groups.start(name)
     groups.together(a=0, b=0)
@@ -296,10 +299,10 @@ def test_invalid_client_calls_are_rejected(
         call(groups.clients["a", 0])
 
 
-def test_every_rank_finds_the_key_of_its_group_in_a_directory(
+def test_every_rank_finds_its_groups_authentication_key_in_the_key_directory(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """torchft passes the replica ID only to rank 0."""
+    """The key is selected by replica ID, although torchft passes the replica ID only to rank 0."""
     keys = Keys(tmp_path / "keys")
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
     flags = "--port=0", f"--state-dir={tmp_path}", f"--keys={keys.directory}"
@@ -321,6 +324,7 @@ def test_a_manager_listens_on_the_requested_port(groups: Groups) -> None:
 
 
 def test_shutdown_clears_the_last_known_member(groups: Groups) -> None:
+    """After a ``ManagerServer`` shuts down, ``last_known_member`` returns None for the server's address."""
     groups.start("a")
     address = groups.servers["a"].address()
     groups.request_quorum("a").result(60)
@@ -367,6 +371,7 @@ def formation(groups: Groups, rank: int = 0) -> int:
 
 @pytest.mark.parametrize("change", [{"shrink_only": True}, {"commit_failures": 1}, {"step": 9}])
 def test_a_changed_request_bypasses_the_standing_quorum(standing: Groups, change: dict[str, Any]) -> None:
+    """A request with ``shrink_only``, a commit failure or an unexpected step goes to the lighthouse."""
     form_standing_quorum(standing)
     standing.request_quorum("a", **{"step": 5, **change}).result(60)
     assert formation(standing) == 2
@@ -388,7 +393,7 @@ def test_a_quorum_with_peers_is_reused_only_after_a_collective(standing: Groups)
 
 
 def test_a_quorum_with_a_slow_replica_is_not_reused(standing: Groups) -> None:
-    """Replicas can be slow with LocalSGD.
+    """A replica can take a long time between quorum requests, as with LocalSGD.
 
     If the quorum were reused, the peers would time out in a collective as if the slow replica had failed.
     """

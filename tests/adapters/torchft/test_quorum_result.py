@@ -1,4 +1,8 @@
-"""torchft's rules for a rank's role in a quorum, and the state that ProcGuard infers from torchft's calls."""
+"""torchft's rules for a rank's role in a quorum, and the state that ProcGuard infers from torchft's calls.
+
+To heal is to load the training state from another replica, the source. ``committed_in`` identifies the quorum
+in which a replica's current state was committed. A round is one quorum request and the vote that follows it.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,7 @@ def test_lagging_replicas_heal_and_are_spread_over_the_sources() -> None:
     assert result_for(both, "b", rank=1).recover_src_replica_rank == 2  # each rank uses a different source
 
 
-def test_before_the_first_commit_all_sync_to_one_replica_and_participate() -> None:
+def test_before_the_first_commit_all_replicas_sync_to_one_source_and_still_participate() -> None:
     both = quorum(member("a", 0), member("b", 0))
     a, b = result_for(both, "a"), result_for(both, "b")
     assert (a.heal, b.heal) == (False, True)
@@ -80,7 +84,7 @@ def test_without_init_sync_no_replica_heals_before_the_first_commit() -> None:
     assert result_for(quorum(member("a", 1), member("b", 0)), "b", init_sync=False).heal
 
 
-def test_at_equal_steps_the_later_commit_is_the_heal_source() -> None:
+def test_at_equal_steps_the_replica_with_the_later_commit_is_the_heal_source() -> None:
     both = quorum(member("a", 5, committed_in=8), member("b", 5, committed_in=9))
     assert result_for(both, "a").recover_src_replica_rank == 1
     assert result_for(both, "b").recover_dst_replica_ranks == [0]

@@ -1,4 +1,8 @@
-"""``ProcGuardTrainer`` with a tiny model and one replica that occasionally discards a step."""
+"""``ProcGuardTrainer`` with a tiny model and one replica that occasionally discards a step.
+
+The writer is the replica that is elected to write checkpoints and logs. A stop is a graceful exit that
+``Manager.request_stop`` requests, for example on preemption.
+"""
 
 from __future__ import annotations
 
@@ -177,7 +181,7 @@ def test_a_stop_keeps_the_last_checkpoint(tmp_path: Path, best: int) -> None:
 def test_a_stopping_replica_leaves_the_checkpoint_to_an_absent_writer(
     tmp_path: Path, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writer is missing from the quorum because it is busy writing."""
+    """The writer is missing from the quorum because it is busy writing, so this replica saves nothing."""
 
     class Preempted(TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -301,6 +305,7 @@ def test_a_checkpoint_appears_only_when_complete(tmp_path: Path, monkeypatch: py
 
 
 def test_the_first_of_two_concurrent_writers_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If another replica completes the same checkpoint first, this replica discards its own copy."""
     trainer, theirs = Trainer(tmp_path, max_steps=1), tmp_path / "checkpoint-1" / "procguard_state.json"
 
     def overtaken(directory: str) -> None:
@@ -382,7 +387,7 @@ EVALUATES = {"eval_strategy": "steps", "eval_steps": 1, "label_names": ["number"
 
 @pytest.mark.parametrize("workers", [0, 1])
 def test_evaluations_draw_the_same_random_numbers(tmp_path: Path, workers: int) -> None:
-    """Replicas must evaluate identically, however often each has trained and evaluated."""
+    """Replicas must evaluate identically, regardless of how often each has trained and evaluated."""
     loads = {"dataloader_num_workers": workers, "dataloader_persistent_workers": workers > 0}
     trainer = Trainer(tmp_path, max_steps=3, learning_rate=0.0, **EVALUATES, **loads)
     trainer.data_collator = lambda rows: {"number": torch.rand(len(rows))}
@@ -393,7 +398,7 @@ def test_evaluations_draw_the_same_random_numbers(tmp_path: Path, workers: int) 
 
 
 def test_the_successor_of_a_failed_writer_logs_immediately(tmp_path: Path, first: FirstReplica) -> None:
-    """The writer fails during the second evaluation."""
+    """The writer fails during the second evaluation. This replica takes over and logs that evaluation."""
     logs: list[bool] = []
 
     class Logger(TrainerCallback):  # type: ignore[misc]
@@ -440,7 +445,7 @@ class TwoPassTrainer(Trainer, TwoPasses):
     """The supported base class order, with ``ProcGuardTrainer`` first."""
 
 
-def test_a_step_may_have_several_passes(tmp_path: Path) -> None:
+def test_a_training_step_may_run_several_backward_passes(tmp_path: Path) -> None:
     def gradient(kind: type[Trainer]) -> float:
         found: list[float] = []
 

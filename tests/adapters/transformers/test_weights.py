@@ -52,7 +52,7 @@ def test_healing_loads_all_but_the_quantized_weights(bits: int) -> None:
     assert torch.equal(behind["base"].weight, before)
 
 
-def test_state_with_different_keys_is_rejected() -> None:
+def test_a_state_dict_with_missing_or_extra_keys_is_rejected() -> None:
     state = Weights(model(4)).state_dict()
     with pytest.raises(UsageError, match=r"2 keys.*adapter\.bias, more"):
         Weights(model(4)).load_state_dict(

@@ -97,6 +97,7 @@ def test_the_stop_time_is_derived_from_the_slurm_time_limit() -> None:
 
 
 def test_single_node_tasks_get_a_replica_group_id_and_a_job_id() -> None:
+    """If each Slurm task is a separate single-node run, the task becomes one replica group of the job."""
     named = {"REPLICA_GROUP_ID": "2", "PROCGUARD_JOB_ID": "slurm-1234"}
     assert variables("UNLIMITED", most=1) == named
     assert variables("UNLIMITED", most=1, PROCGUARD_JOB_ID="mine") == {"REPLICA_GROUP_ID": "2"}

@@ -1,6 +1,6 @@
 """``procguard-run`` names the rank and line of a fault that is injected into a plain PyTorch script.
 
-Several faults share one real job: each restart of the workers runs the next fault.
+Several faults share one real job: each restart of the workers injects the next fault.
 """
 
 from __future__ import annotations

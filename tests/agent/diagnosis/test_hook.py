@@ -145,7 +145,7 @@ def test_caught_exception_is_blamed_only_if_the_script_exits_on_it(run, handler,
     assert text in root_cause(run, program)
 
 
-def test_headline_names_no_rank_if_all_hang(run):
+def test_failure_report_headline_names_no_rank_if_all_ranks_hang(run):
     program = "import time, procguard.client as c; c.report_progress(1); time.sleep(1000)"
     for diagnosis in ("on", "off"):
         options = ("--nproc-per-node=2", "--progress-timeout=0.5", f"--diagnosis={diagnosis}")
@@ -155,6 +155,7 @@ def test_headline_names_no_rank_if_all_hang(run):
 
 
 def test_wrapped_functions_behave_like_the_originals(run):
+    """The hook wraps ``sys.exit``, ``os._exit`` and exception logging without changing their behavior."""
     program = """\
 import gc, logging, os, pickle, sys, weakref
 class Holder:
@@ -180,6 +181,7 @@ Holder().leave(7)
 
 
 def test_native_waits_are_recognized_from_the_frame():
+    """Native calls such as ``store.get()`` have no Python frame, so the hook reads the caller's source."""
     store = type("TCPStore", (type("Store", (), {"__module__": "torch._C._distributed_c10d"}),), {})()
     owner, items = SimpleNamespace(store=store), {}
 
@@ -217,7 +219,7 @@ def test_logged_exception_expires_when_the_rank_continues(monkeypatch, now, age_
     assert log.latest(None, is_exiting=is_exiting)["exception"]["when"] == when
 
 
-def test_exception_from_a_process_pool_has_the_line_in_the_child(run):
+def test_exception_from_a_process_pool_is_reported_with_its_line_in_the_child_process(run):
     program = (
         "import concurrent.futures as futures\ndef work():\n    raise KeyError(7)\n"
         "if __name__ == '__main__':\n    futures.ProcessPoolExecutor(1).submit(work).result()"

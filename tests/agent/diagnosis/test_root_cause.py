@@ -1,4 +1,9 @@
-"""Choosing the rank that caused a hang or failure from each rank's stack, collectives and exceptions."""
+"""Choosing the rank that caused a hang or failure from each rank's stack, collectives and exceptions.
+
+A rank is blamed when the diagnosis names it as a culprit. A rank is absent if it has not entered the
+collective in which other ranks wait. A group is a process group. In a tie, the ranks disagree about which
+collective to call, and neither side has a majority.
+"""
 
 from __future__ import annotations
 
@@ -74,12 +79,12 @@ def test_ranks_outside_the_deadlocked_group_do_not_break_a_tie():
     assert stalled(waiting(0, group="1", members=(0, 1)), waiting(1), waiting(2), waiting(3)).culprits == ()
 
 
-def test_ranks_outside_the_group_are_not_blamed():
+def test_ranks_outside_the_stalled_group_are_not_blamed():
     pair = {"group": "1", "members": (0, 1)}
     assert stalled(waiting(0, **pair), loading(1, **pair), loading(2), loading(3)).culprits == (1,)
 
 
-def test_minority_is_blamed_for_a_mismatch():
+def test_minority_is_blamed_for_mismatched_collective_calls():
     for odd in (waiting(0, "broadcast"), waiting(0, tensors="Float[5]")):
         found = stalled(odd, waiting(1), waiting(2), waiting(3))
         assert found.culprits == (0,)
@@ -100,7 +105,7 @@ def test_no_rank_is_blamed_without_evidence():
     assert "ranks 2-3" in found.summary
 
 
-def test_lost_connection_is_not_the_cause_even_if_it_came_first():
+def test_lost_connection_is_not_the_root_cause_even_if_it_was_the_first_error():
     victim = replace(waiting(0), error=LOST, exit="exit code 1", failed_at=1.0)
     cause = replace(loading(1), error="ConnectionResetError: the bucket", traceback="trace", failed_at=2.0)
     found = failed(victim, cause, loading(2))
@@ -148,13 +153,16 @@ def test_rank_that_skipped_new_group_is_blamed_even_in_a_tie():
     assert stalled(creating[0], waiting(1), waiting(2), waiting(3)).culprits == (0,)
 
 
-def test_rank_in_a_store_or_work_wait_is_not_blamed():
+def test_rank_that_waits_on_a_store_or_a_work_handle_is_not_blamed():
     assert stalled(blocked(0), loading(1), waiting(2), blocked(3)).culprits == (1,)
     assert stalled(blocked(0), waiting(1), waiting(2), waiting(3)).culprits == ()
 
 
 def test_blocked_rank_implicates_its_peer_or_else_the_only_possible_suspect():
-    """If the peer that a rank waits for is unknown, a rank is blamed only if there is no other candidate."""
+    """A blocked rank waits for a peer, and that peer is blamed.
+
+    If the peer is unknown, a rank is blamed only if it is the only candidate.
+    """
     elsewhere = replace(loading(2), stack=(Frame("/job/train.py", 9, "evaluate"),))
     assert stalled(blocked(0, 1), loading(1), elsewhere).culprits == (1,)
     assert stalled(blocked(0), loading(1), elsewhere).culprits == ()
@@ -171,7 +179,7 @@ def test_ranks_that_reach_a_barrier_while_handling_an_exception_are_blamed_even_
     assert "trace" in found.details
 
 
-def test_exception_handler_alone_is_not_evidence():
+def test_rank_is_not_blamed_merely_for_being_in_an_exception_handler():
     caught = Caught("FileNotFoundError: cache", WAITING[:1])
     found = stalled(replace(waiting(0), caught=caught), loading(1))
     assert found.culprits == (1,)
@@ -272,6 +280,7 @@ def test_hang_at_exit_is_distinguished_from_a_slow_exit():
 
 
 def test_receiver_that_gloo_aborts_is_not_blamed_for_the_size_of_a_tensor():
+    """Gloo aborts the rank that receives a tensor of the wrong size, but the sender is at fault."""
     aborted = RankState(2, "a", WAITING, exit="SIGABRT", aborted_in_background=True)
     usual, odd = waiting(0, "all_gather"), waiting(1, "all_gather", "Float[5]", is_unusual=True)
     assert failed(usual, odd, aborted).culprits == (1,)
@@ -284,6 +293,7 @@ def test_receiver_that_gloo_aborts_is_not_blamed_for_the_size_of_a_tensor():
 
 
 def test_watchdog_exit_blames_the_absent_rank_only_if_the_main_thread_was_waiting():
+    """A watchdog thread exits a rank. That rank is blamed unless its main thread was in a collective."""
     exited = RankState(0, "a", WAITING, exit="exit code 1", is_exiting=True, by_watchdog=True)
     assert failed(exited, loading(1)).culprits == (1,)
     assert failed(exited, loading(1), waiting(2)).culprits == (1,)
@@ -291,7 +301,7 @@ def test_watchdog_exit_blames_the_absent_rank_only_if_the_main_thread_was_waitin
     assert (found.culprits, "data.py:88" in found.summary) == ((0,), True)
 
 
-def test_sender_of_a_larger_tensor_is_blamed_even_if_its_own_call_completed():
+def test_sender_of_an_oversized_tensor_is_blamed_even_if_its_own_call_completed():
     stack = (WAITING[0], Frame(TORCH, 1, "all_gather"))
     aborted = RankState(0, "a", stack, exit="SIGABRT", aborted_in_background=True)
     odd, following = Call(40, "all_gather", "Float[5]", is_unusual=True), Call(41, "barrier", is_pending=True)
@@ -301,7 +311,7 @@ def test_sender_of_a_larger_tensor_is_blamed_even_if_its_own_call_completed():
     assert failed(replace(aborted, stack=LOADING), sender).culprits == (0,)
 
 
-def test_collective_still_recorded_as_pending_does_not_clear_a_rank_that_failed_or_is_exiting():
+def test_rank_that_failed_or_is_exiting_can_be_blamed_even_if_its_collective_is_recorded_as_pending():
     replaced = replace(waiting(0), error="ValueError: the step failed", exit="exit code 1")
     assert failed(replaced, replace(loading(1), has_succeeded=True)).culprits == (1,)
     assert failed(replaced, replace(loading(1), error=LOST, is_exiting=True)).culprits == (0,)

@@ -13,6 +13,7 @@ from procguard.agent.files.error_files import read_error, record
 def test_an_error_file_written_by_record_is_read_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """``record`` is the decorator that writes a worker's uncaught exception to its error file."""
     path = tmp_path / "error.json"
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(path))
 
@@ -30,7 +31,7 @@ def test_an_error_file_written_by_record_is_read_back(
     assert error.written_at == path.stat().st_mtime
 
 
-def test_record_reraises_the_exception_without_an_error_file(
+def test_the_record_decorator_reraises_the_exception_if_no_error_file_is_set(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("TORCHELASTIC_ERROR_FILE", raising=False)

@@ -22,7 +22,7 @@ def create_run(logs: DefaultLogsSpecs, run_id: str) -> RunDirectory:
     return directory
 
 
-def test_a_run_is_found_by_its_id_only_after_its_agent_has_exited(tmp_path: Path) -> None:
+def test_a_run_counts_as_abandoned_only_after_its_agent_has_crashed(tmp_path: Path) -> None:
     logs = DefaultLogsSpecs(str(tmp_path))
     running, crashed = create_run(logs, "job"), create_run(logs, "job_2")
     assert list(abandoned_runs(logs, "job")) == [], "its agent is still running"

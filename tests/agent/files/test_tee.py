@@ -43,7 +43,7 @@ def test_partial_writes_are_joined_into_whole_lines(tee: Tee, tmp_path: Path) ->
     assert shown(tee, tmp_path / "a", b"on", b"e\ntwo\nthr", b"ee") == b"[w0]:one\n[w0]:two\n[w0]:three\n"
 
 
-def test_each_state_of_a_progress_bar_is_a_line(tee: Tee, tmp_path: Path) -> None:
+def test_each_update_of_a_progress_bar_is_shown_on_its_own_line(tee: Tee, tmp_path: Path) -> None:
     assert shown(tee, tmp_path / "a", b"10%\r20%\r\n") == b"[w0]:10%\n[w0]:20%\n"
 
 
@@ -108,7 +108,9 @@ def test_a_nonblocking_console_receives_all_output(tee: Tee, tmp_path: Path) -> 
         assert console.read() == MORE_THAN_A_PIPE_HOLDS
 
 
-def test_latest_state_of_a_progress_bar_is_shown_once(tee: Tee, tmp_path: Path) -> None:
+def test_the_latest_update_of_a_progress_bar_is_shown_immediately_and_only_once(
+    tee: Tee, tmp_path: Path
+) -> None:
     path = tmp_path / "a"
     reading, writing = os.pipe()
     with path.open("wb", buffering=0) as file:

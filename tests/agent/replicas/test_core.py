@@ -1,6 +1,10 @@
 """When ``procguard-run --replicas`` restarts a replica, and which exit code it returns.
 
 The launcher's state machine runs against the lighthouse's state machine in virtual time.
+
+The launcher is the ``procguard-run --replicas`` process on a node. It starts one agent per replica, and each
+agent runs that replica's workers. To drain a replica is to make it leave gracefully. A replica is evicted
+when the lighthouse marks it as failed, although its processes may still be running.
 """
 
 from __future__ import annotations
@@ -107,7 +111,7 @@ def test_the_launcher_exit_code_depends_on_why_the_replicas_left(
     assert launcher.exit_code == expected
 
 
-def test_a_drain_does_not_end_the_job_while_the_other_replica_restarts(job, launcher):
+def test_draining_one_replica_does_not_end_the_job_while_the_other_replica_restarts(job, launcher):
     job.kill("b")
     launcher.core.observe("b", AgentStatus(attempt=2))
     leave_and_exit(launcher, "a", LeaveReason.STOPPED)
@@ -124,7 +128,7 @@ def test_a_drain_does_not_end_the_job_while_the_other_replica_restarts(job, laun
     assert launcher.exit_code == 0
 
 
-def test_an_early_success_does_not_hide_a_later_failure(job, launcher):
+def test_a_replica_that_finishes_early_does_not_hide_the_later_failure_of_a_peer(job, launcher):
     leave_and_exit(launcher, "a")
     job.train("b", start=40, until=50)
     job.kill("b")
@@ -147,6 +151,7 @@ def test_a_stuck_replica_is_stopped_and_then_killed_after_the_job_finishes(job, 
 
 @pytest.mark.parametrize("is_evicted", [True, False])
 def test_a_replica_at_the_last_step_may_save_for_as_long_as_it_needs(job, launcher, is_evicted):
+    """The launcher does not stop a replica that may still be saving a checkpoint after a peer finished."""
     if is_evicted:
         job.silence("b")
     leave_and_exit(launcher, "a")
@@ -155,6 +160,7 @@ def test_a_replica_at_the_last_step_may_save_for_as_long_as_it_needs(job, launch
 
 
 def test_a_stopped_replica_restarts_if_the_script_trains_again(job, launcher):
+    """Replica "b" is stopped because "a" finished. When "a" starts to train again, "b" is restarted."""
     job.kill("b")
     job.finish("a")
     run(launcher)
@@ -178,7 +184,7 @@ def test_an_agent_that_exits_without_a_result_is_replaced(job, code, refills, st
     assert launcher.count(StartAgent("a")) == starts
 
 
-def test_lost_steps_are_shown_immediately_and_at_the_end(job, launcher):
+def test_lost_steps_are_logged_immediately_and_again_when_the_job_ends(job, launcher):
     job.kill("a", "b")
     job.start("a", "b", attempt=1)
     job.train("a", "b", start=10, until=100)
@@ -247,7 +253,7 @@ def test_replacing_one_node_after_the_job_finished_does_not_rerun_the_job(job):
     assert job.request("b").directive.is_late
 
 
-def test_a_finished_node_waits_out_an_outage_to_notify_the_other_nodes(job):
+def test_a_finished_node_waits_out_a_lighthouse_outage_to_report_that_the_job_finished(job):
     nodes = two_nodes(job)
     start_training(*nodes, launch_ids=("first", "other"))
     nodes[0].is_connected = False
@@ -260,6 +266,7 @@ def test_a_finished_node_waits_out_an_outage_to_notify_the_other_nodes(job):
 
 
 def test_a_node_waits_for_the_exit_code_of_a_finished_replica_whose_launcher_is_silent(job):
+    """The finished replica is on another node, whose launcher sends no updates for 100 seconds."""
     nodes = two_nodes(job)
     start_training(*nodes, launch_ids=("first", "other"))
     job.kill("b")
@@ -325,7 +332,7 @@ def test_a_signal_handler_that_exits_with_0_does_not_finish_the_job(job, launche
     assert (launcher.exit_code, job.outcome.outcome.name) == (143, "STOPPED")
 
 
-def test_a_signaled_node_does_not_claim_that_the_job_stopped(job):
+def test_a_node_that_gets_sigterm_reports_that_the_node_stopped_and_not_the_job(job):
     nodes = two_nodes(job)
     start_training(*nodes, launch_ids=("first", "other"))
     nodes[1].core.signaled(15)

@@ -17,7 +17,7 @@ HANG = """\
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_replica_that_stays_stuck_with_the_gil_is_restarted_after_timeout(ranks):
+def test_a_replica_that_hangs_while_holding_the_gil_is_restarted_after_the_timeout(ranks):
     pytest.importorskip("torch")
     loop = hang_soak.LOOP.replace("        is_chosen =", HANG + "        is_chosen =")
     loop = loop.replace("checkpoint_dir=", "timeout=timedelta(seconds=25), checkpoint_dir=")

@@ -15,7 +15,7 @@ LIGHTHOUSE = Address("head", 29510)
 SLURM = {"SLURM_JOB_ID": "9", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3"}
 
 
-def test_groups_share_a_node_or_span_several():
+def test_groups_can_share_a_node_and_one_group_can_span_several_nodes():
     assert shares(4, 2, 1, "4567", 2) == [Share(2, 1, 0, ("4", "5")), Share(3, 1, 0, ("6", "7"))]
     assert [shares(2, 4, rank, "", 1)[0][:3] for rank in range(4)] == [
         (0, 2, 0),
@@ -45,7 +45,7 @@ def test_impossible_jobs_are_rejected(options, monkeypatch):
         describe_job(parse([*options.split(), "train.py"], {}), {})
 
 
-def test_each_group_gets_its_gpus_and_the_other_options(monkeypatch):
+def test_each_group_gets_its_own_gpus_and_inherits_the_launchers_options(monkeypatch):
     monkeypatch.setattr(devices, "visible_gpus", lambda _: list("4567"))
     line = parse(
         [
@@ -81,6 +81,7 @@ def test_each_group_gets_its_gpus_and_the_other_options(monkeypatch):
 def test_without_nvml_the_listed_gpus_are_divided_if_there_are_enough(
     monkeypatch, tmp_path, workers, listed, expected
 ):
+    """The GPUs in ``CUDA_VISIBLE_DEVICES`` are divided among the groups if every worker can get one."""
     monkeypatch.setattr(devices, "NVML", str(tmp_path / "missing"))
     monkeypatch.setattr(devices, "AMD", tmp_path / "missing")
     environment = {"CUDA_VISIBLE_DEVICES": listed}
@@ -96,7 +97,7 @@ def test_slurm_tasks_are_divided_among_the_groups():
     assert "--forward-signals=USR1" in group_command(job, job.shares[0], line, LIGHTHOUSE)
 
 
-def test_a_step_resets_the_restart_count_only_if_max_restarts_is_not_given():
+def test_training_progress_resets_the_restart_count_only_if_max_restarts_is_not_given():
     jobs = [
         describe_job(parse(["--replicas=2", *more, "train.py"], {}), {})
         for more in ([], ["--max-restarts=3"])
@@ -105,7 +106,7 @@ def test_a_step_resets_the_restart_count_only_if_max_restarts_is_not_given():
 
 
 def test_agents_use_the_trainers_quorum_timeout_as_their_connect_timeout():
-    """Agents on several nodes then tolerate a lighthouse outage for as long as their trainers do."""
+    """With equal timeouts, agents tolerate a lighthouse outage for as long as their trainers do."""
     options = [
         "--replicas=2",
         "--from-slurm",

@@ -1,4 +1,8 @@
-"""``procguard-run --replicas`` with real agents and lighthouses."""
+"""``procguard-run --replicas`` with real agents and lighthouses.
+
+The launcher is the ``procguard-run --replicas`` process. It starts one agent for each replica group
+("group"), and each agent runs that group's workers.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +81,7 @@ def test_job_fails_if_no_group_succeeds(run):
     assert job.returncode == 5
 
 
-def test_groups_span_nodes_and_learn_that_another_node_has_finished(run, tmp_path):
+def test_all_nodes_exit_with_0_when_one_of_two_multi_node_groups_finishes(run, tmp_path):
     options = ("--replicas=2", "--nnodes=4", "--master-addr=127.0.0.1", f"--master-port={free_ports()}")
     nodes = [run(SCRIPT, *options, f"--node-rank={rank}") for rank in range(4)]
     starts(tmp_path, 0, 2)

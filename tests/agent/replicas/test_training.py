@@ -91,6 +91,7 @@ def test_the_job_survives_repeated_failures_and_finishes_despite_a_stuck_replica
 
 
 def test_a_job_that_lost_all_replicas_reports_lost_steps_and_a_stop_exits_with_143(training):
+    """All ranks are killed and restart. A stop is then requested, and the launcher exits with 143."""
     until(lambda: training.last("00")[1] > 10, "ten steps")
     pids = [training.last(name)[0] for name in RANKS]
     for pid in pids:

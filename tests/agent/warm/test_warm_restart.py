@@ -192,12 +192,13 @@ def test_imports_with_side_effects_run_in_each_worker(run, tmp_path, is_listed):
 
 
 @pytest.mark.parametrize("names", ["", "my-lib", "torch.nn", "a,,b"])
-def test_preload_rejects_what_is_not_an_import_name(names):
+def test_the_preload_option_rejects_invalid_module_names(names):
     with pytest.raises(UsageError, match=r"--preload: .* is not a valid package"):
         parse([f"--preload={names}", "train.py"], {})
 
 
 def test_preload_plan_skips_the_main_package_and_finds_env_vars_that_differ_by_rank():
+    """The preload plan lists the modules that the standby process imports in advance."""
     modules = [[name, f"{name}.py", 0] for name in ("app", "app.model", "numpy")]
     reports = [{"modules": modules, "own": [], "changes": [{"CACHE": rank, "SAME": "1"}]} for rank in "01"]
     plan = Plan(["python", "-u", "-m", "app.train"])

@@ -1,4 +1,8 @@
-"""Finding true and false failure notifications, and diverged weights, in synthetic trainer event logs."""
+"""Finding true and false failure notifications, and diverged weights, in synthetic trainer event logs.
+
+A notification is false if no injected kill explains it. An incarnation is one run of a replica, from its
+start until it exits.
+"""
 
 from __future__ import annotations
 
@@ -71,10 +75,10 @@ def test_steps_with_different_weights_are_reported() -> None:
     assert differing_steps({(0, 0): same, (1, 0): [START, step(1.0, 1), step(2.0, 2, weights="v")]}) == [2]
 
 
-def test_the_last_step_of_a_killed_process_is_not_compared() -> None:
+def test_weights_at_the_last_step_of_a_killed_process_are_not_compared() -> None:
     ended = [START, step(1.0, 1), step(2.0, 2, weights="v"), START, step(4.0, 3)]
     assert differing_steps({(0, 0): ended, (1, 0): [START, step(1.0, 1), step(3.0, 2), step(4.0, 3)]}) == []
 
 
-def test_different_ranks_are_not_compared() -> None:
+def test_weights_of_different_ranks_are_not_compared() -> None:
     assert differing_steps({(0, 0): [START, step(1.0, 1)], (0, 1): [START, step(1.0, 1, weights="v")]}) == []

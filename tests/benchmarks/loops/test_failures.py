@@ -61,6 +61,6 @@ def test_usual_step_time_ignores_stalls() -> None:
     ("numbers", "replicas", "percent"),
     [([1, 2, 3, 4], 4, 100), ([1, 2, 3, 4], 3, 75), ([1, 2, 1, 2], 4, 50), ([1], 2, 12.5), ([], 4, 0)],
 )
-def test_goodput_counts_new_steps_weighted_by_replicas(numbers, replicas, percent) -> None:
+def test_goodput_weights_each_new_step_by_its_number_of_replicas(numbers, replicas, percent) -> None:
     steps = [step(at, number) | {"replicas": replicas} for at, number in enumerate(numbers, 1)]
     assert goodput(steps, start=0, end=4, step_s=1, groups=4) == percent
