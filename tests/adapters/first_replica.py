@@ -1,4 +1,4 @@
-"""A fake peer that precedes the replica under test, so it is the checkpoint writer until it exits."""
+"""A fake peer that comes first in every quorum, and is therefore the checkpoint writer until it exits."""
 
 from __future__ import annotations
 

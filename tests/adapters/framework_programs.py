@@ -46,9 +46,14 @@ class Numbers(IterableDataset):
 
 
 class Scenario:
-    """The victim, which is the checkpoint writer, is killed in a backward pass and then restarts.
+    """The script of one process in a test that kills and restarts the replica that writes checkpoints.
 
-    The roles are "victim", "survivor", "restarted" and "resumed", which trains alone from a checkpoint.
+    ``role`` is one of:
+
+    - "victim": writes the checkpoints, and is killed in a backward pass.
+    - "survivor": keeps training after the kill.
+    - "restarted": replaces the victim.
+    - "resumed": trains alone from a checkpoint.
     """
 
     def __init__(self, role, data):

@@ -54,7 +54,7 @@ def flat(model):
 
 
 def pace(owner):
-    """Make a survivor that may train alone wait until the restarted replica is about to catch up."""
+    """Pause replica 1 while it trains alone, until replica 0 has started and can catch up."""
     if os.environ.get("REPLICA_GROUP_ID") == "1" and owner.manager.num_participants() == 1:
         await_file("started again" if Path("killed").exists() else "started")
         time.sleep(1.0)
@@ -63,8 +63,8 @@ def pace(owner):
 def options_of(ported):
     """Return the ProcGuard options for a recipe.
 
-    With ``ported="fixed"``, the survivor trains alone after the kill, so the restarted replica rehearses a
-    step before it joins the quorum.
+    With ``ported="fixed"``, the global batch size is fixed, and the surviving replica trains alone after the
+    kill. The restarted replica then runs a warm-up step (a rehearsal) before it joins the quorum.
     """
     if ported and os.environ["REPLICA_GROUP_ID"] == "0":
         Path("started again" if Path("killed").exists() else "started").touch()

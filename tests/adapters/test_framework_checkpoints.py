@@ -1,4 +1,4 @@
-"""With ``checkpoint_dir``, each framework resumes its job and matches one plain PyTorch process."""
+"""With ``checkpoint_dir``, each framework resumes its job and reaches the same weights as plain PyTorch."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def assert_trained(directory, steps):
 
 
 @FRAMEWORKS
-def test_a_finished_job_trains_nothing_until_its_limit_is_raised(tmp_path, framework):
+def test_a_finished_job_trains_again_only_if_its_step_limit_is_raised(tmp_path, framework):
     train, first = getattr(framework_checkpoints, f"with_{framework}"), 1
     for steps in (3, 3, 5, 5, 7, 15):
         assert train(tmp_path, steps, lambda manager: None) == list(range(first, steps + 1))
@@ -56,7 +56,7 @@ def test_a_finished_job_trains_nothing_until_its_limit_is_raised(tmp_path, frame
 
 @FRAMEWORKS
 @pytest.mark.parametrize("step", [4, 6, 8])
-def test_a_crashed_job_resumes_from_memory(tmp_path, monkeypatch, framework, step):
+def test_a_crashed_job_resumes_from_an_in_memory_snapshot(tmp_path, monkeypatch, framework, step):
     train = getattr(framework_checkpoints, f"with_{framework}")
     with closing(keeper.SnapshotKeeper()) as node:
         monkeypatch.setenv(keeper.VARIABLE, node.environment[keeper.VARIABLE])
@@ -86,7 +86,7 @@ def test_accelerate_does_not_step_an_epoch_scheduler_for_completed_epochs(tmp_pa
         assert scheduler.get_last_lr() == [0.5**epochs]
 
 
-def test_transformers_does_not_end_the_epoch_that_a_stop_interrupts(tmp_path, monkeypatch):
+def test_transformers_does_not_call_on_epoch_end_when_stopped_mid_epoch(tmp_path, monkeypatch):
     ended = []
     monkeypatch.setattr(
         transformers.DefaultFlowCallback,
@@ -154,12 +154,14 @@ def decaying_with_transformers(directory, stop_at, ported):
 @pytest.mark.parametrize("train", [decaying_with_lightning, decaying_with_transformers])
 @pytest.mark.parametrize("stop_at", [4, 6, 7])
 def test_epoch_hooks_and_averages_continue_after_a_stop(tmp_path, train, stop_at):
+    """A run that is stopped and resumed gives the same results as an uninterrupted run."""
     with pytest.raises(SystemExit):
         train(tmp_path, stop_at, ported=True)
     assert train(tmp_path, None, ported=True) == pytest.approx(train(tmp_path, None, ported=False))
 
 
 def test_lightning_reports_its_own_exit_on_sigterm_as_unfinished(tmp_path, monkeypatch):
+    """If Lightning's own SIGTERM handler ends training, the Manager shuts down with ``finished=False``."""
     stated, shutdown = [], TrainingManager.shutdown
     monkeypatch.setattr(
         TrainingManager, "shutdown", lambda self, finished: stated.append(finished) or shutdown(self)
@@ -184,7 +186,7 @@ def forkserver():
     ("framework", "options"),
     [("lightning", {"fsdp": True}), ("transformers", {}), ("accelerate", {"fsdp": True})],
 )
-def test_two_ranks_stop_on_sigterm_and_three_continue(forkserver, tmp_path, framework, options):
+def test_a_job_stopped_by_sigterm_on_two_ranks_resumes_on_three(forkserver, tmp_path, framework, options):
     runs = Runs(forkserver, tmp_path)
     try:
         runs.run(framework, "12", "2", code=143, **options)

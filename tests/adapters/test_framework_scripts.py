@@ -76,6 +76,7 @@ def test_lightning_keeps_its_schedule_best_checkpoint_and_logs_through_a_kill(co
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_transformers_keeps_its_totals_callbacks_and_logs_through_a_kill(compare, tmp_path, ranks):
+    """The token and FLOP counts match the run without ProcGuard, and each step is logged once."""
     plain, results = compare("transformers_recipe", ranks)
     assert all(result["totals"] == plain["totals"] for result in results), (plain, results)
     assert steps_of_the_only_run(tmp_path / "logs", "train/loss") == [*range(1, 17)]
@@ -84,12 +85,14 @@ def test_transformers_keeps_its_totals_callbacks_and_logs_through_a_kill(compare
 
 @pytest.mark.parametrize("recipe", ["lightning_recipe", "transformers_recipe"])
 def test_hooks_run_for_the_step_that_follows_a_rehearsal(compare, tmp_path, recipe):
+    """A rehearsal is the uncommitted warm-up step that a restarted replica runs before it rejoins."""
     plain, results = compare(recipe, ranks=1, ported="fixed")
     assert all(each.get("loss") == pytest.approx(plain.get("loss")) for each in results)
     assert not any("diverged" in log.read_text() for log in tmp_path.glob("*.log"))
 
 
 def test_accelerate_keeps_its_schedule_and_trigger_through_a_kill(compare):
+    """The final learning rate and the step of the early stop are the same as without ProcGuard."""
     plain, results = compare("accelerate_recipe", ranks=2)
     for result in results:
         assert result["stopped_at"] == plain["stopped_at"] == 14

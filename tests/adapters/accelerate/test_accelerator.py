@@ -1,4 +1,7 @@
-"""``Accelerator`` in one process. ``test_framework_reference`` covers several ranks and real failures."""
+"""``Accelerator`` in one process. ``test_framework_reference`` covers several ranks and real failures.
+
+A replica heals by loading the training state of a peer that is ahead of it.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +87,7 @@ def assert_same(run, other):
 
 
 @pytest.mark.parametrize("options", [{"gradient_accumulation_steps": 3}, {"global_batch_size": 6}])
-def test_failed_steps_do_not_change_the_result_of_plain_accelerate(setup, options):
+def test_training_with_failed_steps_matches_plain_accelerate(setup, options):
     plain = setup(accelerate.Accelerator, gradient_accumulation_steps=3)
     assert train(plain, range(2)) == 4
     GradientState._reset_state()
@@ -126,6 +129,7 @@ def test_a_loop_that_heals_into_a_later_epoch_finishes_at_the_jobs_last_epoch(se
 
 @pytest.mark.parametrize("parts", [1, 2])
 def test_epochs_yields_no_empty_pass_after_a_heal(setup, monkeypatch, parts):
+    """``loader.epochs()`` skips the epochs that the job completed before this replica healed."""
     ahead = setup(gradient_accumulation_steps=parts)
     train(ahead, range(2))
     state = copy.deepcopy(ahead.accelerator.manager._state.save())
@@ -191,7 +195,7 @@ def test_the_main_process_changes_when_the_first_replica_fails(setup, tmp_path, 
     assert (tmp_path / "state" / "model.safetensors").exists()
 
 
-def test_a_graceful_stop_ends_the_epochs(setup):
+def test_a_stop_request_ends_the_loop_over_epochs(setup):
     run = setup()
     assert 0 < train(run, run.loader.epochs(5), run.accelerator.manager.request_stop) < 6
 
@@ -216,6 +220,7 @@ def test_only_the_first_loader_is_divided_among_replicas(setup):
 
 
 def test_loops_that_would_train_differently_are_rejected(setup):
+    """Examples are an optimizer step without a backward pass, and an unprepared scheduler."""
     run = setup()
     next(iter(run.loader))
     with pytest.raises(UsageError, match="backward"):
@@ -228,7 +233,7 @@ def test_loops_that_would_train_differently_are_rejected(setup):
         setup(gradient_accumulation_steps=2, global_batch_size=4)
 
 
-def test_the_generator_of_the_loader_sets_the_order(setup):
+def test_the_loaders_generator_sets_the_sample_order(setup):
     def shuffled():
         return DataLoader(range(12), 2, shuffle=True, generator=torch.Generator().manual_seed(5))
 
@@ -237,6 +242,7 @@ def test_the_generator_of_the_loader_sets_the_order(setup):
 
 
 def test_a_fixed_global_batch_keeps_gradients_that_the_loop_clears_for_each_batch(setup):
+    """With ``global_batch_size``, gradients accumulate even if the loop calls ``model.zero_grad()``."""
     plain, run, zeroing = (setup(global_batch_size=6) for _ in range(3))
     train(plain, range(2))
     train(run, range(2), run.model.zero_grad)

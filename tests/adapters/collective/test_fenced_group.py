@@ -1,4 +1,8 @@
-"""Behavior that the ring and torch process groups share through ``FencedGroup``."""
+"""Behavior that the ring and torch process groups share through ``FencedGroup``.
+
+``FencedGroup`` is their base class. It keeps the operations of each quorum (the set of replicas that train
+together) separate from those of other quorums.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ def test_allreduce_before_configure_is_rejected(ranks: GroupRanks[Any]) -> None:
         ranks.add(1)[0].allreduce([ranks.full(1, 1.0)])
 
 
-def test_a_quorum_is_configured_once(ranks: GroupRanks[Any]) -> None:
+def test_a_quorum_cannot_be_configured_twice(ranks: GroupRanks[Any]) -> None:
     groups = ranks.connected(2, quorum_id=5)
     handles = [group.handle() for group in groups]
     with pytest.raises(UsageError, match=r"quorum 0\.5 .*configured"):

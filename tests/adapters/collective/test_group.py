@@ -1,4 +1,8 @@
-"""The public behavior of the NumPy process group: collectives, aborts, reconfiguration and shutdown."""
+"""The public behavior of the NumPy process group: collectives, aborts, reconfiguration and shutdown.
+
+``configure`` connects the ranks of one quorum (the replicas that train together). A handle is the
+``host:port`` address of a rank.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ def test_future_holds_the_callers_buffers_and_cannot_be_canceled(ranks: Ranks) -
     assert mine.tolist() == [2, 2]
 
 
-def test_buffers_are_read_when_the_call_is_made(ranks: Ranks) -> None:
+def test_input_buffers_are_copied_when_allreduce_is_called(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = np.ones(2)
     work = first.allreduce([mine])
@@ -58,7 +62,7 @@ def test_buffers_are_read_when_the_call_is_made(ranks: Ranks) -> None:
     assert work.wait() and mine.tolist() == [2, 2]
 
 
-def test_one_replica_needs_no_sockets(ranks: Ranks) -> None:
+def test_a_single_replica_needs_no_sockets(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     before = sockets()
     group.configure([group.handle()], 0, 1, LONG)
@@ -103,7 +107,7 @@ def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], pa
     ranks.configure([group], 1)
 
 
-def test_abort_frees_a_blocked_wait(ranks: Ranks) -> None:
+def test_abort_unblocks_wait(ranks: Ranks) -> None:
     first, second = ranks.connected(2, quorum_id=3)
     mine = np.ones(4)
     works = [first.allreduce([mine]) for _ in range(3)]
@@ -139,7 +143,7 @@ def test_abort_unblocks_a_configure_whose_peer_host_does_not_respond(ranks: Rank
             assert isinstance(error_of(blocked), CollectiveAborted)
 
 
-def test_abort_is_sticky_also_before_configure(ranks: Ranks) -> None:
+def test_an_abort_before_configure_still_fails_the_quorum(ranks: Ranks) -> None:
     first, second = groups = ranks.add(2)
     handles = [group.handle() for group in groups]
     first.abort(7)
@@ -170,7 +174,7 @@ def test_abort_applies_only_to_the_given_quorum(ranks: Ranks) -> None:
         group.abort(6)
         assert group.errored() is None
     assert_works(ranks, groups)
-    ranks.configure(groups, 7)  # 6 was aborted, 7 was not
+    ranks.configure(groups, 7)  # quorum 6 was aborted, but quorum 7 was not
     assert_works(ranks, groups)
 
 
@@ -213,7 +217,7 @@ def test_an_abandoned_operation_never_touches_the_buffers(ranks: Ranks) -> None:
         aborting.result(DEADLINE_S)
 
 
-def test_an_abort_before_the_result_is_copied_leaves_the_buffers(
+def test_an_abort_before_the_result_is_copied_leaves_the_buffers_unchanged(
     ranks: Ranks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = ranks.connected(2)
@@ -252,7 +256,7 @@ def test_abort_does_not_wait_for_a_copy_in_progress(ranks: Ranks, monkeypatch: p
     assert not works[0].get_future().done()
     assert isinstance(error_of(works[1].get_future()), CollectiveAborted)
     may_finish.set()
-    assert works[0].wait() and mine.tolist() == [2, 2, 2]  # it was complete before the abort
+    assert works[0].wait() and mine.tolist() == [2, 2, 2]  # the operation completed before the abort
 
 
 def test_wait_times_out_and_names_the_peer(ranks: Ranks) -> None:

@@ -1,4 +1,8 @@
-"""Ring formation with early, late or failed peers, and with unknown clients on the port."""
+"""Ring formation with early, late or failed peers, and with unknown clients on the port.
+
+Each rank forms its part of the ring in ``configure``: it connects to the next rank and sends a greeting that
+identifies itself.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ def ranks() -> Iterator[Ranks]:
         yield ranks
 
 
-def test_faster_ranks_wait_for_the_slower(ranks: Ranks) -> None:
+def test_ranks_that_configure_early_wait_for_the_other_ranks(ranks: Ranks) -> None:
     groups = ranks.connected(3)
     handles = [group.handle() for group in groups]
     early = [ranks.start(groups[rank].configure, handles, rank, 2, LONG) for rank in range(2)]
@@ -84,6 +88,7 @@ def test_another_program_on_the_peers_port_is_reported(ranks: Ranks) -> None:
 
 
 def test_an_early_peer_reconnects_after_being_dropped(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rank 0 connects before rank 1 calls ``configure``, and rank 1 drops the waiting connection."""
     monkeypatch.setattr(collective_rendezvous, "EARLY_TIMEOUT_S", 0.001)
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]

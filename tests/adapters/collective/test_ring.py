@@ -56,7 +56,7 @@ def test_reduces_every_dtype_and_size(ranks: Ranks, count: int, op: str) -> None
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_all_ranks_end_with_the_same_bits(ranks: Ranks, count: int) -> None:
+def test_all_ranks_get_bitwise_identical_results(ranks: Ranks, count: int) -> None:
     groups = ranks.connected(count)
     random = np.random.default_rng(11)
     buffers = [[random.normal(size=1237).astype(np.float32), random.normal(size=5)] for _ in groups]
@@ -139,7 +139,7 @@ def test_collective_times_out_without_a_call_to_wait(ranks: Ranks) -> None:
     assert f"rank 1 ({second.handle()}) to send in step 1 of 2" in str(error)
 
 
-def test_a_peer_that_leaves_is_named(ranks: Ranks) -> None:
+def test_the_error_names_a_peer_that_shut_down(ranks: Ranks) -> None:
     groups = ranks.connected(3, quorum_id=9)
     mine = [np.ones(5), np.ones(5)]
     works = [groups[rank].allreduce([mine[rank]]) for rank in range(2)]
@@ -171,7 +171,7 @@ sys.stdin.readline()
 """
 
 
-def test_a_killed_process_is_named(ranks: Ranks) -> None:
+def test_the_error_names_a_peer_that_was_killed(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     command = [sys.executable, "-c", PEER]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as peer:
@@ -192,7 +192,7 @@ def test_a_killed_process_is_named(ranks: Ranks) -> None:
     assert (mine == 1).all()
 
 
-def test_leaving_after_a_collective_does_not_fail_it_for_the_peers(ranks: Ranks) -> None:
+def test_a_collective_succeeds_even_if_a_rank_shuts_down_right_after_it(ranks: Ranks) -> None:
     def run(rank: int, group: RingProcessGroup) -> bool:
         done = group.allreduce([np.ones(30_000)]).wait()
         if rank == 1:

@@ -88,7 +88,7 @@ def connected(world: World, worker_id: str, on_command: CommandHandler | None = 
 # --- commands
 
 
-def test_a_command_is_carried_out_and_answered(world, adapter):
+def test_a_worker_runs_a_command_and_returns_the_result(world, adapter):
     seen = []
     connected(
         world, "a", lambda command, arguments: seen.append((command, arguments)) or {"saved": [1, None]}
@@ -139,7 +139,7 @@ def test_commands_reach_only_the_addressed_worker(world, adapter):
     assert [adapter.request(name, "who").result for name in ("b", "c", "a")] == ["b", "c", "a"]
 
 
-def test_commands_from_many_threads(world, adapter):
+def test_many_threads_can_send_commands_concurrently(world, adapter):
     for name in ("a", "b"):
         connected(world, name, lambda command, arguments: arguments["n"] * 2)
     answers = {}

@@ -1,5 +1,9 @@
 """``LighthouseAdapter``: the heartbeats and failures that it forwards to the guard, and worker readiness.
 
+The guard is the process that supervises the workers. The lighthouse is the coordination server, and its
+members are the replicas of a job. While the lighthouse is unreachable, the adapter reports substitute
+heartbeats, so that the guard does not treat live workers as failed.
+
 The lighthouse is a fake, except in the last test, which uses a real lighthouse and real trainers.
 """
 
@@ -198,7 +202,7 @@ def test_a_failure_detected_by_the_lighthouse_is_reported_once(harness: AdapterH
     assert harness.failures == [WorkerFailure("a", "heartbeat timed out", 77, "elsewhere")]
 
 
-def test_a_lost_notification_is_recovered_from_the_snapshot(harness: AdapterHarness) -> None:
+def test_a_missed_failure_notification_is_recovered_by_polling(harness: AdapterHarness) -> None:
     harness.transport.set_jobs(job(member("a")))
     harness.transport.set_jobs(job(member("a", 2), notices=[notice("a")]))
     assert eventually(lambda: harness.failures)
@@ -418,6 +422,7 @@ def test_a_broken_transport_reports_no_ready_workers_and_does_not_block(harness:
 def test_ready_requires_live_members_in_a_quorum_formed_after_they_joined(
     harness: AdapterHarness, seen: JobView, is_ready: bool
 ) -> None:
+    """Workers are ready only if all are alive and belong to a quorum that formed after they joined."""
     harness.transport.set_jobs(seen)
     assert harness.adapter.wait_ready(["a", "b"], 20.0 if is_ready else 0.05) is is_ready
 
@@ -435,6 +440,7 @@ def test_an_exited_process_is_not_ready_even_if_the_lighthouse_lists_it(
 
 
 def test_a_briefly_suspect_member_stays_ready_but_a_new_incarnation_is_not(harness: AdapterHarness) -> None:
+    """A member is suspect while its failure is unconfirmed. A new incarnation is a restarted process."""
     harness.transport.set_jobs(job(member("a"), quorum=["a"]))
     harness.transport.set_jobs(job(member("a", in_state_s=0.1), quorum=["a"], age_s=2.0))
     assert harness.adapter.wait_ready(["a"], 20.0) is True

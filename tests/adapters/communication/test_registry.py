@@ -150,7 +150,7 @@ def test_an_unknown_key_is_rejected_without_instantiating_the_adapter(custom_mod
     assert adapter_class(settings("my_adapters:Fails")).__name__ == "Fails"
 
 
-def test_guard_runs_with_a_two_method_adapter(custom_modules, tmp_path):
+def test_the_guard_runs_with_a_minimal_custom_adapter(custom_modules, tmp_path):
     (tmp_path / "guard.yaml").write_text(
         "workers: [{worker_id: w, command: sleep 60}]\n"
         "communication: {adapter_type: 'my_adapters:Minimal'}\n"

@@ -1,4 +1,8 @@
-"""``WorkerConnections``: how processes and connections map to workers."""
+"""``WorkerConnections``: how processes and connections map to workers.
+
+A process sends a hello message to state which worker it belongs to. It is then assigned an incarnation, which
+distinguishes it from the worker's other processes.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,8 @@ def test_a_reregistered_worker_must_send_a_new_hello() -> None:
     table.unregister("a")
 
 
-def test_all_processes_of_a_worker_send_heartbeats_and_the_latest_gets_commands() -> None:
+def test_commands_go_to_the_process_that_sent_the_latest_hello() -> None:
+    """Heartbeats are accepted from all processes of the worker."""
     table = connections("a")
     table.hello(b"p", hello_from("a", 1))
     table.hello(b"q", hello_from("a", 2))
@@ -93,7 +98,7 @@ def test_a_process_belongs_only_to_the_worker_of_its_latest_hello() -> None:
     assert table.heartbeat(b"p", beat()) == "b"
 
 
-def test_the_oldest_process_is_dropped_above_the_limit() -> None:
+def test_the_oldest_process_is_dropped_if_a_worker_has_too_many_processes() -> None:
     table = connections("a")
     for number in range(PROCESSES_PER_WORKER_MAX + 1):
         table.hello(b"p", hello_from("a", number))

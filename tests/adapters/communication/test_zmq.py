@@ -40,6 +40,7 @@ def receive_from(connection: ZmqMemberTransport) -> GuardMessage:
 
 
 def test_a_port_in_use_is_reported_with_the_key_and_a_hint(adapter: ZMQCommunicationAdapter) -> None:
+    """The error names the configuration key, and suggests another ``port_base``."""
     port = int(adapter.address.rpartition(":")[2])
     with pytest.raises(
         UsageError, match=rf"communication\.adapter_config: .*port_base {port}.*another port_base"
@@ -201,7 +202,8 @@ def test_losing_the_transport_does_not_fail_workers(breakable: BreakableAdapter)
         monitor.stop()
 
 
-def test_connected_workers_get_heartbeats_after_the_transport_is_lost(breakable: BreakableAdapter) -> None:
+def test_heartbeats_are_still_reported_after_the_transport_is_lost(breakable: BreakableAdapter) -> None:
+    """The adapter reports them itself, but only for workers that had connected."""
     breakable.break_transport()
     before = len(breakable.beats)
     assert eventually(lambda: len(breakable.beats) >= before + 5)

@@ -73,7 +73,7 @@ def test_each_replica_can_save_the_lightning_cli_config(tmp_path: Path) -> None:
     assert (tmp_path / "config.yaml").read_text() == "layers: 3"
 
 
-def test_a_restart_with_the_same_host_name_and_pid_keeps_the_earlier_events(tmp_path):
+def test_a_restart_with_the_same_host_name_and_pid_keeps_the_tensorboard_event_file(tmp_path):
     pytest.importorskip("tensorboard")
     earlier = (
         tmp_path / "version_0" / f"events.out.tfevents.1700000000.{socket.gethostname()}.{os.getpid()}.0"

@@ -1,4 +1,8 @@
-"""``ProcGuardStrategy`` in a real ``Trainer``, with one replica that occasionally discards a step."""
+"""``ProcGuardStrategy`` in a real ``Trainer``, with one replica that occasionally discards a step.
+
+A step is either committed, or discarded and retried. The writer is the one replica that writes checkpoints
+and logs. A replica heals by loading the training state of a peer that is ahead of it.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +97,7 @@ def job(lighthouse, monkeypatch):
 
 @pytest.mark.parametrize("accumulation_steps", [1, 2])
 def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, accumulation_steps: int) -> None:
+    """Discarded steps advance neither ``global_step`` nor the scheduler, before or after a resume."""
     steps_per_epoch = SAMPLES // 3 // accumulation_steps
     module = LinearModel()
     first = trainer(tmp_path, max_epochs=1, accumulate_grad_batches=accumulation_steps)
@@ -101,7 +106,7 @@ def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, acc
     assert module.tries > 10, "some steps were retried"
     assert first.optimizers[0].param_groups[0]["lr"] == 0.5**steps_per_epoch
     assert module.learned == dict.fromkeys(range(SAMPLES), 1)
-    if accumulation_steps == 2:  # as if DDP had written it
+    if accumulation_steps == 2:  # simulates a checkpoint written without ProcGuard
         saved = torch.load(tmp_path / "last.ckpt", weights_only=False)
         del saved["procguard"]
         torch.save(saved, tmp_path / "last.ckpt")
@@ -251,6 +256,7 @@ def test_a_checkpoint_file_is_replaced_atomically(
 def test_healing_loads_the_peers_counters_and_still_counts_the_current_batch_as_started(
     tmp_path: Path,
 ) -> None:
+    """The counters are Lightning's epoch and batch progress counters."""
     ahead, behind = (trainer(tmp_path, max_steps=1) for _ in range(2))
     loops = [TrainingLoops(each) for each in (ahead, behind)]
     ahead.fit_loop.epoch_progress.current.processed = 4
@@ -321,7 +327,10 @@ class Healing(LinearModel):
 
 
 def test_a_healing_replica_does_not_write_the_previous_checkpoint(tmp_path: Path) -> None:
-    """The previous step's checkpoint would otherwise contain state from the middle of the next step."""
+    """A replica that heals in step 3 must not write the checkpoint that was due after step 2.
+
+    That checkpoint would contain state from the middle of step 3.
+    """
     options = {"max_steps": 3, "accumulate_grad_batches": 2}
     ahead = Healing()
     trainer(tmp_path, enable_checkpointing=False, callbacks=[], **options).fit(ahead, batches())
@@ -352,7 +361,7 @@ class CounterRecorder(LinearModel):
         return loss.mean()
 
 
-def test_counters_do_not_depend_on_retried_steps(tmp_path: Path) -> None:
+def test_progress_counters_do_not_depend_on_retried_steps(tmp_path: Path) -> None:
     counted = []
     for discards_steps in (True, False):
         module = CounterRecorder(discards_steps=discards_steps)
@@ -496,7 +505,7 @@ def test_a_replica_that_becomes_the_writer_during_validation_logs_the_result(
 
 
 @pytest.mark.parametrize(("limit", "steps_per_epoch"), [(4, 4), (100, SAMPLES // 3)])
-def test_an_epoch_ends_with_the_data_or_the_batch_limit(
+def test_an_epoch_ends_when_the_data_is_exhausted_or_at_the_batch_limit(
     tmp_path: Path, limit: int, steps_per_epoch: int
 ) -> None:
     module = Validated()
@@ -548,7 +557,7 @@ class StepTimer(lightning.pytorch.callbacks.Timer):  # type: ignore[misc]
         return self.steps
 
 
-def test_a_timer_stops_training_through_the_manager(tmp_path: Path) -> None:
+def test_the_timer_callback_stops_training_through_the_manager(tmp_path: Path) -> None:
     class Timed(LinearModel):
         def on_train_end(self) -> None:
             agreed.append(self.trainer.strategy.manager.should_stop())
@@ -578,7 +587,7 @@ def test_all_gather_is_allowed_only_in_validation(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("streams", [False, True])
-def test_epochs_of_a_fixed_global_batch_end_with_the_data(tmp_path, streams):
+def test_with_a_fixed_global_batch_an_epoch_ends_when_the_data_is_exhausted(tmp_path, streams):
     datasets = pytest.importorskip("datasets")
     committed, attempt = [], []
 
@@ -644,7 +653,7 @@ def test_estimated_stepping_batches_is_the_number_of_steps(tmp_path, strategy, l
     assert training.estimated_stepping_batches == steps
 
 
-def test_the_generator_of_the_loader_sets_the_order(tmp_path):
+def test_the_loaders_generator_sets_the_sample_order(tmp_path):
     class Recording(OneCycle):
         def on_train_batch_start(self, batch, batch_idx):
             self.recent.append(batch.tolist())

@@ -1,4 +1,4 @@
-"""Programs whose models have many buckets, as large models do."""
+"""Training programs whose models have many gradient buckets, as large models do."""
 
 from __future__ import annotations
 
@@ -90,7 +90,11 @@ class Shuffled(nn.Module):
 
 
 def traffic(mode, order):
-    """For each step, return the elements sent before backward reached the first block, and in total."""
+    """Train three steps. Return the weights and two counts of sent gradient elements per step.
+
+    The first count is taken when the backward pass reaches the model's first block, and the second at the end
+    of the step.
+    """
     net, group, early = Shuffled(order), CountingGroup(), []
     for module in (*net.blocks, net) if mode == "fsdp" else ():
         fully_shard(module, mesh=whole_mesh())

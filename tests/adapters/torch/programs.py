@@ -104,7 +104,11 @@ def is_alone_after_kill(manager):
 
 
 def await_turn(dies):
-    """Start the victim after the first replica, and its replacement after a step without it."""
+    """Delay the start of the replica that is killed, or of its replacement.
+
+    If ``dies`` is true, wait until the first replica has joined. Otherwise, wait until the first replica has
+    trained alone.
+    """
     await_file("first joined" if dies else "trained alone")
     if not dies:
         Path("victim rejoined").touch()
@@ -255,7 +259,7 @@ def nonfinite(mode, poisoned, steps=4, scaled=False, **options):
 
 
 def nonfinite_batch_norm():
-    """Train one replica, with NaN inputs in its second attempt at a step."""
+    """Train one replica, with NaN inputs in the second and third of its four iterations."""
     model = torch.nn.BatchNorm1d(1, momentum=0.5)
     manager, _, optimizer, _ = prepare(model, torch.optim.SGD(model.parameters(), 0.1), None)
     commits = []

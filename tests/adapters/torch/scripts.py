@@ -37,7 +37,7 @@ def die_once(condition):
 
 
 def data(ported, **options):
-    """Two replicas divide each batch of the unported script."""
+    """Return the loader. If ``ported``, each batch is divided among the ranks of two replicas."""
     size = BATCH // (2 * dist.get_world_size()) if ported else BATCH
     return DataLoader(
         range(SAMPLES), size, shuffle=True, generator=torch.Generator().manual_seed(5), **options

@@ -1,4 +1,7 @@
-"""Each gradient is sent to other replicas only once, and sending overlaps the backward pass."""
+"""Each gradient is sent to other replicas only once, and sending overlaps the backward pass.
+
+A bucket is a group of gradients that is reduced in one operation.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def job(cluster, forkserver, tmp_path):
     job.kill()
 
 
-def test_three_ranks_retry_a_step_that_one_left_in_the_middle_of_the_exchange(job):
+def test_a_step_is_retried_if_one_of_three_ranks_fails_during_gradient_reduction(job):
     expected = reference.train([list(range(6 * step, 6 * step + 6)) for step in range(4)])[0]
     for result in job.run("interrupted", 2, 3, steps=4):
         torch.testing.assert_close(torch.tensor(result["weights"]), expected, rtol=0, atol=1e-5)
@@ -63,6 +66,10 @@ def test_a_parameter_used_only_in_a_failed_step_gets_no_weight_decay(job):
 
 
 def test_a_bucket_launch_order_applies_only_in_the_quorum_that_committed_it():
+    """A measured order of bucket reductions is used only after the step that measured it commits.
+
+    The order is not used in another quorum, or with another number of buckets.
+    """
     order = LaunchOrder()
     assert order.begin(5, 3) is None
     order.propose(5, [0.9, 0.1, 0.1])
@@ -74,7 +81,7 @@ def test_a_bucket_launch_order_applies_only_in_the_quorum_that_committed_it():
     assert [order.begin(*each) for each in ((6, 3), (5, 4), (5, 3))] == [None, None, [1, 2, 0]]
 
 
-def test_equal_layers_get_buckets_of_different_sizes():
+def test_padding_gives_the_buckets_of_equal_layers_different_sizes():
     buckets = buckets_of([torch.zeros(100) for _ in range(5)], 400, 400)
     pad(buckets, ranks=3)
     assert len({each.size // 3 for each in buckets}) == 5 and not any(each.size % 3 for each in buckets)

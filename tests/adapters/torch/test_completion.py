@@ -1,4 +1,7 @@
-"""``wait_briefly`` briefly waits for an operation in the calling thread and reports its completion."""
+"""``wait_briefly`` waits for a collective in the calling thread, and reports the result if it completes.
+
+Otherwise, a background thread (the watcher) keeps waiting for the collective.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""``DistributedDataParallel`` in training loops: averaging, bucket memory and gradient manipulation."""
+"""``DistributedDataParallel`` in training loops: averaging, bucket memory and gradient manipulation.
+
+A bucket is a buffer of gradients that are reduced together. A replica heals by loading the training state of
+a peer that is ahead of it. With a synchronous quorum (``use_async_quorum=False``), it heals before the step
+instead of during the step.
+"""
 
 from __future__ import annotations
 
@@ -149,6 +154,8 @@ def test_a_replica_can_skip_a_batch(world: World) -> None:
 
 
 def test_skipping_the_synchronizing_backward_raises_and_does_not_block_peers(world: World) -> None:
+    """One replica runs its only backward pass inside ``no_sync()``."""
+
     def step(rank: int, replica: Replica) -> Any:
         model = make_model()
         parallel, optimizer = DistributedDataParallel(replica, model), torch.optim.SGD(model.parameters())
@@ -212,7 +219,7 @@ def healing_first() -> Iterator[World]:
     world.close()
 
 
-def test_a_replica_that_heals_later_trains_unfrozen_layers() -> None:
+def test_a_late_replica_trains_layers_that_were_unfrozen_before_it_joined() -> None:
     healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
         models, step = training_the_last_layers(world)
@@ -275,6 +282,7 @@ def test_a_replica_joining_after_layers_were_refrozen_has_the_same_buckets() -> 
 
 
 def test_a_replica_resuming_at_the_peers_step_trains_the_same_layers() -> None:
+    """The replica resumes from saved state without healing. That state specifies which layers are frozen."""
     healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
         models, step = training_the_last_layers(world)
@@ -292,6 +300,7 @@ def test_a_replica_resuming_at_the_peers_step_trains_the_same_layers() -> None:
 def test_a_replica_that_cannot_heal_does_not_reduce_mismatched_layers(
     healing_first: World,
 ) -> None:
+    """The replicas have different frozen layers and healing fails, so both discard the step."""
     models, step = training_the_last_layers(healing_first)
     healing_first.gather(0)
     assert step(0, healing_first.replicas[0])
@@ -563,7 +572,7 @@ def test_buckets_of_an_interrupted_backward_are_not_reused() -> None:
     assert held and in_flight.isdisjoint(flat.data_ptr() for flat in manager.reduced)
 
 
-def test_no_sync_accumulates() -> None:
+def test_no_sync_accumulates_gradients_locally() -> None:
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     with parallel.no_sync():
@@ -584,7 +593,7 @@ def test_no_sync_accumulates() -> None:
         lambda model: [setattr(p, "grad", p.grad.clone()) for p in model.parameters()],
     ],
 )
-def test_reallocated_gradients_return_to_the_bucket(change: Callable[[Any], Any]) -> None:
+def test_reallocated_gradients_become_views_of_the_bucket_again(change: Callable[[Any], Any]) -> None:
     manager, model = RecordingManager(), make_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
@@ -686,6 +695,10 @@ def test_a_layer_used_inside_and_after_a_reentrant_checkpoint_gets_both_gradient
 
 
 def test_a_layer_shared_by_reentrant_checkpoints_discards_one_step_and_no_batch_counts_as_bad(world):
+    """Two reentrant activation checkpoints use one layer, so the first step is discarded.
+
+    The replica records no error for that step, and the second step commits.
+    """
     layer, replica = torch.nn.Linear(2, 2), world.replicas[0]
     wrapper, outcomes = DistributedDataParallel(replica, layer), []
     for _ in range(2):

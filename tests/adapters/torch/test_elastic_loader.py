@@ -79,7 +79,7 @@ def numbers(count: int, batch_size: int, **how: Any) -> Any:
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-def test_each_step_gets_its_own_batch_whatever_workers_have_read(workers: int) -> None:
+def test_each_step_gets_the_correct_batch_regardless_of_prefetching(workers: int) -> None:
     random, manager = Random(3), FakeManager()
     loader = ElasticLoader(manager, numbers(1_000, 2, num_workers=workers), batches_per_step=2)
     for _ in range(150):
@@ -142,7 +142,7 @@ def test_a_loop_over_epochs_sees_each_sample_once_per_epoch() -> None:
     assert seen == dict.fromkeys(range(10), 2)
 
 
-def test_a_trailing_zero_grad_begins_the_step_of_the_next_batch() -> None:
+def test_zero_grad_at_the_end_of_the_loop_body_begins_the_next_step() -> None:
     manager = FakeManager()
     weight = torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0))
@@ -156,6 +156,7 @@ def test_a_trailing_zero_grad_begins_the_step_of_the_next_batch() -> None:
 
 
 def test_a_healing_replica_gets_a_placeholder_and_a_failed_heal_discards_the_step() -> None:
+    """A replica that is still loading a peer's state (healing) gets a placeholder batch."""
     manager = FakeManager(rank=None, participants=2)
     loader = ElasticLoader(manager, numbers(10, 5))
     assert loader.take().tolist() == [0, 1, 2, 3, 4] and not manager.errors

@@ -1,4 +1,7 @@
-"""The samples of each step under a fixed global batch and under custom samplers."""
+"""The samples of each step under a fixed global batch and under custom samplers.
+
+With a fixed global batch, each step uses the same number of samples, however many replicas are alive.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +89,7 @@ def test_an_incompatible_global_batch_size_is_rejected(options, named):
 
 
 def test_peeking_loads_each_batch_once_and_ends_with_the_step():
+    """``peek()`` does not load a batch twice, and raises an error once the step has ended."""
     manager, loaded = FakeManager(), []
     source = DataLoader(range(40), 2, collate_fn=lambda batch: loaded.append(batch) or batch)
     batches = ElasticLoader(manager, source, global_batch_size=4).micro_batches()
@@ -96,7 +100,7 @@ def test_peeking_loads_each_batch_once_and_ends_with_the_step():
 
 
 @pytest.mark.parametrize("generator", [None, torch.Generator()])
-def test_a_weighted_sampler_gives_all_replicas_one_order(generator):
+def test_a_weighted_sampler_gives_all_replicas_the_same_sample_order(generator):
     def loader():
         return DataLoader(range(4), 2, sampler=WeightedRandomSampler([0, 1, 1, 8], 60, generator=generator))
 
@@ -119,14 +123,14 @@ class Buckets:
         return iter(batches[self.epoch :] + batches[: self.epoch])
 
 
-def test_a_batch_sampler_keeps_its_batches():
+def test_the_batches_of_a_batch_sampler_are_used_unchanged():
     steps = run(lambda: DataLoader(range(6), batch_sampler=Buckets()), [2, 1, 2])
     assert [batch[:-1] for step in steps for batch in step] == [[0, 1, 2], [3], [4, 5], [3], [4, 5]]
     with pytest.raises(UsageError, match="Buckets"):
         ElasticLoader(FakeManager(), DataLoader(range(6), batch_sampler=Buckets()), global_batch_size=6)
 
 
-def test_a_position_saved_by_release_25e89d7_resumes_with_the_same_samples():
+def test_a_data_position_saved_by_an_earlier_release_resumes_with_the_same_samples():
     manager, descriptions = FakeManager(), []
     manager.committed = 5
     manager.require_alike = lambda text: descriptions.append(text) or (lambda: None)

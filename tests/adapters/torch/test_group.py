@@ -1,4 +1,8 @@
-"""The public behavior of the torch process group: collectives, aborts, reconfiguration and shutdown."""
+"""The public behavior of the torch process group: collectives, aborts, reconfiguration and shutdown.
+
+``configure`` connects the ranks of one quorum (the replicas that train together). A handle is the address of
+a rank.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +88,7 @@ def test_complex_tensors_are_averaged(ranks: Ranks, in_place: bool) -> None:
     assert mine[0].tolist() == mine[1].tolist() == [2 + 3j, 1j]
 
 
-def test_tensors_are_read_when_the_call_is_made(ranks: Ranks) -> None:
+def test_input_tensors_are_copied_when_allreduce_is_called(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = torch.ones(2)
     work = first.allreduce([mine])
@@ -134,7 +138,7 @@ def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], pa
     ranks.configure([group], 1)
 
 
-def test_abort_frees_a_blocked_wait_and_leaves_the_tensor(ranks: Ranks) -> None:
+def test_abort_unblocks_wait_and_leaves_the_tensor_unchanged(ranks: Ranks) -> None:
     groups = ranks.connected(2, quorum_id=3)
     mine = torch.ones(4)
     works = [groups[0].allreduce([mine]) for _ in range(3)]
@@ -151,7 +155,7 @@ def test_abort_frees_a_blocked_wait_and_leaves_the_tensor(ranks: Ranks) -> None:
     assert mine.tolist() == [1] * 4
 
 
-def test_abort_frees_a_blocked_configure(ranks: Ranks) -> None:
+def test_abort_unblocks_configure(ranks: Ranks) -> None:
     first, second = ranks.add(2)
     handles = [first.handle(), second.handle()]
     configuring = ranks.start(first.configure, handles, 0, 1, LONG)
@@ -203,7 +207,7 @@ def test_a_future_cannot_be_canceled_and_holds_the_callers_tensors(ranks: Ranks)
     assert future.result(DEADLINE_S)[0] is mine
 
 
-def test_shutdown_aborts_collectives_and_rejects_configure(ranks: Ranks) -> None:
+def test_shutdown_aborts_collectives_and_later_configure_calls_fail(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     work = first.allreduce([torch.ones(1)])
     first.shutdown()

@@ -118,7 +118,7 @@ class ScriptedManager:
         self.parts[key] = load_state_dict, state_dict
 
 
-def test_the_optimizer_begins_and_ends_the_step() -> None:
+def test_the_optimizer_wrapper_begins_and_ends_the_managers_step() -> None:
     manager, weight = ScriptedManager(False, True), torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0, momentum=0.5))
     values = []
@@ -166,7 +166,7 @@ def scheduled(manager: ScriptedManager, make: Any) -> Any:
     return Optimizer(manager, sgd, make(sgd))
 
 
-def test_a_scheduler_advances_only_on_committed_steps_and_heals() -> None:
+def test_a_scheduler_advances_only_on_committed_steps_and_can_load_a_peers_state() -> None:
     def milestones(sgd: Any) -> Any:
         return torch.optim.lr_scheduler.MultiStepLR(sgd, [2, 3], gamma=0.5)
 

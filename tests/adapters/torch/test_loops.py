@@ -1,4 +1,7 @@
-"""Ordinary training loops whose replicas must not diverge, with two replicas in one process."""
+"""Ordinary training loops whose replicas must not diverge, with two replicas in one process.
+
+A replica heals by loading the training state of a peer. A step commits if the replicas apply its update.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ def test_collectives_of_different_steps_are_not_combined(group, ones, count, ext
 
 
 @BACKENDS
-def test_repeated_mismatches_raise(group, ones):
+def test_repeatedly_mismatched_collectives_raise_a_usage_error(group, ones):
     def step(rank, replica):
         replica.start_quorum()
         replica.allreduce(ones(1 + rank)).wait()
@@ -126,7 +129,7 @@ def test_reentrant_checkpoints_reduce_once_per_step(layers):
 @pytest.mark.parametrize("when", ["before forward", "after backward"])
 def test_a_learning_rate_computed_from_the_step_survives_healing(when):
     def rate(step):
-        return 0.01 * (step + 1)  # equals the initial rate in the step in which the second replica joins
+        return 0.01 * (step + 1)  # the optimizer's initial rate is rate(2), and replica 1 joins at step 2
 
     def step(rank, replica):
         model, optimizer = wrapped[rank]
@@ -154,6 +157,10 @@ def test_a_learning_rate_computed_from_the_step_survives_healing(when):
 
 
 def test_healing_reads_the_state_before_the_step_and_keeps_keys_listed_in_may_differ():
+    """The source replica reads its state before it starts to compute the step.
+
+    The healing replica keeps its own values for the keys in ``may_differ``.
+    """
     computing = [threading.Event(), threading.Event()]
 
     def read(rank):

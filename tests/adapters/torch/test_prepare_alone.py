@@ -63,7 +63,7 @@ def rate(run):
 
 
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1, "persistent_workers": True}])
-def test_a_generator_gives_the_order_of_a_plain_loader(start, options):
+def test_a_seeded_generator_gives_the_same_sample_order_as_without_procguard(start, options):
     run, plain = start(shuffled(7, **options)), shuffled(7, **options)
     assert [one_pass(run) for _ in run.loader.epochs(3)] == [[b.tolist() for b in plain] for _ in range(3)]
 
@@ -78,7 +78,7 @@ def test_the_generator_of_a_custom_sampler_decides_its_order(start):
 
 @pytest.mark.parametrize("first_seed", [None, 0], ids=["generator", "as earlier releases"])
 @pytest.mark.parametrize("built_in", [False, True])
-def test_a_resumed_job_keeps_the_order_that_it_began_with(start, tmp_path, built_in, first_seed):
+def test_a_resumed_job_keeps_its_original_sample_order(start, tmp_path, built_in, first_seed):
     whole = start(shuffled(1), seed=first_seed)
     expected = [one_pass(whole) for _ in range(2)]
     options = {"checkpoint_dir": tmp_path} if built_in else {}
@@ -103,14 +103,14 @@ class Staged(Dataset):
 
 
 @pytest.mark.parametrize(("persistent", "seen"), [(False, [0, 1, 2]), (True, [0, 0, 0])])
-def test_workers_see_changes_to_the_dataset_unless_they_persist(start, persistent, seen):
+def test_loader_workers_see_changes_to_the_dataset_unless_they_are_persistent(start, persistent, seen):
     run = start(DataLoader(Staged(), 4, num_workers=1, persistent_workers=persistent))
     passes = [one_pass(run) for run.loader.dataset.epoch in run.loader.epochs(3)]
     assert passes == [[[each] * 4] * 2 for each in seen]
 
 
 @pytest.mark.parametrize("loop", ["epochs", "range"])
-def test_a_peek_consumes_no_batch(start, loop):
+def test_peeking_at_the_loader_consumes_no_batch(start, loop):
     run, passes = start(DataLoader(range(4), 2)), []
     for _ in run.loader:
         break
@@ -134,7 +134,7 @@ def test_a_loop_can_take_each_batch_from_a_new_iterator(start):
     assert torch.cat(batches).tolist() == [0, 1, 2, 3, 4, 5, 0, 1]
 
 
-def test_length_counts_the_expected_replicas(start, monkeypatch):
+def test_the_loaders_length_depends_on_the_expected_number_of_replicas(start, monkeypatch):
     assert len(start(DataLoader(range(13), 2), batches_per_step=2).loader) == 8
     assert len(start(DataLoader(range(13), 2), global_batch_size=6).loader) == 3
     run = start(DataLoader(range(13), 2))
@@ -173,7 +173,7 @@ def test_a_resumed_loop_ends_where_an_uninterrupted_one_does(start, tmp_path, lo
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_scaler_is_checkpointed_even_if_the_script_has_another(start, tmp_path, count):
+def test_the_grad_scaler_in_use_is_checkpointed_even_if_an_unused_one_exists(start, tmp_path, count):
     def train(steps):
         scalers = [torch.amp.GradScaler("cpu", 4.0, growth_interval=2) for _ in range(count)]
         run = start(None, checkpoint_dir=tmp_path)
@@ -208,9 +208,9 @@ def test_a_per_epoch_scheduler_that_advances_per_step_is_reported(start, caplog)
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_the_loops_scheduler_step_is_undone_with_a_discarded_step(start, when):
+def test_an_explicit_scheduler_step_is_undone_if_the_training_step_is_discarded(start, when):
     run, failures = start(DataLoader(range(12), 4), lambda sgd: lr_scheduler.StepLR(sgd, 1, 0.5)), [1, 1, 0]
-    run.optimizer.optim._opt_called = True  # silences PyTorch's warning about the order
+    run.optimizer.optim._opt_called = True  # silences PyTorch's warning about the call order
     for batch in run.loader:
         if when == "before":
             run.scheduler.step()
@@ -242,7 +242,7 @@ def test_a_scheduler_whose_state_cannot_be_sent_is_rejected_at_the_first_step(st
         step(run, torch.arange(2))
 
 
-def test_a_copy_of_the_model_has_the_same_keys_and_leaves_the_job_alone(start):
+def test_a_copy_of_the_model_has_the_same_state_and_does_not_start_a_step(start):
     run, file = start(None), io.BytesIO()
     torch.save(run.model, file)
     for other in (copy.deepcopy(run.model), torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
@@ -325,6 +325,11 @@ def test_the_search_for_schedulers_is_not_repeated_in_each_step(start, monkeypat
 def test_a_resume_does_not_repeat_the_initialization_or_the_code_around_epochs(
     start, tmp_path, loop, stop_after
 ):
+    """The script initializes a weight, decays the learning rate before each epoch, and sums weights after it.
+
+    A resumed run must give the same results as an uninterrupted run.
+    """
+
     def train(epochs, stop_after=None, **options):
         run, total = start(DataLoader(range(8), 4), **options), {"weights": torch.zeros(1, 7)}
         run.model.head.weight.data.fill_(0.5)
@@ -355,7 +360,7 @@ def test_a_hyperparameter_that_is_set_after_a_resume_applies(start, tmp_path):
     assert [len(one_pass(second)) for _ in second.loader.epochs(1)] == [1] and rate(second) == 0.5
 
 
-def test_a_distributed_sampler_keeps_its_order(start):
+def test_the_sample_order_of_a_distributed_sampler_is_preserved(start):
     sampler = DistributedSampler(range(12), 1, 0, seed=3)
     run = start(DataLoader(range(12), 4, sampler=sampler))
     for epoch in run.loader.epochs(3):
@@ -384,7 +389,7 @@ def test_an_optimizer_whose_state_must_be_consolidated_is_rejected():
         prepare(net, sharded, None)
 
 
-def test_an_endless_sampler_is_drawn_as_needed(start):
+def test_the_indices_of_a_very_long_sampler_are_drawn_lazily(start):
     def batches(size, first=0):
         run = start(DataLoader(range(40), size, sampler=RandomSampler(range(40), True, 10**10)))
         run.manager.load_state_dict({"step": first, "batches_committed": first})

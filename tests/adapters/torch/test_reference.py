@@ -93,7 +93,9 @@ def test_weights_match_one_process_after_a_kill_and_a_rejoin(
         pytest.param("tp", 2, 3, True, False, marks=pytest.mark.chaos),
     ],
 )
-def test_a_fixed_global_batch_is_independent_of_failures(job, mode, ranks, shares, tokens, asynchronous):
+def test_failures_do_not_change_the_result_with_a_fixed_global_batch(
+    job, mode, ranks, shares, tokens, asynchronous
+):
     options = {"mode": mode, "shares": shares, "tokens": tokens, "asynchronous": asynchronous}
     survivor = job.start("fixed_batch", 0, ranks, **options)
     victim = job.start("fixed_batch", 1, ranks, dies=True, **options)
@@ -177,13 +179,17 @@ def test_a_fixed_global_batch_is_retried_after_nonfinite_gradients(job):
         assert_weights(result["weights"], in_order(4))
 
 
-def test_warn_only_logs_nonfinite_gradients(job):
+def test_on_nonfinite_warn_logs_nonfinite_gradients_and_commits_the_step(job):
     for result in job.run("nonfinite", 2, mode="plain", poisoned=[1], steps=2, on_nonfinite="warn"):
         assert commits_of(result) == [True, True] and torch.tensor(result["weights"]).isnan().any()
     assert "Replica 1 has non-finite gradients in step 1" in job.logs()
 
 
 def test_overflows_reach_the_grad_scaler_until_one_replica_keeps_causing_them(job):
+    """An overflow normally commits, so that the GradScaler lowers its scale.
+
+    If the same replica overflows in many consecutive steps, a step is discarded instead.
+    """
     first, second = job.run("nonfinite", 2, mode="plain", poisoned=[1, *range(3, 11)], steps=11, scaled=True)
     halvings = [16 - int(math.log2(each["scale"])) for each in first["attempts"]]
     assert halvings == [0, 1, 1, 2, 3, 4, 5, 6, 7, 7, 7, 7]
@@ -191,7 +197,7 @@ def test_overflows_reach_the_grad_scaler_until_one_replica_keeps_causing_them(jo
     assert first["weights"] == second["weights"] and torch.tensor(first["weights"]).isfinite().all()
 
 
-def test_nonfinite_inputs_on_all_replicas_commit_nothing_and_spare_batch_norm(job):
+def test_nonfinite_inputs_discard_the_step_and_do_not_corrupt_batch_norm_statistics(job):
     assert job.run("nonfinite_batch_norm") == [[[True, False, False, True], True, [1.0, 0.0]]]
 
 
@@ -234,7 +240,7 @@ def test_a_complex_parameter_trains_as_in_one_process(job):
         assert_weights(reals, model[1].detach())
 
 
-def test_a_step_with_an_extra_backward_on_one_replica_commits_on_none(job):
+def test_an_extra_backward_on_one_replica_discards_the_step_on_all_replicas(job):
     for commits, weights in job.run("extra_backward", replicas=2):
         assert commits == [True, False, True]
         assert_weights(weights, in_order(2))
@@ -246,17 +252,17 @@ def test_prepare_initializes_torch_distributed_in_each_attempt(job):
         assert job.run("uninitialized", ranks=2, port=store.port, attempt=attempt) == [[-0.5, 1.0, 1.0]] * 2
 
 
-def test_manager_heals_and_reduces_uneven_dtensors(job):
+def test_the_manager_transfers_and_reduces_unevenly_sharded_dtensors(job):
     assert job.run("raw_dtensors", 2, 2, dims=[0, 0]) == [[list(range(15)), list(range(1, 16))]] * 4
 
 
-def test_healing_rejects_another_layout_by_name(job):
+def test_loading_a_peers_state_names_a_tensor_that_is_sharded_differently(job):
     job.start("raw_dtensors", 0, 2, dims=[0, 1])
     for result in job.results(job.start("raw_dtensors", 1, 2, dims=[0, 1])):
         assert all(part in result["rejected"] for part in ("table", "Shard(dim=0)", "Shard(dim=1)"))
 
 
-def test_prepare_rejects_another_layout_by_name(job):
+def test_prepare_names_a_parameter_that_replicas_shard_differently(job):
     job.start("misprepared", 0, 2, error_case="replicas differ")
     for result in job.results(job.start("misprepared", 1, 2, error_case="replicas differ")):
         assert "blocks.0.down.weight" in result["rejected"] and "Shard(dim=1)" in result["rejected"]

@@ -46,7 +46,7 @@ def assert_matches(job, script, ranks=1, **options):
         pytest.param("plain", 2, {"loop": "range", "checkpoint_dir": "checkpoints"}, marks=chaos),
     ],
 )
-def test_scheduler_scaler_average_and_epoch_survive_a_kill(job, mode, ranks, options):
+def test_the_scheduler_grad_scaler_averaged_weights_and_epoch_survive_a_kill(job, mode, ranks, options):
     results = assert_matches(job, "classifier", ranks, mode=mode, **options)
     assert [each["is_main"] for each in results] == [True] + [False] * (2 * ranks - 1)
 
@@ -80,7 +80,7 @@ def test_a_restarted_loop_over_range_ends_at_the_same_step_as_its_peers(job):
     assert job.results(survivor + restarted) == [scripts.STEPS] * 2
 
 
-def test_all_replicas_raise_and_name_the_key_if_one_keeps_diverging(job):
+def test_all_replicas_raise_and_name_the_state_key_if_one_replica_keeps_diverging(job):
     survivor, restarted = with_kill(job, "faulty", fault="own epoch counter")
     peer, result = job.results(survivor + restarted)
     assert peer == result
@@ -98,14 +98,14 @@ def test_all_replicas_raise_if_their_final_weights_differ(job, fault):
     ("fault", "reported"),
     [("rounding", "rounding errors"), ("own state", "'default.seen'"), ("best weights", None)],
 )
-def test_harmless_differences_are_not_fatal(job, fault, reported):
+def test_harmless_state_differences_between_replicas_are_not_fatal(job, fault, reported):
     survivor, restarted = with_kill(job, "faulty", fault=fault)
     assert [each["error"] for each in job.results(survivor + restarted)] == [None, None]
     if reported is not None:
         assert reported in restarted[0].log.read_text()
 
 
-def test_a_plateau_scheduler_follows_one_metric_on_all_replicas(job):
+def test_a_plateau_scheduler_uses_the_same_metric_value_on_all_replicas(job):
     survivor, restarted = with_kill(job, "faulty", fault="own metric")
     first, second = job.results(survivor + restarted)
     assert first["weights"] == second["weights"] and first["rate"] == 0.05 / 2 ** (scripts.EPOCHS - 1)
@@ -113,19 +113,20 @@ def test_a_plateau_scheduler_follows_one_metric_on_all_replicas(job):
 
 
 @pytest.mark.parametrize(("seeded_by", "warnings"), [("RANK", 1), ("dropout only", 1), ("job_rank", 0)])
-def test_identical_batches_are_reported_once(job, seeded_by, warnings):
+def test_replicas_that_train_on_identical_batches_warn_once(job, seeded_by, warnings):
     job.run("scripts.own_batches", 2, seeded_by=seeded_by)
     assert job.logs().count("identical batches") == 2 * warnings
 
 
 @pytest.mark.parametrize("widths", [[3, 3], [3, 4]])
-def test_models_that_take_turns_keep_their_gradients_apart(job, widths):
+def test_models_trained_in_alternating_steps_do_not_mix_their_gradients(job, widths):
     survivor, restarted = with_kill(job, "models_in_turns", widths=widths)
     first, second = job.results(survivor + restarted)
     assert first == second == pytest.approx([1, -1], abs=1e-3)
 
 
 def test_a_gan_that_counts_with_enumerate_is_warned_and_then_rejected(job):
+    """The index of ``enumerate(loader)`` restarts at 0 after a kill, so the replicas diverge."""
     survivor, restarted = with_kill(job, "gan", index="own")
     until(lambda: any(each.code == 0 for each in survivor + restarted), "a replica has exited")
     (result,) = job.results([each for each in survivor + restarted if each.code == 0][:1])

@@ -62,7 +62,7 @@ def test_each_store_receives_the_keys_that_other_ranks_set(rings: ring_ranks.Ran
         assert [store.get(f"0/{rank}") for rank in range(3)] == values
 
 
-def test_a_rank_that_leaves_is_no_longer_waited_for(rings: ring_ranks.Ranks) -> None:
+def test_store_synchronization_fails_if_a_peer_shuts_down(rings: ring_ranks.Ranks) -> None:
     groups = rings.connected(2)
     place = Place(1, 0, tuple(group.handle() for group in groups))
     sharing = rings.start(sync_stores, groups[0], place, HashStore(), lambda: False)
@@ -101,7 +101,9 @@ def test_reconfiguring_needs_no_dns_lookups_and_leaks_no_sockets(
     until(lambda: len(ring_ranks.sockets()) <= count)
 
 
-def test_all_ranks_name_the_missing_rank(ranks: torch_ranks.Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_timeout_error_on_every_rank_names_the_missing_rank(
+    ranks: torch_ranks.Ranks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(torch_group, "ABORT_GRACE_S", DEADLINE_S)  # a rank may start late under load
     monkeypatch.setattr(torch_store, "ANSWER_TIMEOUT_S", 2.0)
     groups = ranks.add(5)

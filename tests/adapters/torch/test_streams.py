@@ -63,6 +63,7 @@ def assert_exactly_once(steps, lengths, epochs):
 
 
 def test_plans_use_each_sample_once_in_1000_schedules():
+    """A ``StepPlan`` assigns the shard reads of one step. Each schedule is a random sequence of steps."""
     for seed in range(1000):
         random = Random(seed)
         lengths = [random.choice([0, 1, 5, 12]) for _ in range(random.randrange(8))] + [random.randint(1, 9)]
@@ -99,7 +100,7 @@ def job_of(dataset, batch_size=2, workers=0, **options):
 
 @pytest.mark.parametrize("schedules", [40, pytest.param(1000, marks=pytest.mark.chaos)])
 def test_loaders_commit_each_sample_once(schedules):
-    """Real loaders, with kills, restarts, spares, failed collectives and commits that some replicas miss."""
+    """Covers kills, restarts, idle replicas, failed collectives, and steps that only some replicas commit."""
     for seed in range(schedules):
         random = Random(seed)
         lengths = [random.choice([0, 3, 8, 33]) for _ in range(random.randrange(4))] + [random.randint(1, 9)]
@@ -137,7 +138,7 @@ def test_workers_and_shuffling_keep_the_order_reproducible():
     assert first != second
 
 
-def test_a_checkpoint_needs_the_loader_state():
+def test_resuming_a_stream_requires_the_saved_loader_state():
     job = job_of(Numbers([9, 9]))
     job.step([0])
     saved = json.loads(json.dumps(job.replica(0).loader.state_dict()))
@@ -256,7 +257,7 @@ def test_a_stream_that_cannot_resume_is_rejected(dataset, options, named):
 
 @pytest.mark.parametrize("fixed", [None, 4])
 @pytest.mark.parametrize("dataset", [Numbers([12]), epoch_of([12], 0)])
-def test_a_bad_batch_is_named_or_skipped(dataset, fixed):
+def test_a_batch_that_keeps_failing_is_named_in_the_error_or_skipped(dataset, fixed):
     for skips in (False, True):
         job = job_of(dataset, global_batch_size=fixed, skip_bad_batches=skips)
         job.step([0, 1])

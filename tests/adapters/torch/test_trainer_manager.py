@@ -1,4 +1,8 @@
-"""Checkpoint writer election as each replica sees it, and random state during evaluation."""
+"""Checkpoint writer election as each replica sees it, and random state during evaluation.
+
+The writer is the one replica that writes checkpoints. It is the first replica of the quorum that is still
+alive. The tests take the view of replica c, which comes after replicas a and b.
+"""
 
 from __future__ import annotations
 
@@ -115,8 +119,8 @@ def test_the_first_surviving_replica_is_the_writer() -> None:
 
 
 @pytest.mark.parametrize("is_written", [True, False])
-def test_a_writer_that_left_gracefully_may_not_have_written(is_written: bool) -> None:
-    """The writer may have had a full disk, or may have been stopped while another replica was writing."""
+def test_the_next_replica_writes_a_checkpoint_that_a_departed_writer_did_not_write(is_written: bool) -> None:
+    """A graceful exit does not prove that the writer saved the checkpoint: its disk may have been full."""
     member = FakeManager()
     election = WriterElection(member, lambda: is_written)  # type: ignore[arg-type]
     member.notifications += [notice("a", cause=KILLED), notice("b", cause=LEFT)]

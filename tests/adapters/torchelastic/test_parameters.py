@@ -29,7 +29,7 @@ def test_the_lighthouse_address_falls_back_to_the_environment() -> None:
         ({"node_rank": "-1"}, "node_rank '-1'"),
     ],
 )
-def test_an_invalid_option_is_named(conf: dict[str, str], message: str) -> None:
+def test_the_error_names_an_invalid_option(conf: dict[str, str], message: str) -> None:
     with pytest.raises(UsageError) as raised:
         parse_parameters("host", 1, 1, conf, "")
     assert message in str(raised.value)

@@ -138,6 +138,7 @@ def test_a_failure_increments_the_restart_count_on_all_nodes(address: str, envir
 
 @pytest.mark.chaos
 def test_finished_node_fails_if_the_other_node_is_lost(address: str, environ: dict[str, str]) -> None:
+    """A node whose workers have finished exits with an error if the other node dies while still training."""
     Path(environ["MEETING"]).with_name("train_save.py").write_text(
         "import os, time; rank = os.environ['RANK']; print('up 2', rank, 2, rank, 0)\n"
         "time.sleep(600 * (rank == '0'))"

@@ -1,4 +1,8 @@
-"""Aborting a torchft process group, with a fake backend whose operations the test completes."""
+"""Aborting a torchft process group, with a fake backend whose operations the test completes.
+
+The backend is the PyTorch process group that torchft's process group wraps. torchft creates a new backend for
+each quorum (the set of replicas that train together).
+"""
 
 from __future__ import annotations
 
@@ -133,7 +137,9 @@ def test_a_completed_collective_updates_the_callers_tensors(group: Group, aborti
     assert work.result()[0] is gradient
 
 
-def test_a_collective_works_on_a_copy_until_it_completes(group: Group, aborting: AbortableGroup) -> None:
+def test_a_collective_uses_copies_of_the_tensors_until_it_completes(
+    group: Group, aborting: AbortableGroup
+) -> None:
     gradient = torch.ones(3)
     group.allreduce([gradient], None)
     group.inner[0].tensors[0].fill_(7.0)
@@ -386,6 +392,7 @@ def test_a_native_group_is_aborted_without_being_patched() -> None:
 
 
 def test_a_non_gloo_group_returns_its_own_work_and_uses_its_own_abort() -> None:
+    """Collectives return the group's original ``Work`` object, and an abort calls the group's ``abort()``."""
     other: Any = Group()
     aborting = AbortableGroup(other, int)
     other.reconfigure(opts(1))

@@ -1,6 +1,8 @@
 """Replacing torchft's classes with ProcGuard's: the replaced names, the environment and the errors.
 
 These tests use fake torchft modules. ``tests/test_torchft.py`` runs the real package.
+
+"The command" is the command-line entry point that replaces the classes and then runs a training script.
 """
 
 from __future__ import annotations
@@ -114,7 +116,7 @@ def test_a_manager_attaches_to_its_client_and_detaches_on_shutdown(
     assert manager.is_shut and calls[-1] == "left"
 
 
-def test_procguard_variables_are_defaults_for_torchft_variables() -> None:
+def test_procguard_environment_variables_are_defaults_for_those_of_torchft() -> None:
     environ = {
         "PROCGUARD_LIGHTHOUSE": "host:1",
         "PROCGUARD_TIMEOUT_SEC": "1.5",

@@ -86,7 +86,7 @@ def test_the_id_of_a_quorum_stays_until_its_members_change(
     assert names(both) == ["a", "b"]
 
 
-def test_too_few_replicas_times_out_with_the_reason(pool: ThreadPoolExecutor) -> None:
+def test_a_quorum_call_with_too_few_replicas_times_out_and_gives_the_reason(pool: ThreadPoolExecutor) -> None:
     server = LighthouseServer("127.0.0.1:0", 2, join_timeout_ms=50)
     try:
         client = LighthouseClient(server.address(), LONG)

@@ -1,4 +1,8 @@
-"""Checkpoints of one process: what is restored, what is rejected, and what happens when resources fail."""
+"""Checkpoints of one process: what is restored, what is rejected, and what happens when resources fail.
+
+A checkpoint is stored on disk. A snapshot is a copy of the training state in memory buffers. The keeper holds
+a node's snapshots while the trainers restart. DCP is ``torch.distributed.checkpoint``.
+"""
 
 from __future__ import annotations
 
@@ -191,7 +195,7 @@ def test_a_newer_format_is_rejected_and_not_treated_as_damage(tmp_path):
     assert contents(tmp_path) == before
 
 
-def test_the_directory_of_another_model_is_rejected_by_name_and_left_alone(tmp_path):
+def test_checkpoints_of_another_model_are_rejected_and_left_unchanged(tmp_path):
     train(tmp_path, 2)
     before = contents(tmp_path)
     with pytest.raises(UsageError, match=r"0\.weight") as error:
@@ -201,7 +205,7 @@ def test_the_directory_of_another_model_is_rejected_by_name_and_left_alone(tmp_p
 
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.RMSprop])
-def test_the_directory_of_another_optimizer_is_rejected(tmp_path, kind):
+def test_checkpoints_of_another_optimizer_are_rejected(tmp_path, kind):
     train(tmp_path, 2)
     model, _ = trainer.setup()
     with pytest.raises(UsageError, match="optimizer"):
@@ -226,14 +230,14 @@ def test_the_directory_of_another_optimizer_is_rejected(tmp_path, kind):
     ],
     ids=str,
 )
-def test_an_invalid_option_is_named(tmp_path, options):
+def test_the_error_names_an_invalid_option(tmp_path, options):
     model, _ = trainer.setup()
     with pytest.raises(UsageError, match=next(iter(options))):
         prepare(model, trainer.optimizers(model)[0], None, **{"checkpoint_dir": tmp_path} | options)
 
 
 @pytest.mark.parametrize("variable", ["NUM_REPLICA_GROUPS", "REPLICA_GROUP_ID", "REPLICA_ID"])
-def test_several_replicas_still_need_a_lighthouse(tmp_path, monkeypatch, variable):
+def test_a_job_with_several_replicas_requires_a_lighthouse_address(tmp_path, monkeypatch, variable):
     monkeypatch.setenv(variable, "2")
     with pytest.raises(UsageError, match="no lighthouse address"):
         train(tmp_path, 1)
@@ -271,7 +275,7 @@ def test_a_stop_without_a_loader_saves_the_rng_state_before_the_next_step_uses_i
     torch.testing.assert_close(drawn, {step: torch.rand(2) for step in range(6)})
 
 
-def test_a_single_checkpoint_is_rejected_as_the_directory(tmp_path):
+def test_the_path_of_a_single_checkpoint_is_rejected_as_checkpoint_dir(tmp_path):
     train(tmp_path, 2)
     with pytest.raises(UsageError, match="is a single checkpoint"):
         train(CheckpointDirectory(tmp_path).place(2), 4)
@@ -317,7 +321,7 @@ def test_a_value_that_cannot_be_saved_is_named_in_the_first_step(tmp_path):
         train(tmp_path, 3, state_dict=lambda: {"when": timedelta(1)}, load_state_dict=print)
 
 
-def test_tied_weights_are_stored_once_and_compiled_names_are_plain(tmp_path):
+def test_tied_weights_are_stored_once_and_keys_have_no_torch_compile_prefix(tmp_path):
     model = nn.Sequential(nn.Linear(64, 64, bias=False), nn.Linear(64, 64, bias=False))
     model[1].weight = model[0].weight
     with Checkpointer(
@@ -363,7 +367,7 @@ def batches_seen(path, steps, data, batch_size=4):
     return seen, scaler.get_scale()
 
 
-def test_a_stream_and_a_scaler_registered_after_prepare_resume(tmp_path):
+def test_a_streaming_dataset_and_a_scaler_registered_after_prepare_resume(tmp_path):
     expected, scale = batches_seen(None, 13, Numbers())
     first, _ = batches_seen(tmp_path, 3, Numbers())
     assert batches_seen(tmp_path, 13, Numbers()) == (expected[len(first) :], scale)
@@ -375,7 +379,7 @@ def test_the_data_continues_at_the_same_sample_with_another_batch_size(tmp_path)
     assert batches_seen(tmp_path, 5, data, batch_size=2)[0] == [12, 13, 14, 15]
 
 
-def test_another_batch_size_does_not_reopen_a_finished_epoch(tmp_path):
+def test_resuming_with_another_batch_size_does_not_continue_a_finished_epoch(tmp_path):
     def steps_trained(batch_size):
         model, data = trainer.setup()
         manager, model, optimizer, loader = prepare(
@@ -394,7 +398,7 @@ def test_another_batch_size_does_not_reopen_a_finished_epoch(tmp_path):
 
 
 def unfreezing(path, steps, api, adds):
-    """Train the head, and also the first layer from the step for which ``adds`` is true."""
+    """Train the last layer. Unfreeze the first layer at the first step for which ``adds(step)`` is true."""
     model, data = trainer.setup()
     body = list(model[0].requires_grad_(False).parameters())
     optimizer, first, is_added = torch.optim.AdamW(model[3].parameters(), lr=0.01), 0, False
@@ -504,7 +508,9 @@ def test_the_keeper_writes_the_newest_snapshot_when_it_closes(tmp_path, node):
 
 
 @pytest.mark.parametrize("fitting", [0, 1])
-def test_buffers_that_do_not_fit_in_memory_are_dropped(tmp_path, node, monkeypatch, caplog, fitting):
+def test_snapshot_buffers_that_do_not_fit_in_memory_are_not_used(
+    tmp_path, node, monkeypatch, caplog, fitting
+):
     spare = iter([1 << 30] * fitting)
     monkeypatch.setattr(snapshotter, "spare_bytes", lambda processes: next(spare, 0))
     statuses = []
@@ -586,6 +592,7 @@ def test_a_lone_replica_can_skip_a_batch_that_keeps_failing():
 
 
 def test_lone_membership_has_every_membership_attribute_that_the_step_package_uses():
+    """``LoneMembership`` replaces the lighthouse connection in a job that has only one replica."""
     sources = "".join(path.read_text() for path in Path(step_package.__file__).parent.glob("*.py"))
     used = set(re.findall(r"\b_membership\.(\w+)", sources))
     lone = LoneMembership("job", "0", RankGroup(0, 1))

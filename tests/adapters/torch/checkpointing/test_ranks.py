@@ -1,4 +1,7 @@
-"""Replicas that are killed, stopped and resized end with the weights of one plain process."""
+"""Replicas that are killed, stopped or resized reach the same weights as one plain PyTorch process.
+
+A checkpoint is stored on disk. A snapshot is a copy of the training state in the memory of a node.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ def node(monkeypatch):
 
 
 @MODES
-def test_a_killed_world_resumes_from_memory_within_two_steps(runs, node, mode):
+def test_a_killed_job_resumes_from_a_snapshot_and_loses_at_most_two_steps(runs, node, mode):
     keepers = [node()] * 2
     runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
     assert runs.checkpoints.steps() == []
@@ -96,6 +99,7 @@ def test_a_checkpoint_moves_between_tensor_parallel_and_sharded_layouts(runs):
 
 
 def test_pipeline_stages_resume_their_own_values_and_reject_another_number_of_ranks(runs):
+    """Each stage loads its own weights. Resuming with a different number of ranks is an error."""
     for steps in (2, 4):
         runs.run("--layout=stages", f"--steps={steps}")
     assert losses(runs, 1) == list(plain_losses(4, bias=1))
@@ -176,7 +180,7 @@ def test_nodes_that_swap_their_ranks_resume_from_their_snapshots(runs, node):
     runs.assert_trained(12)
 
 
-def test_a_directory_in_use_is_rejected_on_all_ranks_and_left_alone(runs):
+def test_a_checkpoint_directory_in_use_is_rejected_on_all_ranks_and_left_unchanged(runs):
     runs.start("--faults", "2:0:hang", ranks=1)
     until(lambda: runs.events("hang"), runs.logs)
     before = sorted(runs.checkpoints.path.rglob("*"))
@@ -187,7 +191,7 @@ def test_a_directory_in_use_is_rejected_on_all_ranks_and_left_alone(runs):
     runs.run()
 
 
-def test_a_damaged_shard_makes_all_ranks_fall_back(runs):
+def test_a_damaged_shard_makes_all_ranks_load_an_older_checkpoint(runs):
     runs.run("--fsdp", "--steps", "4")
     runs.run("--fsdp", "--steps", "8")
     os.truncate(runs.checkpoints.place(8) / "__1_0.distcp", 100)
@@ -243,6 +247,10 @@ def test_a_replica_that_stopped_on_request_is_not_restarted(tmp_path):
 
 
 def test_procguard_run_restarts_from_memory_and_saves_hung_workers_on_sigterm(runs):
+    """After a kill, the workers resume from a snapshot.
+
+    When the workers later hang and SIGTERM arrives, their newest snapshot is written as a checkpoint.
+    """
     with launch(runs, "--faults", "4:0:SIGKILL", "8:*:hang") as launcher:
         try:
             until(lambda: len(runs.events("hang")) == 2, runs.logs)

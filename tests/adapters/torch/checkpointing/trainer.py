@@ -1,4 +1,4 @@
-"""A training script with built-in checkpoints, and the plain PyTorch process that it must equal."""
+"""A training script with ProcGuard's checkpoints, and a plain PyTorch reference for its weights."""
 
 from __future__ import annotations
 
