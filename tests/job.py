@@ -275,7 +275,11 @@ class Job:
     # --- Invariants ---
 
     def check(self) -> None:
-        """Assert no false or duplicate notifications, equal weights, and no stray or zombie processes."""
+        """Assert the job's invariants.
+
+        No failure notification is false or duplicated. The trainers have equal weights. No stray or zombie
+        process exists.
+        """
         self._check_notices()
         self._check_weights()
         running = [trainer for trainer in self.trainers if trainer.is_running]
@@ -333,7 +337,7 @@ class Job:
     # --- Teardown ---
 
     def close(self) -> None:
-        """Stop all processes, the lighthouse last: listeners stay until it has their exit reports."""
+        """Stop all processes. The lighthouse stops last, because listeners wait to send it exit reports."""
         for trainer in self.trainers:
             trainer.close()
         try:

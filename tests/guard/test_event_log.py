@@ -8,7 +8,7 @@ from procguard.process.exits import Exit, ExitKind
 from procguard.process.health.events import HealthStatus
 
 
-def test_events_are_numbered_and_timed() -> None:
+def test_events_have_sequence_numbers_and_timestamps() -> None:
     event_log = EventLog(wall_clock=lambda: 1_700_000_000.0)
     event_log.add("started", "started, pid 7", "w0", at=5.0)
     event_log.add("gave_up", "w0 failed again")

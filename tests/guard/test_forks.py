@@ -129,7 +129,7 @@ def test_forked_child_does_not_hold_the_socket_or_state_lock(directory: Path) ->
         after.close()
 
 
-def test_closed_notify_socket_rejects_workers_despite_a_forked_child(directory: Path) -> None:
+def test_sending_to_a_closed_notify_socket_fails_despite_a_forked_child(directory: Path) -> None:
     notify = NotifySocket(directory / "notify.sock")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as worker:
         worker.connect(str(notify.path))

@@ -2,6 +2,9 @@
 
 These tests check that the components work together. The detailed rules of each component are tested in the
 other modules under ``tests/guard`` and ``tests/process``.
+
+"Stop all" is the ``stop_all_on_failure`` setting. A guard adopts a worker when it takes over the supervision
+of a process that an earlier guard started.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ def test_without_stop_all_only_the_failed_worker_restarts(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("stop_all", [True, False])
-def test_after_reassignment_the_failed_worker_stays_down_until_an_operator_starts_it(
+def test_after_task_reassignment_the_failed_worker_stays_down_until_an_operator_starts_it(
     tmp_path: Path, stop_all: bool
 ) -> None:
     workers = [worker("a", tasks=["s0"]), worker("b", tasks=["s1"]), worker("c", tasks=["s2", "s3"])]
@@ -139,7 +142,7 @@ time.sleep(1000)
 """
 
 
-def test_a_worker_whose_watchdog_stops_is_replaced(tmp_path: Path) -> None:
+def test_a_worker_whose_watchdog_pings_stop_is_replaced(tmp_path: Path) -> None:
     entry = worker("a", python(NOTIFIES), worker_type="notify")
     with Guard(tmp_path, [entry], monitoring=FAST_MONITORING) as guard:
         guard.start()
@@ -238,7 +241,7 @@ def test_a_worker_that_crashed_while_no_guard_was_running_is_recovered(tmp_path:
         assert after["a"] != before["a"]
 
 
-def test_on_supervisor_death_kill_kills_only_that_worker(tmp_path: Path) -> None:
+def test_only_a_worker_with_on_supervisor_death_kill_dies_with_its_guard(tmp_path: Path) -> None:
     workers = [worker("a", on_supervisor_death="kill"), worker("b")]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -320,7 +323,7 @@ def test_manually_stopped_worker_stays_stopped_after_a_guard_crash(tmp_path: Pat
         assert guard.states()["a"] == "stopped"
 
 
-def test_restart_limit_exits_the_guard_with_a_code_and_a_reason(tmp_path: Path) -> None:
+def test_guard_exits_with_a_code_and_a_reason_at_the_restart_limit(tmp_path: Path) -> None:
     crashes = worker("a", python("raise SystemExit(3)"), max_restarts=2)
     with Guard(tmp_path, [crashes, worker("b")]) as guard:
         guard.start()
@@ -353,7 +356,7 @@ def test_guard_exits_with_0_when_every_worker_has_finished(tmp_path: Path) -> No
         assert "every worker has finished" in guard.printed
 
 
-def test_restarted_guard_counts_workers_that_finished_before_its_start(tmp_path: Path) -> None:
+def test_restarted_guard_remembers_which_workers_have_finished(tmp_path: Path) -> None:
     waits = "import os, time\nwhile not os.path.exists('go'): time.sleep(0.01)"
     workers = [worker("short", "true"), worker("long", python(waits), working_dir=str(tmp_path))]
     with Guard(tmp_path, workers, recovery=NO_STOP_ALL) as guard:
@@ -389,7 +392,7 @@ def test_disabled_recovery_overrides_restart_always(tmp_path: Path) -> None:
         assert guard.wait() == 0
 
 
-def test_guard_exits_with_1_when_a_restart_never_worker_has_failed(tmp_path: Path) -> None:
+def test_guard_exits_with_1_when_a_worker_with_restart_never_has_failed(tmp_path: Path) -> None:
     with Guard(
         tmp_path, [worker("a", "false", restart="never"), worker("b", "true")], recovery=NO_STOP_ALL
     ) as guard:
@@ -453,7 +456,7 @@ def test_second_guard_on_the_same_state_is_rejected_without_side_effects(tmp_pat
         assert guard.until_running("a") == pids
 
 
-def test_orphans_are_killed_before_their_worker_restarts(tmp_path: Path) -> None:
+def test_leftover_child_processes_are_killed_before_their_worker_restarts(tmp_path: Path) -> None:
     forks = (
         "import os, subprocess, sys, time\n"
         "p = subprocess.Popen(['sleep', '1000'], start_new_session=True)\n"

@@ -107,7 +107,7 @@ def written(directory: Path, text: str) -> Path:
 # --- ProcGuard
 
 
-def test_procguard_can_be_started_in_steps_before_run(tmp_path: Path) -> None:
+def test_procguard_setup_methods_can_be_called_one_by_one_before_run(tmp_path: Path) -> None:
     guard = ProcGuard(written(tmp_path, EVERY_KEY))
     guard.load_config()
     guard.setup_logging()
@@ -296,7 +296,7 @@ def test_process_monitor_with_worker_configs_and_a_manager(manager: ProcessManag
 @pytest.mark.parametrize(
     "recovery_config", [None, {}, {"stop_all_on_failure": False}, {"task_reassignment": True}]
 )
-def test_failure_handler_recovers_a_worker_with_partial_settings(
+def test_failure_handler_recovers_a_worker_when_recovery_settings_are_omitted(
     manager: ProcessManager, recovery_config: dict[str, bool] | None
 ) -> None:
     state = StateManager()

@@ -34,7 +34,7 @@ def start():
         guard.close()
 
 
-def test_reload_rejects_a_truncated_file_but_accepts_an_empty_list(tmp_path, start):
+def test_reload_rejects_a_truncated_config_but_accepts_an_empty_worker_list(tmp_path, start):
     config = Guard(tmp_path, [worker("a")], **INDEPENDENT).config
     guard = start(config)
     before = guard.process_manager.statuses()
@@ -47,7 +47,7 @@ def test_reload_rejects_a_truncated_file_but_accepts_an_empty_list(tmp_path, sta
     assert guard.reload().workers == {"a": "stopped"}
 
 
-def test_reload_and_status_survive_removal_of_the_start_directory(tmp_path, monkeypatch, start):
+def test_reload_and_status_work_after_the_guards_working_directory_is_removed(tmp_path, monkeypatch, start):
     adapter = {"adapter_type": "procguard.adapters:MockCommunicationAdapter"}
     with Guard(tmp_path, [worker("a")], communication=adapter) as client:
         (tmp_path / "release").mkdir()
@@ -99,7 +99,7 @@ def test_guard_log_is_reopened_after_rotation(tmp_path, start):
 
 
 @pytest.mark.parametrize("logging", [{"file": "guard.log"}, {"level": "ERROR"}])
-def test_token_from_the_console_authorizes_a_forced_stop(tmp_path, capsys, start, logging):
+def test_api_token_printed_at_startup_authorizes_a_forced_stop(tmp_path, capsys, start, logging):
     web = {"port": 0, "trust_loopback": False}
     guard = start(Guard(tmp_path, [worker("a")], web=web, logging=logging, **INDEPENDENT).config, web=True)
     url, _, token = capsys.readouterr().err.split()[1].partition("/?token=")

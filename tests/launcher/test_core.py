@@ -1,4 +1,7 @@
-"""The remote agent's core in virtual time: restarts, and reliable delivery of commands and events."""
+"""The state machine of the remote agent (launcher), tested in virtual time.
+
+The tests cover worker restarts, and the reliable delivery of the guard's commands and the worker's events.
+"""
 
 from __future__ import annotations
 
@@ -242,7 +245,7 @@ def test_pending_command_is_executed_after_an_agent_crash(harness: Harness) -> N
     assert harness.heartbeat(stop(1, StopReason.RECOVERY), start(2)) == []
 
 
-def test_unconfirmed_result_is_sent_after_an_agent_crash(harness: Harness) -> None:
+def test_unacknowledged_command_result_is_resent_after_an_agent_crash(harness: Harness) -> None:
     harness.register()
     harness.heartbeat(start(1))
     harness.step(CommandDone(1, 1, False, "no such program"))
@@ -283,7 +286,8 @@ def test_new_guard_restarts_the_command_numbering(harness: Harness) -> None:
 # --- events ---
 
 
-def test_events_are_resent_until_acknowledged_and_numbered_across_restarts(harness: Harness) -> None:
+def test_events_are_resent_until_acknowledged(harness: Harness) -> None:
+    """Event numbers also continue where they left off when the agent restarts."""
     harness.register()
     for pid in (1, 2, 3):
         harness.worker_event(EventKind.STARTED, pid=pid)

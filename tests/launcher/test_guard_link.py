@@ -1,4 +1,4 @@
-"""How a remote agent handles invalid HTTP responses."""
+"""How the remote agent (launcher) handles invalid HTTP responses from its guard."""
 
 from __future__ import annotations
 

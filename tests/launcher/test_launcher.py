@@ -1,4 +1,4 @@
-"""Real remote agents and workers, with a fake guard that stops and restarts."""
+"""Real remote agents (launchers) and workers, with a fake guard that the tests can stop and restart."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """``LogSender`` uploads all of a remote worker's output to the guard.
 
-It reports a backlog while unsent output remains and the guard is accepting uploads.
+``LogSender`` reports a backlog while unsent output remains and the guard is accepting uploads.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Exit reports from a remote agent to the lighthouse."""
+"""Exit reports, in which the remote agent (launcher) informs the lighthouse that a worker has exited."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ KILLED = Exit(ExitKind.SIGNAL, signal="SIGKILL")
     ],
 )
 def test_only_a_clean_or_requested_exit_is_reported_as_a_departure(exit_: Exit, cause: Cause) -> None:
+    """A departure is a graceful leave. Every other exit is reported as a failure."""
     assert cause_of(exit_) == cause
 
 

@@ -1,4 +1,7 @@
-"""Runs the commands of docs/guides/remote-workers.md in a copy of the repository."""
+"""Runs the commands of docs/guides/remote-workers.md in a copy of the repository.
+
+"Agent" means the remote agent (launcher), ``procguard-worker``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The delay between a remote agent's attempts to reach its guard."""
+"""The delay between the attempts of a remote agent (launcher) to reach its guard."""
 
 from __future__ import annotations
 

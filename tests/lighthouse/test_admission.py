@@ -1,7 +1,8 @@
 """How the lighthouse decides whether to admit a process that sends a Hello (a join request).
 
-The tests cover every row of the decision table, and the rejections. A claim is the incarnation that a process
-reports as already its own, for example after a lighthouse restart.
+The tests cover every row of the decision table, and the rejections. An incarnation identifies one membership
+of a replica, from its join until it fails or leaves. A process that has joined before sends its incarnation
+in the Hello, for example after a lighthouse restart. That incarnation is called its claim.
 """
 
 from __future__ import annotations
@@ -143,7 +144,7 @@ def test_admission_of_a_hello_with_a_claim(
 @pytest.mark.parametrize("known", [known for known, _ in WITHOUT_CLAIM])
 @pytest.mark.parametrize("claimed", [OLDER, OLD, NEWER, CURRENT, FUTURE])
 @pytest.mark.parametrize("ended", [None, OLDER, OLD, CURRENT])
-def test_a_claim_never_gets_a_new_incarnation(
+def test_a_process_with_a_claim_never_gets_a_new_incarnation(
     claimed: Incarnation, known: Member | None, ended: Incarnation | None
 ) -> None:
     decision = admit(hello(claimed), known, last_notice(ended) if ended else None, EPOCH)
@@ -197,7 +198,7 @@ def test_ranks_must_agree_on_the_group_size() -> None:
     assert admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=2), known) is None
 
 
-def test_the_holder_of_an_id_in_use_is_named() -> None:
+def test_the_rejection_of_a_duplicate_id_names_the_process_that_holds_the_id() -> None:
     rejected = admission.id_in_use(hello(), holder(ALIVE, OTHER, CURRENT))
     assert (rejected.reason, rejected.host, rejected.pid) == (Rejection.ID_IN_USE, "node7", 4711)
     assert "'a'" in rejected.text
@@ -219,11 +220,11 @@ def test_unsupported_values_are_rejected(traits: dict[str, object], word: str) -
     assert word in rejected.text
 
 
-def test_a_plain_hello_is_supported() -> None:
+def test_a_hello_with_default_values_is_supported() -> None:
     assert admission.unsupported(hello()) is None
 
 
-def test_other_rejections_name_the_limit_and_the_values() -> None:
+def test_rejections_state_the_exit_signal_the_conflicting_values_or_the_limit() -> None:
     dead = admission.reported_dead(Cause(CauseKind.PROCESS_EXIT, signal=9))
     assert dead.reason is Rejection.BURIED
     assert "SIGKILL" in dead.text

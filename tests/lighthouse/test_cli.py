@@ -75,7 +75,7 @@ def test_the_log_has_one_json_object_per_line() -> None:
     assert lines[-1]["ts"].endswith("Z")
 
 
-def test_binding_to_all_interfaces_with_insecure_logs_a_warning() -> None:
+def test_binding_to_all_interfaces_with_the_insecure_flag_logs_a_warning() -> None:
     with Lighthouse("--port=0", "--bind=0.0.0.0", "--insecure").listening() as lighthouse:
         assert lighthouse.address == f"{socket.gethostname()}:{lighthouse.port}"
         lighthouse.error_line("Insecure")
@@ -100,12 +100,13 @@ def test_torchft_flag_spellings_are_accepted() -> None:
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 
-def test_no_tick_warning_is_logged_without_tick_flags() -> None:
+def test_no_message_about_tick_flags_is_logged_if_none_is_given() -> None:
+    """torchft's tick flags are accepted but have no effect, so the lighthouse logs that it ignores them."""
     with Lighthouse("--port=0").listening() as lighthouse:
         assert not [line for line in lighthouse.seen if "tick" in line]
 
 
-def test_a_tick_that_is_not_a_number_is_an_error() -> None:
+def test_a_torchft_tick_flag_whose_value_is_not_a_number_is_an_error() -> None:
     assert "is not a valid integer" in startup_error("--port=0", "--quorum_tick_ms=often")
 
 
@@ -115,14 +116,14 @@ def test_the_help_hides_the_torchft_flag_spellings_and_tick_flags() -> None:
     assert not [flag for flag in flags if "_" in flag or "tick" in flag]
 
 
-def test_the_bind_may_contain_the_port() -> None:
+def test_the_bind_address_may_include_the_port() -> None:
     port = free_ports()
     with Running(CLI, f"--bind=127.0.0.1:{port}") as lighthouse:
         lighthouse.error_line(f"Lighthouse listening on 127.0.0.1:{port}, notifications on port {port + 1}")
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="IPv6 is not available")
-def test_the_default_bind_address_of_torchft_requires_insecure() -> None:
+def test_the_default_bind_address_of_torchft_requires_the_insecure_flag() -> None:
     port = free_ports()
     text = startup_error("--min_replicas=1", f"--bind=[::]:{port}")
     assert "bind = '::' (--bind) and insecure = False (default):" in text
@@ -154,7 +155,7 @@ def startup_error(*flags: str) -> str:
     return text
 
 
-def test_a_port_in_use_is_named() -> None:
+def test_the_error_for_a_port_in_use_names_the_port() -> None:
     with Lighthouse("--port=0").listening() as first:
         text = startup_error(f"--port={first.port}")
     assert str(first.port) in text
@@ -198,7 +199,7 @@ def test_a_restart_after_sigkill_increases_the_epoch(tmp_path: Path) -> None:
         assert snapshot_of(second).epoch == second.epoch
 
 
-def test_a_broken_state_is_set_aside_with_a_warning(tmp_path: Path) -> None:
+def test_a_corrupt_state_file_is_renamed_with_a_warning(tmp_path: Path) -> None:
     (tmp_path / "epoch.json").write_text("{", encoding="utf-8")
     with Lighthouse("--port=0", f"--state-dir={tmp_path}").listening() as lighthouse:
         (warning,) = [line for line in lighthouse.seen if "epoch.json.broken" in line]

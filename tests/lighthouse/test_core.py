@@ -1,4 +1,10 @@
-"""Membership in the lighthouse core: joining, lost connections and leases."""
+"""Membership in the lighthouse core: joining, lost connections and leases.
+
+A process joins by sending a Hello with its token (a unique process ID), and the lighthouse replies with a
+Welcome. A trainer's listener is a helper process that sends heartbeats and subscribes to failure
+notifications (notices). A member is suspect while its listener is disconnected. Its lease is the time that it
+may go without a heartbeat.
+"""
 
 from __future__ import annotations
 
@@ -112,7 +118,7 @@ class TestHello:
         assert scenario.expect(a, Rejected).reason is Rejection.UNSUPPORTED
         assert scenario.core.snapshot("", 0.0).jobs == ()
 
-    def test_messages_that_only_a_lighthouse_sends_are_counted(self) -> None:
+    def test_incoming_messages_that_only_a_lighthouse_sends_are_ignored_and_counted(self) -> None:
         scenario = Scenario()
         assert scenario.send(b"peer", Beacon(1, 1)) == []
         assert scenario.count("messages that only a lighthouse sends") == 1
@@ -127,7 +133,7 @@ class TestHello:
 
 
 class TestListener:
-    def test_a_listener_is_welcomed_once_its_subscription_is_seen(self) -> None:
+    def test_a_listener_is_welcomed_once_it_has_subscribed(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -148,7 +154,7 @@ class TestListener:
         scenario.send(a.listener_peer, a.hello(claim=True, topic=True))
         scenario.expect(a, Welcome)
 
-    def test_a_lost_subscription_must_be_seen_again(self) -> None:
+    def test_a_disconnected_listener_is_welcomed_only_after_it_subscribes_again(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")
@@ -158,7 +164,7 @@ class TestListener:
         scenario.step(TopicSubscribed(a.topic))
         scenario.expect(a, Welcome)
 
-    def test_a_failed_member_is_not_welcomed_when_its_subscription_comes(self) -> None:
+    def test_a_failed_member_is_not_welcomed_when_its_listener_subscribes(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -168,7 +174,7 @@ class TestListener:
         scenario.step(TopicSubscribed(a.topic))
         scenario.expect_nothing(a, Welcome)
 
-    def test_a_superseded_member_is_not_welcomed_when_its_subscription_comes(self) -> None:
+    def test_a_superseded_member_is_not_welcomed_when_its_listener_subscribes(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")
@@ -253,7 +259,7 @@ class TestListener:
         scenario.step(TopicUnsubscribed(a.topic))
         assert scenario.state("a") is SUSPECT
 
-    def test_an_unknown_topic_is_ignored(self) -> None:
+    def test_subscription_changes_for_unknown_topics_are_ignored(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         scenario.step(TopicSubscribed(b"train\0"))
@@ -275,7 +281,7 @@ class TestLease:
         assert notice.incarnation == a.incarnation
         assert "1.0" in str(notice.cause)
 
-    def test_heartbeats_of_a_trainer_thread_give_the_longer_lease(self) -> None:
+    def test_heartbeats_from_a_trainer_thread_give_a_longer_lease_than_those_from_a_listener(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", threaded=True)
         scenario.silence("a")
@@ -288,7 +294,7 @@ class TestLease:
         scenario.advance(0.2)
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
 
-    def test_a_member_that_never_sent_a_heartbeat_has_the_longer_lease(self) -> None:
+    def test_a_member_has_a_longer_lease_until_its_first_heartbeat(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -313,7 +319,7 @@ class TestLease:
         scenario.request_quorum("a", step=9)
         assert scenario.member("a").step == 9
 
-    def test_heartbeats_in_the_inbox_count_before_deadlines(self) -> None:
+    def test_received_heartbeats_are_processed_before_leases_expire(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.silence("a")
@@ -353,6 +359,6 @@ class TestLease:
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
         assert scenario.state("b") is ALIVE
 
-    def test_a_stall_is_logged(self) -> None:
+    def test_an_event_loop_stall_is_logged(self) -> None:
         (effect,) = Scenario().step(LoopStalled(2.5))
         assert "2.500 s" in effect.text

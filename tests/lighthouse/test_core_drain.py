@@ -1,4 +1,9 @@
-"""``Drain``: the next quorum notifies a replica that it must stop, and no replica loses a step."""
+"""``Drain``: an operator's request that a replica stop gracefully, so that no replica loses a step.
+
+The replica learns of the drain from its next quorum. In a standing quorum, members train without requesting
+new quorums, so the lighthouse first sends them a regroup message, which names the step at which to request
+one. A leave notice notifies the peers that a replica has left.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +71,7 @@ def test_a_member_that_cannot_get_a_quorum_receives_the_drain_directly() -> None
 
 
 def test_a_drain_is_delayed_until_the_step_rate_is_known() -> None:
+    """The lighthouse needs the step rate to choose the step at which the members regroup."""
     scenario = trained("a", "b")
     drain(scenario, "a")
     assert regroups(scenario) == []
@@ -146,7 +152,8 @@ def test_peers_do_not_wait_for_a_stopping_member_that_withdraws_its_request(scop
     assert all((each is WHOLE_JOB) is (scope is WHOLE_JOB) for each in stops(quorum.participants).values())
 
 
-def test_a_member_that_withdraws_for_a_local_stop_does_not_cancel_a_job_stop() -> None:
+def test_a_job_stop_reaches_the_peers_even_if_the_drained_member_stops_on_its_own() -> None:
+    """The drained member withdraws its quorum request in order to stop only its own replica group."""
     scenario = trained("a", "b", "c")
     drain(scenario, "a", WHOLE_JOB)
     request_quorum(scenario, "b", "c", step=7)
@@ -156,7 +163,7 @@ def test_a_member_that_withdraws_for_a_local_stop_does_not_cancel_a_job_stop() -
     assert quorum.participants[0].stop_reason == "ann: new disk"
 
 
-def test_a_joining_replica_waits_until_the_only_member_has_left() -> None:
+def test_a_joining_replica_waits_for_the_only_member_to_leave_if_that_member_is_stopping() -> None:
     scenario = trained("a")
     request_quorum(scenario, "a", step=7, stops=GROUP)
     scenario.expect_quorum("a")

@@ -1,4 +1,9 @@
-"""A member's failure or departure is reported once, has a single cause, and is permanent."""
+"""A member's failure or departure is reported once, has a single cause, and is permanent.
+
+An exit report informs the lighthouse that a process has exited. A token identifies a process. A notice
+announces a failure or a leave to the peers. A Rejoin message informs a process that its incarnation (its
+current membership) has ended. A claim is the incarnation that a process reports when it reconnects.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +100,7 @@ class TestFailuresAndDepartures:
         scenario.expect_notice("c", CauseKind.PROCESS_EXIT)
         scenario.expect_no_notice()
 
-    def test_an_exit_report_with_another_token_is_ignored(self) -> None:
+    def test_an_exit_report_with_a_members_pid_but_another_token_is_ignored(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         replaced = Cause(CauseKind.PROCESS_REPLACED)  # exec: the pid and its start time stay
@@ -103,7 +108,7 @@ class TestFailuresAndDepartures:
         scenario.expect_no_notice()
         assert scenario.state("a") is ALIVE
 
-    def test_an_exit_report_before_the_hello_rejects_that_token(self) -> None:
+    def test_a_hello_is_rejected_if_the_exit_report_of_its_process_arrived_first(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.kill(a)
@@ -185,7 +190,7 @@ class TestFailuresAndDepartures:
         assert (scenario.count("members that left"), scenario.count("members that failed")) == (1, 0)
 
     @pytest.mark.parametrize("end", [Scenario.kill, Scenario.leave])
-    def test_a_member_ends_only_once(self, end) -> None:
+    def test_a_member_fails_or_leaves_only_once(self, end) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=0.5)
         a.phase, a.stopped = Phase.COMPUTE, True
@@ -200,7 +205,7 @@ class TestFailuresAndDepartures:
         scenario.expect_no_notice()
         assert scenario.state("a") is state
 
-    def test_two_causes_in_one_batch_give_one_notice(self) -> None:
+    def test_two_simultaneous_failure_causes_produce_one_notice(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=1.0)
         a.stopped, a.phase = True, Phase.COMPUTE
@@ -213,7 +218,7 @@ class TestFailuresAndDepartures:
 
 
 class TestStopped:
-    def test_a_process_stopped_for_a_heartbeat_timeout_fails(self) -> None:
+    def test_a_process_that_is_suspended_for_longer_than_the_heartbeat_timeout_fails(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.advance(1.0)
@@ -266,7 +271,7 @@ class TestStalled:
             a.progress += 1
         assert scenario.state("a") is ALIVE
 
-    def test_a_repeated_progress_count_does_not_restart_the_timeout(self) -> None:
+    def test_an_unchanged_progress_counter_does_not_restart_the_timeout(self) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=3.0)
         a.phase, a.progress = Phase.COMPUTE, 7

@@ -1,4 +1,9 @@
-"""Replica groups with several ranks, whose processes form a single member."""
+"""Replica groups with several ranks, whose processes form a single member.
+
+A run is one start of a group's processes. The listener (heartbeat process) of rank 0 hosts the group server,
+and the other ranks get its address with a lookup request. A Rejoin message informs a rank that its group's
+incarnation (its current membership) has ended.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +101,7 @@ class TestJoining:
         assert scenario.trainer("a").incarnation > first
         assert scenario.trainer("a").incarnation == scenario.trainer("a/1").incarnation
 
-    def test_a_new_run_is_rejected_until_the_last_one_has_ended(self) -> None:
+    def test_a_new_run_of_a_group_is_rejected_until_the_previous_run_has_ended(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         early = scenario.join("a", **(RUN | {"group_run": "run 2"}))
@@ -144,7 +149,7 @@ class TestFailuresAndDepartures:
         scenario.advance(0.31)
         assert scenario.expect_notice("a", CauseKind.CONNECTION_LOST).cause.text == "rank 1"
 
-    def test_one_stopped_rank_stops_the_group(self) -> None:
+    def test_one_suspended_rank_fails_the_group(self) -> None:
         scenario = Scenario()
         group(scenario, "a")
         scenario.trainer("a/1").stopped = True
@@ -339,6 +344,6 @@ class TestRestart:
         scenario.kill("a/1")
         scenario.expect_notice("a", CauseKind.PROCESS_EXIT)
 
-    def test_participants_show_their_group(self) -> None:
+    def test_a_quorum_participant_has_the_world_size_of_its_group(self) -> None:
         scenario = self.both_trained()
         assert participant(scenario.trainer("a")).world_size == 2

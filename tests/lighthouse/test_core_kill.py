@@ -60,7 +60,7 @@ def test_a_kill_fails_the_replica_which_must_join_again(scenario: Scenario) -> N
     assert scenario.state("b") is MemberState.ALIVE
 
 
-def test_the_notice_is_published_before_the_operator_is_answered(scenario: Scenario) -> None:
+def test_the_failure_notification_is_published_before_the_operator_is_answered(scenario: Scenario) -> None:
     assert send_kill(scenario, Kill(JOB, "a", incarnation_of(scenario, "a"))) is DONE
     kinds = [type(e.message) for e in scenario.effects if isinstance(e, Publish | SendMessage)]
     assert kinds == [NoticeBatch, OperatorAnswer]

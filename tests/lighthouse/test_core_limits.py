@@ -1,4 +1,7 @@
-"""Every table in the core has a size limit, and reaching it does not affect existing members."""
+"""Every table in the lighthouse core has a size limit. Reaching a limit does not affect existing members.
+
+An ended member is one that has failed or left. A token identifies a process.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.scenario import EPOCH, Scenario
 
 
-def test_jobs_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_jobs_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "JOBS_MAX", 2)
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 5.0)
     scenario = Scenario()
@@ -35,7 +38,7 @@ def test_jobs_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     scenario.expect(refused, Welcome)
 
 
-def test_members_of_a_job_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_members_per_job_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MEMBERS_MAX", 3)
     scenario = Scenario()
     scenario.join("a", "b", "c")
@@ -49,6 +52,7 @@ def test_members_of_a_job_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_members_known_from_claims_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a restart, the lighthouse learns of members from the last quorum that a trainer reports."""
     monkeypatch.setattr(admission, "MEMBERS_MAX", 3)
     scenario = Scenario(restarted=True)
     a = scenario.new_trainer("a", incarnation=Incarnation(EPOCH - 1, 1))
@@ -151,6 +155,7 @@ def test_subscribed_topics_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_listeners_that_await_their_welcome_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A listener (heartbeat process) receives a Welcome message only after it has subscribed."""
     monkeypatch.setattr(join_requests, "TOPICS_MAX", 10)
     scenario = Scenario()
     a = scenario.join("a")

@@ -1,7 +1,7 @@
-"""If a guard is killed at any point of a recovery, the next guard completes it and repeats no step.
+"""If a guard is killed during a recovery, the next guard completes the recovery and repeats no step.
 
 The guard is killed before and after each side effect: state file writes, process manager calls and hooks.
-Only the state file and the running workers survive.
+Each such moment is a kill point. Only the state file and the running workers survive the kill.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.guard.recovery.world import Guard, Killed, KillPoints, World, by_id, 
 
 @pytest.fixture
 def directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Yield a directory, in memory if possible, and disable fsync: writes survive a SIGKILL without it."""
+    """Yield a directory, in memory if possible. Disable fsync, which is not needed to survive a SIGKILL."""
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=memory) as made:
@@ -156,7 +156,7 @@ def places(case: Case, path: Path) -> int:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_recovery_killed_at_any_point_is_completed(name: str, directory: Path) -> None:
+def test_recovery_is_completed_after_the_guard_is_killed_at_any_point(name: str, directory: Path) -> None:
     case = CASES[name]
     count = places(case, directory / "whole.json")
     assert count >= 8
@@ -172,8 +172,8 @@ def test_recovery_killed_at_any_point_is_completed(name: str, directory: Path) -
     "name",
     ["all stop", "only the failed worker stops", "all stop, tasks move", "tasks move to running workers"],
 )
-def test_recovery_killed_with_a_full_disk_loses_and_duplicates_no_task(name: str, directory: Path) -> None:
-    """The recovery cannot save its progress, so the running tasks must match the saved state."""
+def test_killing_the_guard_on_a_full_disk_loses_and_duplicates_no_task(name: str, directory: Path) -> None:
+    """The recovery cannot save its progress. The next guard must still run each saved task exactly once."""
     case = CASES[name]
     count = places(case, directory / "whole.json")
     for at in range(count):
@@ -189,7 +189,7 @@ def test_recovery_killed_with_a_full_disk_loses_and_duplicates_no_task(name: str
         assert sorted(scenario.world.holders()) == sorted(scenario.resume().state.document.tasks)
 
 
-def test_recovery_killed_repeatedly_is_eventually_completed(directory: Path) -> None:
+def test_recovery_is_completed_even_if_several_guards_in_a_row_are_killed(directory: Path) -> None:
     case = CASES["all stop, tasks of two move, with hooks"]
     for first in range(0, 40, 3):
         scenario = Scenario(case, directory / f"{first}.json", *range(first, 300, first % 7 + 4))

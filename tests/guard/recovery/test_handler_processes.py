@@ -1,4 +1,4 @@
-"""Recovery with real processes: one guard kills itself midway, and the next guard completes it."""
+"""With real worker processes, a guard kills itself during a recovery, and the next guard resumes it."""
 
 from __future__ import annotations
 

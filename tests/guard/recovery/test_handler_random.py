@@ -176,7 +176,10 @@ class Simulation:
             self.apply_faults()
 
     def end_guard(self, outlived_by: frozenset[str] | None) -> None:
-        """Kill the guard after its shutdown has stopped all but ``outlived_by``, or immediately if None."""
+        """Kill the guard during a shutdown, when only the workers in ``outlived_by`` are still running.
+
+        If ``outlived_by`` is None, kill the guard without a shutdown.
+        """
         if outlived_by is not None:
             self.guard.failures.close()
             for worker_id in set(self.reachable(NAMES)) - outlived_by:
@@ -238,7 +241,7 @@ class Simulation:
 
 @contextmanager
 def memory_directory() -> Iterator[Path]:
-    """Yield a directory, in memory if possible, and disable fsync: writes survive a SIGKILL without it."""
+    """Yield a directory, in memory if possible. Disable fsync, which is not needed to survive a SIGKILL."""
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=memory) as made, mock.patch.object(os, "fsync", lambda fd: None):
         yield Path(made)

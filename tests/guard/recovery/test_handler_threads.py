@@ -102,7 +102,7 @@ def test_report_failure_returns_immediately_and_delivers_the_outcome_later() -> 
     assert world.starts == {"a": 2, "b": 2, "c": 2, "d": 2}
 
 
-def test_stop_does_not_wait_for_a_recovery_and_the_recovery_honors_it() -> None:
+def test_stop_during_a_recovery_returns_without_waiting_and_the_worker_stays_stopped() -> None:
     world, stopped = World(), threading.Event()
     asked: list[tuple[str, ...]] = []
 

@@ -58,7 +58,7 @@ def test_workers_to_stop_depend_on_stop_all_and_task_reassignment() -> None:
     assert journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True).stop == ("a", "b")
 
 
-def test_optional_steps_are_planned_only_on_request() -> None:
+def test_checkpoint_ready_and_resume_steps_are_planned_only_if_enabled() -> None:
     views = {"a": DEAD}
     assert journal_for(views, "a").steps == (Step.STOP, Step.RESTART)
     full = plan.new_journal(1, ["a"], views, TaskTable(), Rules(), saves=True, ready=True)
@@ -70,7 +70,7 @@ def test_optional_steps_are_planned_only_on_request() -> None:
     assert done.step is None
 
 
-def test_second_failure_in_a_recovery_also_stops_the_workers_that_receive_its_tasks() -> None:
+def test_second_failure_in_a_recovery_also_stops_the_workers_that_receive_reassigned_tasks() -> None:
     views = {"a": DEAD, "b": RUNNING, "c": RUNNING}
     tasks = table(t1="a", t2="b")
     first = journal_for(views, "a", tasks=tasks, stop_all=False, reassign=True)
@@ -83,7 +83,7 @@ def decided(journal: Journal, views: dict[str, WorkerView], tasks: TaskTable, **
     return plan.decide_restarts(journal, views, tasks, 100.0, lambda: 0.0, **more)
 
 
-def test_second_attempt_does_not_count_restarts_twice() -> None:
+def test_second_recovery_attempt_does_not_count_restarts_twice() -> None:
     views = {"a": DEAD, "b": RUNNING}
     first = decided(journal_for(views, "a"), views, TaskTable())
     assert set(first.restarts) == {"a"}
@@ -93,7 +93,7 @@ def test_second_attempt_does_not_count_restarts_twice() -> None:
     assert set(decided(rewound, views, TaskTable()).restarts) == {"b"}
 
 
-def test_pending_start_keeps_its_due_time() -> None:
+def test_recovery_does_not_reschedule_a_start_that_is_already_scheduled() -> None:
     views = {"a": DEAD, "b": WorkerView(WorkerState.WAITING, wanted=True, start_due=130.0)}
     assert decided(journal_for(views, "a"), views, TaskTable()).due == {"a": 100.0, "b": 130.0}
 

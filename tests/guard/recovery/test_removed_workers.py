@@ -41,6 +41,7 @@ def test_task_configured_for_another_worker_moves_to_it_immediately(
 
 
 def test_a_worker_that_no_guard_has_run_keeps_its_tasks(state: StateManager, tmp_path: Path) -> None:
+    """A worker that only owns tasks, such as a remote worker, does not count as removed."""
     forget_removed_workers(state, ["a", "b"], tmp_path, {})
     assert state.tasks_of("remote") == ["task of remote"]
 

@@ -1,4 +1,7 @@
-"""A worker that waits for ``depends_on`` does not delay any other worker. Runs in virtual time."""
+"""A worker that waits for ``depends_on`` does not delay any other worker. Runs in virtual time.
+
+A start is deferred if the guard postpones it until the worker's dependency is ready.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +93,7 @@ TRIGGERS = pytest.mark.parametrize("trigger", ["startup", "restart", "reload", "
 
 @TRIGGERS
 @pytest.mark.parametrize("crashed", ["other", "slow"])
-def test_other_workers_recover_during_the_wait(scenario, trigger, crashed):
+def test_other_workers_recover_while_a_worker_waits_for_its_dependency(scenario, trigger, crashed):
     blocked = scenario.block_dependent(trigger)
     assert scenario.crash(crashed).result(TIMEOUT_S).restarted == (crashed,)
     assert set(scenario.world.living) == {"slow", "other", "follower"}
@@ -108,7 +111,7 @@ def test_stopping_a_waiting_worker_cancels_its_start(scenario, trigger):
     assert "dependent" not in scenario.world.living
 
 
-def test_deferred_recovery_counts_once_and_runs_its_checkpoint_hook(scenario):
+def test_deferred_restart_counts_as_one_restart_and_calls_after_restart(scenario):
     blocked = scenario.block_dependent("recovery")
     scenario.crash("other").result(TIMEOUT_S)
     scenario.crash("dependent").result(TIMEOUT_S)  # a duplicate report

@@ -102,7 +102,7 @@ def test_failed_save_on_close_is_logged_and_releases_the_lock(
     StateManager(path).lock()
 
 
-def test_without_auto_save_only_save_writes(path: Path) -> None:
+def test_without_auto_save_a_change_stays_in_memory_until_save_is_called(path: Path) -> None:
     state = StateManager(path, auto_save=False)
     state.add_task("t1")
     assert state.unsaved
@@ -200,7 +200,7 @@ def test_second_guard_can_lock_only_after_the_first_closes(path: Path) -> None:
     second.close()
 
 
-def test_a_change_that_raises_changes_nothing(path: Path) -> None:
+def test_an_update_that_raises_leaves_the_state_unchanged(path: Path) -> None:
     state = StateManager(path)
     with pytest.raises(ZeroDivisionError):
         state.update(lambda document: replace(document, chains_count=1 // 0))

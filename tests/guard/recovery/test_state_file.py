@@ -110,7 +110,7 @@ def test_a_corrupt_file_is_renamed_and_reported(path: Path, content: bytes) -> N
     assert not path.exists()
 
 
-def test_several_broken_files_are_all_kept(path: Path) -> None:
+def test_several_corrupt_files_are_all_kept(path: Path) -> None:
     path.parent.mkdir(parents=True)
     for content in ("first", "second"):
         path.write_text(content, encoding="utf-8")

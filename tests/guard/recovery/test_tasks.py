@@ -34,7 +34,7 @@ def test_failed_workers_receive_no_tasks() -> None:
     assert {move.target for move in moves} == {"c"}
 
 
-def test_tasks_without_a_healthy_target_are_queued_and_assigned_later() -> None:
+def test_tasks_are_queued_if_no_worker_is_healthy_and_are_assigned_later() -> None:
     before = table("mine", t1="a", t2="b")
     after = tasks.apply_moves(before, tasks.plan_moves(before, {"a", "b"}, []))
     assert after.queue == ("mine", "t1", "t2")
@@ -48,6 +48,7 @@ def test_tasks_without_a_healthy_target_are_queued_and_assigned_later() -> None:
 
 
 def test_orphaned_task_goes_to_its_configured_worker_unless_its_previous_owner_starts() -> None:
+    """A task is orphaned if it was queued because its worker failed or was removed."""
     before = table(t1="gone", t2="gone", t3="a")
     orphans = tasks.apply_moves(before, tasks.plan_moves(before, {"gone", "a"}, []))
     configured = {"t1": "new", "t2": "new", "t3": "new"}
@@ -59,7 +60,7 @@ def test_orphaned_task_goes_to_its_configured_worker_unless_its_previous_owner_s
     }
 
 
-def test_stale_move_is_skipped() -> None:
+def test_planned_move_is_skipped_if_the_task_has_since_been_reassigned_or_completed() -> None:
     before = table(t1="a")
     moves = tasks.plan_moves(before, {"a"}, ["b"])
     assert tasks.apply_moves(tasks.assign(before, "t1", "c"), moves).tasks["t1"].worker_id == "c"

@@ -40,5 +40,5 @@ def test_healthy_or_hung_worker_is_running(health: HealthStatus) -> None:
 
 
 @pytest.mark.parametrize("state", [WorkerState.FAILED, WorkerState.WAITING, WorkerState.STOPPING])
-def test_health_does_not_override_states_other_than_running(state: WorkerState) -> None:
+def test_health_status_does_not_change_the_state_of_a_worker_that_is_not_running(state: WorkerState) -> None:
     assert combined_state(state, HealthStatus.STARTING) is state

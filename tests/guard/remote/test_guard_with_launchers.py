@@ -1,4 +1,4 @@
-"""A real guard with remote workers, whose agents are fakes that record their commands."""
+"""A real guard with remote workers. Each remote agent (launcher) is a fake that records its commands."""
 
 from __future__ import annotations
 
@@ -233,7 +233,8 @@ def test_guard_keeps_serving_its_agents_after_a_failed_recovery(
     assert other.pid is not None
 
 
-def test_next_guard_expects_known_agents_and_enforces_earlier_stops(new_guard: GuardFactory) -> None:
+def test_next_guard_remembers_a_remote_worker_and_keeps_it_stopped(new_guard: GuardFactory) -> None:
+    """The worker was stopped under the previous guard, and its agent has started it again since then."""
     guard = new_guard()
     agent = FakeLauncher(guard.remote_workers.launchers)
     agent.register()

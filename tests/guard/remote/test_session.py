@@ -1,4 +1,8 @@
-"""The guard's session for one remote worker, in virtual time: agent reports and pending commands."""
+"""The guard's session for one remote worker, in virtual time: status reports and pending commands.
+
+The remote agent (launcher) runs the worker and sends heartbeats to the guard. The agent is lost when its
+heartbeats time out.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +93,7 @@ def test_newer_report_wins_when_heartbeats_arrive_out_of_order() -> None:
     assert remote.status(0.0).state is WorkerState.RUNNING
 
 
-def test_a_process_that_ran_before_this_guard_is_adopted() -> None:
+def test_worker_process_that_started_before_the_guard_is_adopted() -> None:
     remote = session()
     adopted = Publish(WorkerStarted("w", 7, 5.0, adopted=True))
     assert remote.heartbeat(heartbeat(), 1.0) == (adopted,)
@@ -126,6 +130,7 @@ def test_heartbeat_timeout_marks_the_remote_worker_as_failed() -> None:
 
 
 def test_guard_that_reaches_no_agent_defers_failures_until_another_agent_reconnects() -> None:
+    """If all agents are unreachable, the guard itself may be the one that is cut off from the network."""
     remote = session()
     assert [type(effect) for effect in remote.time_passed(10.0, reaches_others=False)] == [HealthChanged]
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
@@ -144,7 +149,7 @@ def test_guard_that_reaches_no_agent_defers_failures_until_another_agent_reconne
     assert remote.next_deadline() == 111.0
 
 
-def test_a_stopped_worker_has_not_failed_when_its_launcher_is_lost() -> None:
+def test_a_stopped_worker_is_not_marked_as_failed_when_its_agent_is_lost() -> None:
     remote = session(DOWN)
     assert [type(effect) for effect in remote.time_passed(10.0)] == [HealthChanged]
     assert remote.status(0.0).state is WorkerState.STOPPED
@@ -212,7 +217,7 @@ def test_next_guard_keeps_the_pending_commands_of_a_lost_agent() -> None:
     assert after.command(START)[0] == 2
 
 
-def test_a_second_launcher_is_rejected_while_the_first_is_connected() -> None:
+def test_a_second_agent_is_rejected_while_the_first_is_connected() -> None:
     remote = session()
     with pytest.raises(Conflict, match=r"'w' is in use .* node7 \(pid 70\)"):
         remote.register(registration(launcher=OTHER), 9.9)

@@ -1,4 +1,8 @@
-"""A job's health state, goodput and history follow its committed steps."""
+"""How the lighthouse derives a job's health state, goodput and history from the committed steps.
+
+Goodput is the fraction of time that the job spends on useful training. A job is stalled if it commits no step
+for longer than the stall threshold.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ def test_a_job_starts_trains_and_finishes():
     assert job.events() == []
 
 
-def test_a_stall_names_the_replica_that_is_waited_for_and_lowers_goodput():
+def test_a_stall_lowers_goodput_and_is_reported_with_the_replica_that_blocks_the_job():
     job = TrainingJob()
     job.commit(10, seconds=0.5)
     job.set_phase("abd", Phase.COLLECTIVE)
@@ -59,7 +63,7 @@ def test_the_stall_threshold_adapts_to_the_step_time_and_to_recurring_slow_steps
     assert job.health.stall_after_s == pytest.approx(50.0)
 
 
-def test_a_declared_pause_is_not_a_stall():
+def test_a_job_is_not_stalled_while_a_replica_reports_a_pause():
     job = TrainingJob("ab")
     job.commit(6)
     job.set_phase("a", Phase.PAUSED)

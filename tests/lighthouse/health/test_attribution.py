@@ -1,4 +1,8 @@
-"""Attribution of a failed step to the smallest set of replicas, and straggler detection."""
+"""Which replicas the lighthouse blames for a failed step, and how it detects stragglers (slow replicas).
+
+The lighthouse blames as few replicas as possible. A link is the network path between two replicas, and a
+probe tests a link.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ def faults(links=(), up_to_date="abcd", others=PEER, **reports):
     return {name: blame.fault for name, blame in blamed.items()}
 
 
-def test_a_local_error_is_blamed_before_any_other_evidence():
+def test_a_replica_with_a_local_error_is_blamed_regardless_of_other_evidence():
     assert faults([("a", "c")], b=LOCAL, c=HEAL, d=WAITED) == {"b": Fault.ERROR}
 
 
@@ -38,7 +42,7 @@ def test_a_network_partition_is_blamed_on_the_isolated_replica(victim, direction
     assert faults(links) == {victim: Fault.UNREACHABLE}
 
 
-def test_one_bad_link_is_blamed_on_one_replica_and_spares_the_up_to_date_one():
+def test_one_bad_link_is_blamed_on_one_end_preferably_the_replica_that_is_not_up_to_date():
     assert faults([("a", "c")]) == {"c": Fault.UNREACHABLE}
     assert faults([("a", "c")], up_to_date="c") == {"a": Fault.UNREACHABLE}
 
@@ -79,13 +83,13 @@ def test_in_a_large_job_the_isolated_replicas_are_blamed_for_the_failed_links():
     assert set(smallest_cover(links, names)) == {"r10", "r50"}
 
 
-def test_an_isolated_one_way_probe_failure_counts_only_if_it_repeats():
+def test_a_single_probe_failure_in_one_direction_counts_only_if_it_repeats():
     lone = frozenset({("a", "b")})
     assert reliable(lone, frozenset()) == frozenset()
     assert reliable(lone, lone) == lone
 
 
-def test_a_straggler_has_a_factor_and_a_cost():
+def test_a_straggler_is_reported_with_its_slowdown_and_the_fraction_of_step_time_lost():
     assert find_stragglers({"a": 1.0, "b": 1.1, "c": 1.5, "d": 1.0}, step_s=2.0) == {"c": (1.5, 0.25)}
     assert find_stragglers({"a": 0.0001, "b": 0.0009}, step_s=0.001) == {}
 

@@ -1,4 +1,8 @@
-"""``progress_timeout="auto"``: when a job evicts a hung replica and continues without it."""
+"""``progress_timeout="auto"``: when a job evicts a hung replica and continues without it.
+
+A replica is evicted when it has blocked its peers for longer than the hang threshold. The threshold adapts to
+the job's step time, and is higher during the first steps.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ class AutoJob(TrainingJob):
 
 
 @pytest.mark.parametrize(("step_s", "seconds"), [(0.5, 16), (3.0, 31)])
-def test_a_replica_is_evicted_after_ten_steps_and_at_least_15_seconds(step_s, seconds):
+def test_the_hang_threshold_is_ten_times_the_step_time_and_at_least_15_seconds(step_s, seconds):
     job = AutoJob(step_s=step_s)
     assert job.hang("b") == pytest.approx(seconds, abs=1)
     assert "left behind" in job.expect_notice("b", CauseKind.STALLED).cause.text
@@ -61,7 +65,7 @@ def test_repeated_hangs_do_not_raise_the_threshold():
         job.heal("b", steps=4)
 
 
-def test_the_limit_for_first_steps_doubles_after_each_eviction():
+def test_the_hang_threshold_for_the_first_steps_doubles_after_each_eviction():
     job = AutoJob(steps=1)
     assert job.hang("b") == 61
     job.heal("b", steps=0)
@@ -76,13 +80,13 @@ def test_recurring_slow_steps_raise_the_hang_threshold():
     assert job.hang("b") == pytest.approx(25, abs=1)
 
 
-def test_a_declared_pause_is_waited_for():
+def test_a_replica_that_reports_a_pause_is_not_evicted():
     job = AutoJob()
     job.set_phase("b", Phase.PAUSED)
     assert job.hang("b", 100) is None
 
 
-def test_a_delay_shared_by_all_replicas_evicts_none_and_extends_the_limit():
+def test_a_delay_of_all_replicas_evicts_none_and_raises_the_hang_threshold():
     job = AutoJob()
     job.advance(100.0)
     job.expect_no_notice()
@@ -90,7 +94,8 @@ def test_a_delay_shared_by_all_replicas_evicts_none_and_extends_the_limit():
 
 
 @pytest.mark.parametrize(("saved", "seconds"), [(None, None), (SavedState(1.0, None, None, False), 601)])
-def test_the_only_up_to_date_replica_is_evicted_only_after_timeout_and_with_a_snapshot(saved, seconds):
+def test_the_only_up_to_date_replica_is_evicted_only_if_it_has_saved_its_state(saved, seconds):
+    """Even then, the lighthouse waits for the full progress timeout instead of the hang threshold."""
     job = AutoJob("ab")
     job.trainer("a").step = 0
     job.send(job.trainer("b").listener_peer, Vitals(job.trainer("b").token, 0, 0, saved))
@@ -101,7 +106,7 @@ def test_a_hung_replica_needed_for_min_replicas_is_evicted_before_its_peers_time
     assert AutoJob("ab", min_replicas=2).hang("b") == 301
 
 
-def test_time_in_which_the_lighthouse_was_suspended_does_not_count():
+def test_time_in_which_the_lighthouse_was_suspended_does_not_count_toward_a_hang():
     job = AutoJob()
     assert job.hang("b", 6) is None
     job.now += 100.0
@@ -118,7 +123,7 @@ def test_without_the_auto_progress_timeout_no_replica_is_evicted():
 
 
 @pytest.mark.parametrize(("names", "min_replicas"), [("ab", 2), ("b", 1)])
-def test_a_replica_that_waits_to_join_counts_as_a_peer(names, min_replicas):
+def test_a_hung_replica_is_evicted_if_it_blocks_a_replica_that_waits_to_join(names, min_replicas):
     job = AutoJob(names, min_replicas, steps=0)
     job.join("c", phase=Phase.QUORUM)
     job.request("c")
@@ -134,7 +139,7 @@ def test_a_drained_replica_stops_waiting_for_a_hung_peer_in_its_first_step():
     assert [message for message in job.trainer("a").inbox if isinstance(message, Abort)]
 
 
-def test_a_lighthouse_restart_does_not_reapply_the_longer_limit_for_first_steps():
+def test_a_lighthouse_restart_does_not_reapply_the_higher_threshold_for_the_first_steps():
     job = AutoJob()
     assert job.hang("b", 6) is None
     job.restart()
@@ -158,7 +163,7 @@ def test_a_replica_that_hangs_while_it_heals_is_evicted_but_a_slow_transfer_is_n
     assert (job.state("a"), job.state("b")) == (MemberState.ALIVE, MemberState.FAILED)
 
 
-def test_a_heal_source_that_hangs_without_a_receiver_is_evicted():
+def test_a_replica_that_hangs_in_the_heal_phase_is_evicted_if_no_peer_is_loading_its_state():
     job = AutoJob()
     job.set_phase("b", Phase.HEAL)
     assert job.hang("b") == 16

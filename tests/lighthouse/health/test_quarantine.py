@@ -1,4 +1,9 @@
-"""Which replicas are quarantined, when they are readmitted, and the limits of quarantine."""
+"""Which replicas are quarantined, when they are readmitted, and the limits of quarantine.
+
+The lighthouse quarantines a replica that prevents commits by leaving it out of quorums. The replica then runs
+trial steps, alone and without committing them. It is readmitted after it passes a probe, which checks its
+trial steps and its network path. To heal is to load the training state from a peer.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,8 @@ def test_a_replica_that_skips_batches_is_only_quarantined_once_it_stops_committi
 
 
 @pytest.mark.parametrize(("fails", "quarantined"), [([1, 1, 0] * 5, ""), ([1, 1, 1], "b")])
-def test_errors_after_the_collective_are_cleared_by_a_clean_step_without_healing(job, fails, quarantined):
+def test_errors_after_the_collective_cause_a_quarantine_only_if_they_are_consecutive(job, fails, quarantined):
+    """The peers commit these steps. A step without an error resets the count, even without healing."""
     for has_failed in fails:
         job.advance(0.1)
         for name in "acd":
@@ -68,7 +74,7 @@ def test_a_replica_that_passes_some_trial_steps_is_never_told_to_exit(job):
         readmit_after_one_clean_trial(job)
 
 
-def test_a_replica_that_commits_after_readmission_may_fail_more_steps_before_the_next_quarantine(job):
+def test_a_readmitted_replica_that_commits_is_allowed_more_failed_steps_than_at_first(job):
     job.fail(3, b=ERROR)
     readmit_after_one_clean_trial(job)
     job.commit(seconds=0.1)
@@ -125,7 +131,7 @@ def test_a_replica_that_keeps_failing_after_it_has_healed_must_exit():
     assert [job.trial("b", **ERROR).directive.must_exit for _ in range(10)][-1]
 
 
-def test_a_replica_that_keeps_failing_is_not_told_to_exit_before_the_job_commits_a_later_step():
+def test_a_failing_replica_is_not_told_to_exit_while_its_peers_make_no_progress_either():
     job = TrainingJob(quarantine_probes=2)
     job.commit()
     job.fail(3, b=ERROR)
@@ -143,6 +149,7 @@ def test_a_replica_with_corrupt_weights_heals_instead_of_failing_its_probe(job):
 
 @pytest.mark.parametrize("fault", ["errors", "nonfinite"])
 def test_a_replica_that_cannot_be_quarantined_heals_once_instead(fault):
+    """A quarantine would take the job below ``min_replicas``."""
     job = TrainingJob("ab", min_replicas=2)
     job.commit(2)
     healed = []
@@ -175,7 +182,7 @@ def test_the_job_never_shrinks_below_min_replicas():
     assert job.quarantined() == ""
 
 
-def test_a_quarantined_replica_is_not_readmitted_because_the_others_finish():
+def test_a_quarantined_replica_stays_quarantined_when_its_peers_finish():
     job = TrainingJob("abc")
     job.fail(3, c=ERROR)
     job.commit(2)
@@ -219,6 +226,7 @@ def test_if_all_replicas_fail_identically_none_is_evicted_and_the_job_backs_off(
 
 
 def test_a_replica_of_an_earlier_release_is_never_quarantined(job):
+    """Earlier ProcGuard releases send no step reports."""
     for _ in range(5):
         job.request(*"abc", failed=True, **PEER)
         job.request_quorum("d", commit_failures=1)
@@ -241,6 +249,7 @@ def test_a_network_partition_aborts_the_blocked_step_and_quarantines_the_isolate
 
 @pytest.mark.parametrize("min_replicas", [1, 2])
 def test_a_replica_wrongly_blamed_for_a_bad_link_is_readmitted_when_its_peer_fails_again(min_replicas):
+    """Replica c is blamed for the bad link a-c. When the link a-b fails too, a is quarantined instead."""
     job = TrainingJob("abc", min_replicas)
     job.commit(2)
     for cut, quarantined in (("ac", "c"), ("ab", "a")):
@@ -301,7 +310,7 @@ def fail_on_batches(job, is_bad):
 
 
 @pytest.mark.parametrize("bad", [{1}, {0, 1}, {1, 2, 3}])
-def test_a_batch_that_fails_on_any_replica_is_reported_without_a_quarantine(job, bad):
+def test_a_batch_that_fails_on_every_replica_is_reported_without_a_quarantine(job, bad):
     for _ in range(8):
         fail_on_batches(job, lambda name, batch: batch in bad)
     assert job.members == "abcd"
@@ -310,7 +319,7 @@ def test_a_batch_that_fails_on_any_replica_is_reported_without_a_quarantine(job,
     assert "7, 9" in job.health.reason
 
 
-def test_a_replica_that_fails_on_any_batch_is_quarantined(job):
+def test_a_replica_that_fails_on_every_batch_is_quarantined(job):
     for _ in range(3):
         fail_on_batches(job, lambda name, batch: name == "b")
     assert (job.members, job.quorum.directive.bad_batches) == ("acd", ())
@@ -325,7 +334,7 @@ def test_repeated_nonfinite_gradients_quarantine_a_replica_unless_all_have_them(
 
 
 @pytest.mark.parametrize("evicts", [False, True])
-def test_a_straggler_is_shown_and_only_evicted_on_request(evicts):
+def test_a_straggler_is_reported_but_quarantined_only_with_evict_stragglers(evicts):
     job = TrainingJob(evict_stragglers=evicts)
     for name in "abcd":
         job.vitals(name, compute_s=0.2 if name == "c" else 0.02)

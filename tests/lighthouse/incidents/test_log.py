@@ -1,4 +1,8 @@
-"""A job's incident log in virtual time: notified members, lost steps and time, and healing."""
+"""A job's incident log in virtual time: notified members, lost steps and time, and healing.
+
+An incident is the failure or departure of a member. Its cost is the training steps and the time that the job
+loses. In a standing quorum, members take several steps without requesting a new quorum.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,10 @@ def test_a_kill_in_the_middle_of_a_step_costs_that_step() -> None:
 
 
 def test_the_settled_cost_never_decreases() -> None:
-    """Prometheus treats a decreasing counter as a reset and would count its whole value again."""
+    """The settled cost is the part of the lost time that later reports can no longer revise.
+
+    The settled cost is exported as a Prometheus counter, and Prometheus treats a decrease as a reset.
+    """
     scenario = training("a", "b", "c")
     seen = []
     scenario.advance(0.4)
@@ -118,7 +125,7 @@ def test_a_silent_replica_costs_the_time_in_which_it_was_waited_for() -> None:
     assert 0.3 < stopped.seconds_lost < 0.7
 
 
-def test_failures_in_one_batch_are_separate_incidents_whose_cost_is_counted_once() -> None:
+def test_simultaneous_failures_are_separate_incidents_whose_cost_is_counted_once() -> None:
     scenario = training("a", "b", "c")
     scenario.advance(0.2)
     scenario.kill("b", "c")
@@ -168,7 +175,7 @@ def test_a_departure_between_two_steps_costs_nothing() -> None:
     assert cost(scenario)[:4] == (0, 1, 0, 0.0)
 
 
-def test_a_member_outside_the_quorum_costs_nothing() -> None:
+def test_the_failure_of_a_member_outside_the_quorum_costs_nothing() -> None:
     scenario = training("a", "b")
     scenario.join("c")
     scenario.kill("c")
@@ -232,7 +239,8 @@ def test_only_aborts_by_up_to_date_members_of_the_last_quorum_count_as_lost_step
     assert cost(scenario)[:4] == (1, 0, 0, 0.0)
 
 
-def test_repeated_steps_count_toward_the_steps_until_a_replica_has_healed() -> None:
+def test_healed_steps_includes_the_steps_that_are_repeated_after_a_rollback() -> None:
+    """``healed_steps`` is the number of steps that the job takes until the failed replica has healed."""
     scenario = training("a", "b", steps=9)
     scenario.kill("b")
     for step in (9, 10, 11):
@@ -247,7 +255,7 @@ def test_repeated_steps_count_toward_the_steps_until_a_replica_has_healed() -> N
     assert incident(scenario, 1).healed_steps == 2 + 2
 
 
-def test_a_rollback_does_not_count_an_earlier_loss_twice() -> None:
+def test_a_rollback_does_not_count_previously_lost_steps_and_time_again() -> None:
     scenario = training("a", "b", steps=6)
     scenario.kill("b")
     scenario.advance(5.0)
@@ -276,7 +284,7 @@ def test_a_job_that_has_ended_loses_no_more_time() -> None:
     assert cost(scenario).seconds_lost == 0.0
 
 
-def test_the_last_step_counts_without_a_further_quorum_request() -> None:
+def test_a_step_reported_only_in_a_leave_message_counts_as_the_first_step_after_an_incident() -> None:
     scenario = training("a", "b", "c")
     scenario.kill("c")
     scenario.request_quorum("a", "b", commit_failures=1)
@@ -294,7 +302,7 @@ def test_a_restarted_lighthouse_has_an_empty_incident_log() -> None:
     assert cost(scenario)[:3] == (0, 0, 0)
 
 
-def test_the_last_incidents_are_remembered_and_all_are_counted() -> None:
+def test_only_recent_incidents_are_kept_but_all_are_counted() -> None:
     scenario = training("a", "b")
     for _ in range(INCIDENTS_MAX + 5):
         scenario.kill("b")
@@ -316,7 +324,7 @@ def train_without_requests(scenario: Scenario, *names: str, steps: int) -> None:
     scenario.advance(INTERVAL_S)
 
 
-def test_steps_reported_in_heartbeats_count_toward_an_incident() -> None:
+def test_the_cost_of_an_incident_is_computed_from_steps_reported_in_heartbeats() -> None:
     scenario = training("a", "b", "c")
     train_without_requests(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)

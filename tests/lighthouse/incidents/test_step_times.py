@@ -18,7 +18,7 @@ def test_the_time_is_zero_without_recorded_steps() -> None:
     assert StepTimes().seconds_at(7) == 0.0
 
 
-def test_a_long_run_is_covered_with_a_bounded_number_of_marks() -> None:
+def test_the_step_times_of_a_long_run_are_stored_in_a_bounded_number_of_samples() -> None:
     times = StepTimes()
     steps = 50 * MARKS_MAX
     for step in range(steps):

@@ -1,4 +1,8 @@
-"""A job's outcome, replicas that return after the job has ended, and rollbacks."""
+"""A job's outcome, replicas that return after the job has ended, and rollbacks.
+
+The outcome states whether the job is running, finished, stopped or failed. A launch is one start of the whole
+job, and restarted replicas keep their launch ID. In a rollback, the job continues from an earlier step.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ def job_without_b(launch="first"):
         (LeaveReason.FAILED, JobOutcome.FAILED),
     ],
 )
-def test_the_outcome_follows_from_why_the_newest_replica_left(reason, outcome):
+def test_the_outcome_depends_on_why_the_most_up_to_date_replica_left(reason, outcome):
     job = job_without_b()
     assert job.outcome.outcome is JobOutcome.RUNNING
     job.finish("a", reason)
@@ -50,7 +54,7 @@ def test_a_replica_that_leaves_early_does_not_finish_the_job():
     assert job.outcome[:2] == (JobOutcome.FAILED, 50)
 
 
-def test_a_step_that_only_a_crashed_peer_committed_does_not_prevent_the_finish():
+def test_a_job_finishes_even_if_a_crashed_peer_had_committed_one_more_step():
     job = LaunchScenario()
     job.start("a", "b")
     job.train("a", "b", until=40)
@@ -81,7 +85,7 @@ def test_a_replica_that_was_evicted_while_saving_still_finishes_the_job():
 
 @pytest.mark.parametrize("resumed_at", [0, 90, 99, 100])
 @pytest.mark.parametrize("launch", ["first", ""])
-def test_a_restarted_replica_does_not_train_after_the_finish(resumed_at, launch):
+def test_a_restarted_replica_does_not_train_after_the_job_has_finished(resumed_at, launch):
     job = job_without_b(launch)
     job.finish("a")
     job.start("b", launch=launch, attempt=1)
@@ -91,7 +95,7 @@ def test_a_restarted_replica_does_not_train_after_the_finish(resumed_at, launch)
     assert job.outcome[:2] == (JobOutcome.FINISHED, 100)
 
 
-def test_an_evicted_replica_does_not_train_after_the_finish():
+def test_an_evicted_replica_does_not_train_after_the_job_has_finished():
     job = LaunchScenario()
     job.start("a", "b")
     job.train("a", "b", until=40)
@@ -105,6 +109,7 @@ def test_an_evicted_replica_does_not_train_after_the_finish():
 
 @pytest.mark.parametrize(("exited_attempt", "is_late"), [("", True), ("#0", False)])
 def test_a_finished_replica_may_train_again_only_after_a_deliberate_error_exit(exited_attempt, is_late):
+    """The replica is restarted. It trains only if it reports that its previous attempt chose to exit."""
     job = job_without_b()
     job.finish("a")
     job.start("a", attempt=1, exited_attempt=exited_attempt)
@@ -112,7 +117,7 @@ def test_a_finished_replica_may_train_again_only_after_a_deliberate_error_exit(e
 
 
 @pytest.mark.parametrize("first", ["a", "b"])
-def test_a_second_launch_trains_whichever_replica_starts_first(first):
+def test_a_second_launch_trains_regardless_of_which_replica_starts_first(first):
     job = job_without_b()
     job.finish("a")
     job.start(first, launch="second")
@@ -130,7 +135,8 @@ def test_a_script_may_train_a_second_time(launch):
 
 
 @pytest.mark.parametrize("second_run", [True, False])
-def test_without_a_launch_id_a_replica_that_missed_the_end_waits_for_a_second_run(second_run):
+def test_without_a_launch_id_a_replica_that_returns_after_the_job_has_finished_waits(second_run):
+    """The replica trains if a peer starts a second run within the join timeout. Otherwise, it is too late."""
     job = job_without_b(launch="")
     job.finish("a")
     job.start("b", launch="")
@@ -211,7 +217,7 @@ def test_a_partly_rejoined_group_delays_no_quorum_and_joins_once_complete():
     assert len(job.request("a", "b", step=4).participants) == 2
 
 
-def test_a_restarted_rank_never_combines_with_one_that_has_trained():
+def test_a_restarted_rank_never_forms_a_group_with_a_rank_that_has_already_trained():
     job = evicted_group()
     survivor = job.trainer("b/1")
     job.rejoin(survivor)
@@ -228,6 +234,7 @@ def test_a_restarted_rank_never_combines_with_one_that_has_trained():
 
 @pytest.mark.parametrize("peer_leaves_first", [True, False])
 def test_a_replica_that_healed_into_a_second_run_does_not_start_a_third_when_restarted(peer_leaves_first):
+    """A run is one training of the model from start to finish. A script may perform several runs."""
     job = job_without_b()
     job.finish("a")
     job.start("a")
@@ -247,7 +254,7 @@ def test_a_replica_that_healed_into_a_second_run_does_not_start_a_third_when_res
 
 
 @pytest.mark.parametrize(("wait_s", "goes_back"), [(5.0, False), (15.0, True)])
-def test_the_replica_with_the_newest_state_gets_time_to_reconnect_after_a_reset(wait_s, goes_back):
+def test_a_rollback_waits_for_the_most_up_to_date_replica_to_reconnect(wait_s, goes_back):
     job = job_without_b()
     job.cut("a")
     job.start("b", attempt=1)
@@ -273,7 +280,7 @@ def test_a_lagging_replica_may_repeat_the_last_steps_only_if_it_was_once_up_to_d
     assert job.outcome[:4] == (JobOutcome.FINISHED, 8, True, 0)
 
 
-def test_a_drain_that_never_reached_the_replica_does_not_make_its_exit_a_stop():
+def test_a_job_is_finished_not_stopped_if_its_replica_exits_without_receiving_a_drain():
     job = job_without_b()
     member = job.core.members.jobs[JOB].members["a"]
     job.core.members.stop_wanted(member, StopScope.GROUP, "requested by ann")
@@ -281,7 +288,7 @@ def test_a_drain_that_never_reached_the_replica_does_not_make_its_exit_a_stop():
     assert job.outcome.outcome is JobOutcome.FINISHED
 
 
-def test_a_peer_at_the_same_step_counts_as_a_copy_of_the_state_only_while_it_requests_a_quorum():
+def test_a_peer_at_the_same_step_can_restore_a_replica_only_while_it_requests_a_quorum():
     job = LaunchScenario()
     job.start("a", "b")
     job.train("a", "b", until=10)
@@ -298,7 +305,8 @@ def test_a_rollback_names_a_replica_that_left_after_an_error():
     assert "replica a: left (after an error)" in job.request("b").directive.loss
 
 
-def test_a_replica_that_resumed_at_the_last_step_may_run_its_remaining_code():
+def test_a_replica_at_the_final_step_is_not_marked_obsolete_when_a_peer_finishes():
+    """The replica may still have to run the code after its training loop."""
     scenario = LaunchScenario()
     scenario.start("a", "b", "c")
     scenario.trainer("a").step = scenario.trainer("b").step = 40

@@ -1,4 +1,9 @@
-"""The quorum rules, tested by example and then as properties of random inputs."""
+"""The quorum rules, tested by example and then as properties of random inputs.
+
+A previous member belonged to the last quorum, and a new member did not. A straggler is a live member that has
+not requested the next quorum yet. A suspect member has lost its connection but has not failed yet. A quorum
+is standing while its members train in it without requesting a new one.
+"""
 
 from __future__ import annotations
 
@@ -77,13 +82,14 @@ class TestFirstQuorum:
             assert not outcome.only_for_stragglers
 
     def test_no_quorum_forms_without_a_majority_of_counted_members(self) -> None:
+        """A member is counted if it has requested a quorum before and has not been idle for too long."""
         for join_timeout_expired in (False, True):
             conditions = replace(PLAIN, join_timeout_expired=join_timeout_expired)
             outcome = decide([requesting("a"), requesting("b"), idle("c"), idle("d")], None, conditions)
             assert outcome == Waiting(Reason.NO_MAJORITY, 2, 3, ("c", "d"))
             assert not outcome.only_for_stragglers
 
-    def test_an_overdue_member_does_not_count_toward_the_majority(self) -> None:
+    def test_a_member_that_has_been_idle_for_too_long_does_not_count_toward_the_majority(self) -> None:
         live = [requesting("a"), requesting("b"), idle("c"), idle("d", counted=False)]
         assert decide(live, None, PLAIN) == Waiting(Reason.MEMBERS_MISSING, 2, 4, ("c", "d"))
 
@@ -93,7 +99,7 @@ class TestFirstQuorum:
         live = [requesting("a"), requesting("b", suspect=True), requesting("c")]
         assert decide(live, None, PLAIN) == Waiting(Reason.MEMBERS_MISSING, 2, 3, ("b",))
 
-    def test_some_of_the_missing_members_are_named(self) -> None:
+    def test_the_wait_reason_names_a_limited_number_of_missing_members(self) -> None:
         live = [requesting("a"), *[starting(f"s{number:02d}") for number in range(50)]]
         outcome = decide(live, None, PLAIN)
         assert outcome[:3] == (Reason.MEMBERS_MISSING, 1, 51)
@@ -128,7 +134,7 @@ class TestNextQuorum:
             names(decide([requesting("a"), requesting("b")], quorum("a", "b", "c", "d", "e"), PLAIN)) == "ab"
         )
 
-    def test_a_new_incarnation_is_another_member(self) -> None:
+    def test_a_new_incarnation_of_a_previous_member_counts_as_a_new_member(self) -> None:
         reborn = replace(starting("c"), incarnation=Incarnation(1, 2))
         assert names(decide([requesting("a"), requesting("b"), reborn], quorum("a", "b", "c"), PLAIN)) == "ab"
 
@@ -172,10 +178,12 @@ class TestAfterARestart:
     CLAIMED = replace(PLAIN, claimed=True)
 
     def test_new_members_wait_while_the_lighthouse_is_settling(self) -> None:
+        """The lighthouse is settling just after a restart, while previous members may still reconnect."""
         assert decide([requesting("n")], None, self.SETTLING) == Waiting(Reason.SETTLING, 0, 1)
         assert names(decide([requesting("n")], None, PLAIN)) == "n"
 
     def test_previous_members_do_not_wait_while_the_lighthouse_is_settling(self) -> None:
+        """The lighthouse is settling just after a restart, while previous members may still reconnect."""
         conditions = replace(PLAIN, settling=True, claimed=True)
         assert names(decide([requesting("a"), requesting("b")], quorum("a", "b"), conditions)) == "ab"
         live = [requesting("a"), requesting("b"), idle("c", suspect=True)]
@@ -183,6 +191,7 @@ class TestAfterARestart:
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 2, 3, ("c",))
 
     def test_a_quorum_without_claimed_members_needs_the_join_timeout(self) -> None:
+        """Claimed members were reported to be in the last quorum before the lighthouse restarted."""
         live = [requesting("n"), requesting("o")]
         outcome = decide(live, quorum("a", "b"), self.CLAIMED)
         assert outcome == Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1)
@@ -202,7 +211,7 @@ class TestDuringAStandingQuorum:
         outcome = decide([*members, requesting("m"), requesting("n")], quorum("a", "b"), conditions)
         assert outcome == Waiting(Reason.QUORUM_STANDS, 0, 2, ("a", "b"))
 
-    def test_a_standing_quorum_is_not_the_wait_reason_without_a_request(self) -> None:
+    def test_the_wait_reason_is_nobody_asked_if_no_member_requests_a_quorum(self) -> None:
         outcome = decide([idle("a")], quorum("a"), self.STANDS)
         assert isinstance(outcome, Waiting)
         assert outcome.reason is Reason.NOBODY_ASKED
@@ -215,7 +224,7 @@ def test_waiting_converts_to_a_quorum_waiting_message_with_the_same_fields() -> 
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_only_missing_members_count_as_a_wait_for_stragglers(reason: Reason) -> None:
+def test_only_for_stragglers_is_true_only_if_the_wait_reason_is_missing_members(reason: Reason) -> None:
     holds = reason in (Reason.PREVIOUS_MEMBERS_MISSING, Reason.MEMBERS_MISSING)
     assert Waiting(reason, 0, 1).only_for_stragglers is holds
 

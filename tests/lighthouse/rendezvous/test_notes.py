@@ -1,4 +1,7 @@
-"""Notes that nodes exchange through the lighthouse."""
+"""Notes that nodes exchange through the lighthouse.
+
+A note is a small value, such as the state of a node's workers. Each node has at most one note per topic.
+"""
 
 from __future__ import annotations
 

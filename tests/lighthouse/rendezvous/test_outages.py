@@ -1,4 +1,8 @@
-"""The lighthouse evicts an unresponsive node only if that cannot destroy the only up-to-date model state."""
+"""The lighthouse evicts an unresponsive node only if that cannot destroy the only up-to-date model state.
+
+A node is silent if it sends no heartbeats. A round is the set of nodes that a rendezvous has formed. Evicting
+a node cancels its round, which restarts the workers on all nodes of that round.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,7 @@ def test_the_round_survives_a_pause_of_all_agents():
 
 
 @pytest.mark.parametrize(("replicas", "is_evicted"), [("", True), ("ab", True), ("a", False)])
-def test_a_silent_node_stays_while_its_replica_holds_the_only_state(replicas, is_evicted):
+def test_a_silent_node_is_kept_while_its_replica_holds_the_only_copy_of_the_state(replicas, is_evicted):
     nodes = running_nodes(*replicas)
     nodes.silence("y")
     nodes.advance(100.0)
@@ -92,7 +96,7 @@ def test_only_one_node_is_evicted_if_both_replicas_have_an_unresponsive_node():
     assert is_canceled(nodes) != bool(nodes.job("rdzv/other").run.status.called_off)
 
 
-def test_a_silent_node_stays_if_the_quorum_that_continued_without_it_has_failed():
+def test_a_silent_node_is_kept_if_the_replica_that_continued_without_it_has_failed():
     nodes = running_nodes("a", "b")
     nodes.silence("y", "a")
     nodes.advance(3.0)
@@ -102,7 +106,7 @@ def test_a_silent_node_stays_if_the_quorum_that_continued_without_it_has_failed(
     assert not is_canceled(nodes)
 
 
-def test_a_silent_node_stays_until_its_finished_replica_has_exited():
+def test_a_silent_node_is_kept_until_its_finished_replica_has_exited():
     nodes = running_nodes("a")
     nodes.silence("y")
     nodes.leave("a", 10)
@@ -111,7 +115,9 @@ def test_a_silent_node_stays_until_its_finished_replica_has_exited():
 
 
 @pytest.mark.parametrize(("replicas", "is_evicted"), [("ab", True), ("a", False)])
-def test_a_node_with_the_only_state_may_return_late_after_a_lighthouse_restart(replicas, is_evicted):
+def test_a_node_with_the_only_copy_of_the_state_may_reconnect_late_after_a_lighthouse_restart(
+    replicas, is_evicted
+):
     nodes = running_nodes(*replicas)
     formed = nodes.core.rendezvous.runs[RUN].round
     nodes.silence("y")

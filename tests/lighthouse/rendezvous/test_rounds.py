@@ -1,4 +1,9 @@
-"""Rendezvous rounds of elastic agents: how they form, when they are canceled, and rank assignment."""
+"""Rendezvous rounds of elastic agents: how they form, when they are canceled, and rank assignment.
+
+A run is an elastic job with one agent per node. A round is the set of nodes that start their workers
+together, and it is full when it has the maximum number of nodes. A spare is a node that waits because the
+round is full. As in torchrun, the last call timeout is the wait for more nodes once the minimum has joined.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +71,7 @@ class TestForming:
         nodes.advance(0.31)  # Node a has failed, so b waits for the last call timeout.
         assert nodes.reason("b") is RoundReason.LAST_CALL
 
-    def test_a_repeated_report_gets_the_same_round(self) -> None:
+    def test_a_node_that_repeats_its_request_receives_the_same_round(self) -> None:
         nodes = two_of_two()
         node = nodes.trainer("a")
         nodes.send(node.trainer_peer, nodes.reported(node, offer=nodes.offer))
@@ -180,7 +185,7 @@ class TestKeepAlive:
 
 
 class TestFailures:
-    def test_one_failure_counts_once_for_all_nodes(self) -> None:
+    def test_worker_failures_on_several_nodes_of_a_round_count_as_one_restart(self) -> None:
         nodes = two_of_two()
         nodes.report("b", failure="exit code 1 (local rank 0)")
         nodes.report("a", failure="connection reset")
@@ -230,7 +235,7 @@ class TestFailures:
 
 
 class TestEnding:
-    def test_losing_the_last_running_node_restarts_the_round(self) -> None:
+    def test_a_new_round_forms_if_one_node_has_finished_and_the_other_fails(self) -> None:
         nodes = two_of_two()
         nodes.start("spare")
         nodes.report("a", finish=Finish.FOR_NOW)

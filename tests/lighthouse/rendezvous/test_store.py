@@ -19,7 +19,7 @@ def nodes() -> Nodes:
     return nodes
 
 
-def test_a_value_is_read_by_all(nodes: Nodes) -> None:
+def test_a_value_that_one_node_sets_is_readable_by_all_nodes(nodes: Nodes) -> None:
     nodes.store("a", SET, "x", "y", values=(b"1", b"2"))
     answer = nodes.store("b", GET, "y", "x")
     assert answer and answer.values == (b"2", b"1")
