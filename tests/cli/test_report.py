@@ -55,7 +55,7 @@ def test_a_job_without_failures_has_no_tables() -> None:
     assert "## Definitions" not in text
 
 
-def test_failures_beyond_the_incident_history_are_counted() -> None:
+def test_the_report_counts_earlier_failures_that_the_incident_history_no_longer_lists() -> None:
     view = job(incident(1, "b"))
     assert view.cost is not None
     text = page(incident(1, "b"), cost=view.cost._replace(failures=12))

@@ -1,4 +1,7 @@
-"""Whether ``procguard status`` and ``procguard kill`` address a guard or a lighthouse."""
+"""Whether ``procguard status`` and ``procguard kill`` address a guard or a lighthouse.
+
+A guard is the ProcGuard process that supervises the workers on one machine.
+"""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ from procguard.wire.messages import (
 )
 
 DEADLINE_S = 30.0
-"""The timeout for something that another thread should do immediately."""
+"""The longest time that a test waits for another thread."""
 EPOCH = 1_000
 JOB = "train"
 TOKEN = b"token of trainer"
@@ -146,7 +146,7 @@ class FakeWork:
 
 
 class FakeGroup:
-    """A process group whose aborts are sticky and affect only the given quorum.
+    """A fake process group. An aborted quorum stays aborted, and other quorums are not affected.
 
     Attributes:
         configure_errors: The errors that the next calls of ``configure`` raise.
@@ -211,7 +211,7 @@ class FakeGroup:
 
 
 class FakeCheckpoints:
-    """A checkpoint transport that fetches from ``states``, which is keyed by the source's metadata.
+    """A fake checkpoint transport. ``states`` maps a source's metadata string to the state to fetch.
 
     Attributes:
         sent: The state dict, ranks and step of each ``send_checkpoint``.
@@ -288,7 +288,7 @@ class FakeMembership:
         self.later: list[tuple[float, Callable[[], None]]] = []
         self.can_stand = False
         self.has_valid_lease = True
-        """Whether the lease of the standing quorum is still valid."""
+        """Whether the replica may still reuse its last quorum without contacting the lighthouse."""
         self.is_lighthouse_unreachable = False
         self.status: dict[str, Any] = {}
         self.phases: list[Phase] = []

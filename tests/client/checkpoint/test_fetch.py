@@ -1,4 +1,4 @@
-"""Prefaulting makes pages resident in this process without changing their contents."""
+"""Prefaulting maps a buffer's memory pages into RAM ahead of use, without changing their contents."""
 
 from __future__ import annotations
 

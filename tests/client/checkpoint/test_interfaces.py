@@ -1,4 +1,4 @@
-"""The network interface over which a state is served."""
+"""The choice of the network interface over which a replica sends its training state to peers."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_the_advertised_address_follows_the_selected_interface(advertised, setti
     assert advertised(**settings) == expected
 
 
-def test_an_unknown_interface_is_rejected_with_the_choices(advertised):
+def test_the_error_for_an_unknown_interface_lists_the_available_interfaces(advertised):
     with pytest.raises(ConfigError, match=r"PROCGUARD_HEAL_IFNAME='bond0'.*eth0"):
         advertised(heal="bond0")
 

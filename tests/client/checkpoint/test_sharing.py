@@ -1,4 +1,8 @@
-"""The ranks of a node fetch each distinct array once, and each gets exactly its counterpart's state."""
+"""The ranks on one node share the work of fetching a checkpoint from a source replica.
+
+An array that several ranks need is fetched only once. Each rank still ends up with exactly the state of the
+source's rank with the same number. A manifest lists the arrays in a rank's state.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,7 @@ def state_of(rank):
     }
 
 
-def test_each_distinct_array_is_fetched_once_in_equal_parts(nodes):
+def test_each_distinct_array_is_fetched_once_and_the_ranks_split_the_work_evenly(nodes):
     states = [state_of(rank) for rank in range(3)]
     healed = heal(nodes, states)
     np.testing.assert_equal(healed, states)
@@ -86,7 +90,7 @@ def test_ranks_with_nothing_in_common_fetch_their_own_states(nodes):
     np.testing.assert_equal(heal(nodes, states), states)
 
 
-def test_a_rank_waits_for_a_neighbor_whose_transfer_outlasts_the_timeout(nodes):
+def test_a_rank_waits_for_another_local_rank_whose_transfer_outlasts_the_timeout(nodes):
     nodes[1][1].before_fetch = lambda: time.sleep(2.5)
     states = [state_of(0)] * 3
     np.testing.assert_equal(heal(nodes, states, timedelta(seconds=2)), states)
@@ -112,7 +116,8 @@ def test_a_manifest_request_does_not_count_as_a_transfer(nodes):
     assert not has_ended and nodes[0][0]._source.await_ended(1, 30)
 
 
-def test_only_ranks_on_one_host_share_a_fetch_and_every_third_attempt_does_not_share():
+def test_only_ranks_on_the_same_host_share_a_fetch():
+    """On every third attempt to heal, sharing is turned off and each rank fetches its own state."""
     ranks = tuple(Rank("", f"http://{host}:1/checkpoint/x") for host in ["a"] * 18 + ["b", "a"])
     replica = participant("r", ranks=ranks)
     assert [sharing_ranks(replica, rank) for rank in (3, 17, 18)] == [list(range(16)), [16, 17, 19], [18]]

@@ -1,4 +1,4 @@
-"""The state checksum ignores dict order and detects every other difference."""
+"""The checksum of a training state depends on its keys and values, but not on the order of dict keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The state stream round-trips states exactly, names unsupported values, and rejects corrupt input."""
+"""The byte stream in which a replica sends its training state to a peer.
+
+A stream has a header, which describes the structure of the state, followed by buffers with the array data.
+States must round-trip exactly. Unsupported values and corrupt streams must be rejected.
+"""
 
 from __future__ import annotations
 
@@ -113,11 +117,11 @@ STATES = st.recursive(
 
 
 @given(STATES)
-def test_any_combination_round_trips_exactly(state: Any) -> None:
+def test_any_nested_combination_of_plain_objects_round_trips_exactly(state: Any) -> None:
     assert identical(state_of(stream_of(state)), state)
 
 
-def test_nesting_round_trips_up_to_the_limit() -> None:
+def test_nested_containers_round_trip_up_to_the_depth_limit() -> None:
     state: Any = [7]
     for _ in range(DEPTH_MAX - 1):
         state = [state]
@@ -270,7 +274,7 @@ def test_an_encoded_state_can_be_sent_repeatedly() -> None:
     assert b"".join(encoded.parts()) == b"".join(encoded.parts())
 
 
-def test_large_buffers_come_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_buffers_are_sent_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_stream, "SENT_BYTES", 100)
     monkeypatch.setattr(state_stream, "READ_BYTES", 70)
     state = {"w": np.arange(64), "raw": bytes(range(201))}
@@ -279,7 +283,7 @@ def test_large_buffers_come_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("state", [np.ones(1 << 20), bytes(8 << 20)], ids=["ndarray", "bytes"])
-def test_neither_side_holds_a_second_copy(state: Any) -> None:
+def test_neither_the_sender_nor_the_receiver_holds_a_second_copy_of_the_state(state: Any) -> None:
     encoded = encode(state)
     stream = b"".join(encoded.parts())
     source = memoryview(stream)
@@ -424,6 +428,7 @@ def test_swapped_buffers_are_detected() -> None:
 
 
 def test_array_checksum_is_the_crc_of_its_page_sums() -> None:
+    """Each 4 KiB page is summed as 64-bit words. The CRC covers these sums and the remaining bytes."""
     contents = random.Random(7).randbytes(2 * PAGE_BYTES + 1001)
     words = [struct.unpack("<512Q", contents[at : at + PAGE_BYTES]) for at in (0, PAGE_BYTES)]
     sums = b"".join(struct.pack("<Q", sum(page) % 2**64) for page in words)
@@ -446,7 +451,9 @@ def page_twice(contents: bytearray, at: int) -> None:
 
 
 @pytest.mark.parametrize("damage", [changed_byte, page_swapped_with_the_first, page_twice])
-def test_damage_to_an_array_of_several_pieces_is_detected(damage: Callable[[bytearray, int], None]) -> None:
+def test_corruption_is_detected_in_an_array_that_is_read_in_several_chunks(
+    damage: Callable[[bytearray, int], None],
+) -> None:
     rng = random.Random(7)
     array = np.frombuffer(rng.randbytes(2 * READ_BYTES + PAGE_BYTES + 5), "u1")
     stream = stream_of(array)
@@ -466,6 +473,7 @@ def test_damage_to_an_array_of_several_pieces_is_detected(damage: Callable[[byte
 
 
 def test_large_arrays_are_fully_prefaulted_before_they_are_filled() -> None:
+    """Prefaulting maps an array's memory pages into RAM ahead of use."""
     array = np.ones(AHEAD_BYTES + 3 * READ_BYTES + 1, "u1")
     stream = io.BytesIO(stream_of([array, b"x" * (2 * READ_BYTES), array[:READ_BYTES]]))
     prepared: list[tuple[int, int]] = []
@@ -498,7 +506,7 @@ def merged(places: list[tuple[int, int]]) -> list[tuple[int, int]]:
     return whole
 
 
-def test_a_state_beyond_the_limit_is_rejected_before_it_is_read() -> None:
+def test_a_state_over_the_size_limit_is_rejected_before_it_is_read() -> None:
     stream = stream_of(STATE)
     assert identical(state_of(stream, limit_bytes=len(stream)), STATE)
     with pytest.raises(CheckpointError, match="more than the"):

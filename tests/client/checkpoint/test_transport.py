@@ -1,4 +1,8 @@
-"""Healing over real sockets yields one step's state or a clear error, and never hangs on a dead peer."""
+"""``HTTPTransport`` sends a training state from a source replica to a receiver over real sockets.
+
+The receiver gets either the complete state of one step or a clear error. It never hangs on a dead source. A
+round is one quorum request. In each round, ``metadata()`` returns a new URL that contains a secret token.
+"""
 
 from __future__ import annotations
 
@@ -212,7 +216,7 @@ def test_the_newest_state_is_the_one_that_is_served(source: HTTPTransport, heali
     assert healing.recv_checkpoint(0, url, 8, LONG) == {"new": 1}
 
 
-def test_metadata_prefers_the_explicit_host_then_the_advertised_one(
+def test_the_url_uses_the_host_argument_then_the_advertised_host_then_the_hostname(
     transport: Callable[..., HTTPTransport],
 ) -> None:
     unknown = transport(host=None)
@@ -265,12 +269,13 @@ def test_a_request_for_the_wrong_step_is_rejected_and_names_both_steps(
         healing.recv_checkpoint(0, url, 6, LONG)
 
 
-def test_a_source_without_a_state_returns_503_after_the_wait(source: HTTPTransport) -> None:
+def test_a_source_without_a_state_returns_503_after_the_requested_wait_time(source: HTTPTransport) -> None:
     message = "the source had no state to serve within 0.05 s"
     assert refusal(source.metadata(), 7, wait_s=0.05) == (503, message)
 
 
 def test_the_requested_wait_is_shorter_than_the_receivers_timeout(healing: HTTPTransport) -> None:
+    """A request specifies how long the source may wait for a state to become available."""
     with FakeSource(b"", closes=True) as fake:
         with pytest.raises(CheckpointError):
             healing.recv_checkpoint(0, fake.url, 7, LONG)
@@ -385,7 +390,7 @@ def test_transfers_beyond_the_limit_wait_for_their_turn(
             assert third.begin().status == 200
 
 
-def test_connections_are_bounded(
+def test_the_source_rejects_connections_beyond_its_connection_limit(
     source: HTTPTransport, healing: HTTPTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint_source, "CONNECTION_COUNT_MAX", 2)
@@ -431,14 +436,14 @@ def test_disallow_checkpoint_waits_for_a_running_transfer(
     assert body == b"".join(encode(LARGE).parts())
 
 
-def test_after_disallow_nothing_is_served(source: HTTPTransport) -> None:
+def test_no_state_is_served_after_disallow_checkpoint(source: HTTPTransport) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     source.disallow_checkpoint()
     assert refusal(url, 7, wait_s=0.05)[0] == 503
 
 
-def test_a_transfer_of_many_chunks_takes_the_memory_of_one_state(
+def test_a_transfer_of_many_chunks_allocates_only_one_copy_of_the_state(
     source: HTTPTransport, healing: HTTPTransport
 ) -> None:
     chunks = 6
@@ -479,7 +484,7 @@ def test_a_stalled_receiver_is_disconnected(source: HTTPTransport) -> None:
             response.read()
 
 
-def test_a_receiver_gets_one_step_or_an_error_never_a_mixture(
+def test_a_receiver_never_gets_a_state_that_mixes_several_steps(
     source: HTTPTransport, transport: Callable[..., HTTPTransport], in_thread: Callable[..., Future[Any]]
 ) -> None:
     weights = [np.zeros(1 << 20, np.int64), np.zeros(7, np.int64)]
@@ -545,7 +550,7 @@ def test_fetching_from_a_dead_source_fails_immediately(healing: HTTPTransport) -
         (b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 200 + b"\r\n", True, "headers"),
     ],
 )
-def test_a_bad_response_raises_checkpoint_error_without_the_token(
+def test_a_bad_response_raises_a_checkpoint_error_that_omits_the_token(
     healing: HTTPTransport, reply: bytes, closes: bool, message: str
 ) -> None:
     timeout = LONG if closes else SHORT
@@ -581,7 +586,7 @@ def unreachable_url() -> Iterator[str]:
         yield f"http://127.0.0.1:{server.getsockname()[1]}/checkpoint/t"
 
 
-def test_an_unreachable_source_suggests_choosing_another_interface(healing: HTTPTransport) -> None:
+def test_the_error_for_an_unreachable_source_suggests_another_interface(healing: HTTPTransport) -> None:
     with unreachable_url() as url, pytest.raises(CheckpointError, match="PROCGUARD_HEAL_IFNAME"):
         healing.recv_checkpoint(0, url, 7, SHORT)
 
@@ -612,7 +617,7 @@ def test_abort_stays_in_effect_until_the_next_round(source: HTTPTransport, heali
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
-def test_abort_interrupts_a_transfer_and_withdraws_the_state(source: HTTPTransport) -> None:
+def test_abort_interrupts_a_transfer_and_stops_serving_the_state(source: HTTPTransport) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, LONG)
     with SlowReceiver(url, 7) as receiver:
@@ -640,7 +645,7 @@ def test_a_request_after_an_abort_is_rejected_immediately(source: HTTPTransport)
     assert refusal(url, 7, wait_s=DEADLINE_S) == (503, "the source aborted"), "the round was aborted"
 
 
-def test_the_next_round_heals_after_an_abort(
+def test_a_fetch_succeeds_in_the_round_after_an_abort(
     source: HTTPTransport, healing: HTTPTransport, in_thread: Callable[..., Future[Any]]
 ) -> None:
     url = source.metadata()

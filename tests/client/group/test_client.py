@@ -1,4 +1,8 @@
-"""A rank's calls to a real ``GroupCore``, over a fake transport and a virtual clock."""
+"""A rank's calls to a real group server (``GroupCore``), over a fake transport and a virtual clock.
+
+The group server runs on rank 0 and combines the quorum requests and commit votes of a replica group's ranks.
+A standing quorum is a quorum that replicas reuse for later steps without contacting the lighthouse.
+"""
 
 from __future__ import annotations
 
@@ -150,7 +154,7 @@ def test_the_client_reconnects_to_a_silent_server_at_the_same_address(harness: H
     assert len(harness.connected) == 1
 
 
-def test_a_quorum_timeout_names_what_was_missing(harness: Harness) -> None:
+def test_a_quorum_timeout_error_states_which_ranks_or_replicas_were_missing(harness: Harness) -> None:
     with pytest.raises(QuorumTimeout, match="no quorum within 1 s: rank 0 of replica g did not answer"):
         harness.ask(1.0)
     harness.rank_0 = lambda group: group.time_passed(harness.clock.now)
@@ -166,6 +170,7 @@ def test_a_quorum_timeout_names_what_was_missing(harness: Harness) -> None:
 
 
 def test_a_quorum_timeout_explains_a_key_mismatch_within_the_group(harness: Harness) -> None:
+    """The key is the shared secret that authenticates connections between the ranks."""
     harness.silent.add(("node0", 1))
     with pytest.raises(QuorumTimeout):
         harness.ask(1.0)
@@ -176,7 +181,7 @@ def test_a_quorum_timeout_explains_a_key_mismatch_within_the_group(harness: Harn
         harness.ask(1.0)
 
 
-def test_the_lookup_is_retried_until_the_timeout(harness: Harness) -> None:
+def test_the_server_address_lookup_is_retried_until_the_timeout(harness: Harness) -> None:
     harness.where = None
     with pytest.raises(QuorumTimeout, match="rank 0 of replica g did not answer"):
         harness.ask(5.0)
@@ -184,7 +189,7 @@ def test_the_lookup_is_retried_until_the_timeout(harness: Harness) -> None:
     assert not harness.connected
 
 
-def test_pending_and_later_calls_raise_after_the_group_is_lost(harness: Harness) -> None:
+def test_pending_and_later_calls_raise_after_the_replica_group_fails(harness: Harness) -> None:
     lost = ReplicaGroupLost("rank 0 has died")
     caught: list[BaseException] = []
 
@@ -264,7 +269,7 @@ class Member:
         (0, False, "OOM", 600),
     ],
 )
-def test_a_vote_times_out_early_only_if_another_replica_is_ahead(
+def test_a_vote_uses_a_shorter_timeout_only_if_another_replica_is_at_a_later_step(
     peer_step, is_evicted, error, expected_wait_s
 ):
     harness, member = Harness(), Member(peer_step)

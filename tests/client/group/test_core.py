@@ -1,4 +1,10 @@
-"""The group server's merging of quorum requests and commit votes, and its replacement after a failure."""
+"""How the group server merges quorum requests and commit votes, and how a new server replaces a failed one.
+
+The group server runs on rank 0 and combines the quorum requests and commit votes of a replica group's ranks.
+A round is one quorum request and the vote that follows it. The epoch is a number that increases when the
+lighthouse restarts. A standing quorum is a quorum that replicas reuse for later steps without contacting the
+lighthouse.
+"""
 
 from __future__ import annotations
 
@@ -193,7 +199,7 @@ class TestQuorum:
         ranks.form(round=2)
         assert ranks.answers(0, GroupFormed)
 
-    def test_the_vote_continues_across_an_eviction(self, ranks: Ranks) -> None:
+    def test_a_vote_in_progress_completes_after_the_group_is_evicted_and_rejoins(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.group.rejoined(incarnation_id(2))
         ranks.from_rank(1, Vote(1, incarnation_id(2), 1, True))
@@ -209,7 +215,7 @@ class TestQuorum:
         ranks.ask(1, incarnation=incarnation_id(2))
         assert ranks.requests[-1].participant.incarnation == incarnation_id(2)
 
-    def test_a_rank_of_an_earlier_run_or_outside_the_group_is_ignored(self, ranks: Ranks) -> None:
+    def test_a_rank_from_before_a_restart_or_outside_the_group_is_ignored(self, ranks: Ranks) -> None:
         ranks.ask(0, incarnation=incarnation_id(0))
         ranks.ask(1, incarnation=incarnation_id(0))
         request = participant("a", ranks=(Rank("", ""),))
@@ -278,7 +284,9 @@ class TestServerReplacement:
         ranks.form()
         assert len(ranks.answers(1, GroupFormed)) == 1
 
-    def test_a_lagging_rank_gets_its_quorum_after_another_starts_the_next_round(self, ranks: Ranks) -> None:
+    def test_a_lagging_rank_gets_its_quorum_after_another_rank_starts_the_next_round(
+        self, ranks: Ranks
+    ) -> None:
         ranks.replace_server()
         ranks.ask(0, round=2)
         ranks.ask(1, round=1)
@@ -316,7 +324,8 @@ class TestServerReplacement:
         ranks.ask(1, round=2)
         assert [merged.round for merged in ranks.merged_requests()] == [2]
 
-    def test_a_new_server_learns_the_decision_before_the_repeated_vote(self, ranks: Ranks) -> None:
+    def test_a_new_server_learns_a_lost_decision_from_the_next_quorum_request(self, ranks: Ranks) -> None:
+        """Rank 1 missed the commit decision and votes again. Rank 0's next request contains the decision."""
         ranks.vote(0)
         ranks.vote(1)
         ranks.received[1].clear()
@@ -354,7 +363,7 @@ def test_a_standing_quorum_is_reused_if_all_ranks_may_reuse_it(trained: Ranks) -
 
 @pytest.mark.parametrize("other", [None, STANDING_QUORUM._replace(formation=2)])
 @pytest.mark.parametrize("rank_with_lease", [0, 1])
-def test_a_new_quorum_is_requested_if_one_rank_may_not_reuse_the_last(
+def test_a_new_quorum_is_requested_if_one_rank_may_not_reuse_the_standing_quorum(
     trained: Ranks, rank_with_lease: int, other: StandingId | None
 ) -> None:
     for rank in range(2):
@@ -398,6 +407,7 @@ def waiting_to_stop(ranks, is_drained=False):
 
 
 def test_time_waited_in_the_last_step_counts_toward_the_stop_deadline(trained):
+    """At the stop deadline, a group that is stopping withdraws its quorum request."""
     for rank in 0, 1:
         trained.ask(rank, 2, stops=StopScope.GROUP, report=StepReport(waited_s=STOP_DEADLINE_S - 1))
     trained.advance(0.9)
@@ -429,7 +439,7 @@ def test_a_quorum_that_formed_before_the_withdrawal_is_still_delivered(trained):
 
 
 @pytest.mark.parametrize("other", [None, {"step": 99}], ids=["absent", "at another step"])
-def test_a_group_without_a_consistent_state_keeps_waiting(trained, other):
+def test_a_stopping_group_keeps_waiting_if_a_rank_is_absent_or_at_another_step(trained, other):
     trained.ask(0, 2, stops=StopScope.GROUP)
     if other:
         trained.ask(1, 2, **other)

@@ -44,7 +44,7 @@ TTL_S = 60.0
 STANDING_QUORUM = StandingId(QuorumId(EPOCH, 1), 1)
 EFFECTS_MAX = 8
 ROUNDS_TO_END = 10
-"""The retries allowed for the final commit decision: one for each message that may have been lost."""
+"""The number of retries that the ranks get to finish their last round. Each lost message needs one."""
 
 
 class OneRank:

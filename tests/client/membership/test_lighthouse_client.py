@@ -1,4 +1,9 @@
-"""The trainer's blocking calls and their error messages, over a fake transport and a virtual clock."""
+"""The trainer's blocking calls to the lighthouse, over a fake transport and a virtual clock.
+
+An incarnation is one registration of a replica with the lighthouse. A Hello message registers a process, and
+the lighthouse answers with a Welcome. A Hello with a claim requests to keep an existing incarnation. A
+listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +115,7 @@ def test_join_returns_the_welcome_and_reports_the_new_incarnation(harness: Harne
     assert harness.client.epoch == EPOCH
 
 
-def test_a_lighthouse_that_does_not_answer_is_unreachable(harness: Harness) -> None:
+def test_a_lighthouse_that_does_not_answer_is_reported_as_unreachable(harness: Harness) -> None:
     harness.silent(Hello)
     with pytest.raises(LighthouseUnreachable, match=r"no lighthouse answered at 127\.0\.0\.1:1 \(given as"):
         harness.client.join(5.0)
@@ -121,6 +126,7 @@ def test_a_lighthouse_that_does_not_answer_is_unreachable(harness: Harness) -> N
 def test_a_key_mismatch_is_logged_while_retrying_and_named_in_the_error(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The key is the shared secret that authenticates connections to the lighthouse."""
     harness.silent(Hello)
     harness.wire.explanation = "the lighthouse requires a key"
     with pytest.raises(LighthouseUnreachable, match=r"within 5 s: the lighthouse requires a key$"):
@@ -137,7 +143,7 @@ def test_a_permanent_rejection_raises_immediately(harness: Harness) -> None:
     assert harness.clock.now == 100.0
 
 
-def test_a_replica_id_in_use_is_retried_until_the_timeout(harness: Harness) -> None:
+def test_joining_is_retried_until_the_timeout_while_the_replica_id_is_in_use(harness: Harness) -> None:
     harness.replies[Hello] = lambda message: [Rejected(Rejection.ID_IN_USE, "in use", "host", 17)]
     with pytest.raises(LighthouseRejected, match="pid 17 on host"):
         harness.client.join(5.0)
@@ -158,7 +164,7 @@ def test_a_quorum_request_is_retried_until_a_quorum_forms(harness: Harness) -> N
     assert harness.clock.now < 101.0
 
 
-def test_a_quorum_timeout_names_what_was_missing(harness: Harness) -> None:
+def test_a_quorum_timeout_error_states_why_no_quorum_formed(harness: Harness) -> None:
     harness.joined()
     harness.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
     with pytest.raises(QuorumTimeout, match="too few replicas are ready, 1 of 2"):
@@ -189,7 +195,7 @@ def test_a_drain_request_ends_the_wait_for_a_quorum(harness: Harness) -> None:
     assert (forgone.value.stops, forgone.value.reason) == (StopScope.GROUP, "ann: new disk")
 
 
-def test_a_stopping_replica_joins_a_quorum_that_formed_before_the_withdrawal(harness: Harness) -> None:
+def test_a_stopping_replica_joins_a_quorum_formed_before_it_withdrew_its_request(harness: Harness) -> None:
     """If the replica did not join that quorum, its peers would wait for it in a collective."""
     harness.joined()
     harness.replies[QuorumRequest] = lambda message: [] if message.ttl_s else [formed(message)]

@@ -1,4 +1,4 @@
-"""The trainer-listener link delivers complete messages or reports that it is closed.
+"""A link is the socket between a trainer and its listener. It delivers whole messages or reports closure.
 
 A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
 """

@@ -1,6 +1,9 @@
 """Running a trainer's listener (its heartbeat monitor) in a process or in a thread.
 
 The processes are real but run a test program. The thread runs the real listener loop.
+
+A link is the socket between the trainer and its listener. The guard is the process that supervises the
+trainer.
 """
 
 from __future__ import annotations
@@ -83,7 +86,8 @@ def receive(link: Link) -> LinkMessage:
     return messages[0]
 
 
-def test_a_listener_process_is_isolated_and_has_its_own_topic(start: Start) -> None:
+def test_each_listener_process_is_isolated_and_has_a_unique_subscription_topic(start: Start) -> None:
+    """The process runs in the root directory and in a new session, and inherits no extra file descriptors."""
     with open(os.devnull) as inherited:
         os.set_inheritable(inherited.fileno(), True)
         logs = [receive(start().link) for _ in range(2)]
@@ -153,7 +157,7 @@ def test_a_starting_listener_survives_signals_meant_for_the_trainer(start: Start
     assert isinstance(receive(host.link), LogLine)
 
 
-def test_ended_with_reports_the_exit_code_or_signal(start: Start) -> None:
+def test_describe_exit_reports_the_exit_code_or_signal(start: Start) -> None:
     host = start()
     receive(host.link)
     host.link.send(UncaughtError("exit"))
@@ -216,7 +220,7 @@ def test_the_listener_imports_from_the_trainers_path(
     assert isinstance(receive(start("import bundled" + PROGRAM).link), LogLine)
 
 
-def test_the_listeners_import_path_keeps_the_order_and_puts_the_script_last(
+def test_the_listeners_sys_path_keeps_its_order_but_lists_the_script_directory_last(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A stale backport next to an installed ProcGuard must not shadow the standard library."""
@@ -235,7 +239,7 @@ def test_the_listeners_environment_identifies_it_to_the_guard(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("pass_notices", [True, False])
-def test_a_listener_thread_registers_and_sends_threaded_heartbeats(pass_notices: bool) -> None:
+def test_a_listener_thread_registers_and_marks_its_heartbeats_as_sent_by_a_thread(pass_notices: bool) -> None:
     clock = Clock()
     wire = FakeTransport(clock, codec.decode, codec.encode)
     wire.waits_in_real_time = True

@@ -1,6 +1,9 @@
 """The listener loop in virtual time: the order in which it reads its inputs, and what it sends.
 
 A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+
+The link is the socket between the trainer and the listener. The watcher detects the trainer's exit. The
+session is the listener's state machine.
 """
 
 from __future__ import annotations
@@ -146,7 +149,7 @@ def test_joining_subscribes_and_sends_hello_and_a_heartbeat_in_one_iteration(har
     assert (beat.phase, beat.progress, beat.step) == (Phase.COMPUTE, 1, 3)
 
 
-def test_the_loop_wakes_at_the_sessions_deadlines(harness: Harness) -> None:
+def test_the_loop_wakes_when_a_timer_of_the_session_is_due(harness: Harness) -> None:
     harness.registered()
     for _ in range(10):
         harness.run_once()
@@ -212,7 +215,9 @@ def test_an_exit_is_reported_in_the_iteration_that_detects_it(harness: Harness, 
     assert harness.session.state is SessionState.DONE
 
 
-def test_an_uncaught_error_is_read_before_a_simultaneous_exit(harness: Harness, watch: FakeWatch) -> None:
+def test_an_uncaught_error_message_is_read_before_a_simultaneous_trainer_exit(
+    harness: Harness, watch: FakeWatch
+) -> None:
     harness.registered()
     harness.trainer.send(UncaughtError("ValueError: bad"))
     harness.trainer.close()

@@ -1,8 +1,10 @@
 """``ListenerSupervisor`` starts and replaces listeners, updates them, and forwards their messages.
 
-A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications. The
-supervisor runs in the trainer's failure thread. The test holds the other end of each listener's link and
-controls the clock. Only two tests run the real failure thread.
+A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications. Its
+link is its socket to the trainer. The supervisor runs in the trainer's failure thread, a background thread
+that handles these notifications.
+
+The test holds the other end of each link and controls the clock. Only two tests run the real failure thread.
 """
 
 from __future__ import annotations
@@ -188,7 +190,7 @@ def finish(harness: Harness) -> None:
 # --- starting and replacing listeners -----------------------------------------------------------------
 
 
-def test_a_thread_sends_heartbeats_until_the_process_is_ready(harness: Harness) -> None:
+def test_a_listener_thread_sends_heartbeats_until_the_listener_process_is_ready(harness: Harness) -> None:
     harness.begin()
     assert (len(harness.threads), len(harness.processes)) == (1, 1)
     assert not harness.threads[0].is_closed
@@ -199,7 +201,7 @@ def test_a_thread_sends_heartbeats_until_the_process_is_ready(harness: Harness) 
     assert (len(harness.threads), len(harness.processes)) == (1, 1)
 
 
-def test_without_proactive_recovery_no_process_is_ever_started(threaded: Harness) -> None:
+def test_without_proactive_recovery_no_listener_process_is_started(threaded: Harness) -> None:
     threaded.begin()
     threaded.threads[0].session.send(Ready())
     threaded.steps()
@@ -396,7 +398,7 @@ def test_a_new_listener_receives_the_current_incarnation_and_quorum(harness: Har
     assert harness.threads[1].received() == harness.processes[1].received() == [joined(2), IN_QUORUM]
 
 
-def test_a_new_incarnation_clears_the_quorum(harness: Harness) -> None:
+def test_the_stored_quorum_is_cleared_when_the_replica_rejoins_as_a_new_incarnation(harness: Harness) -> None:
     harness.ready()
     harness.supervisor.in_quorum(IN_QUORUM)
     harness.supervisor.joined(joined(2))
@@ -415,7 +417,8 @@ def test_an_unchanged_quorum_is_not_resent(harness: Harness) -> None:
     assert harness.processes[0].received() == [joined(), IN_QUORUM, UncaughtError("end")]
 
 
-def test_a_standing_lease_counts_from_the_last_answered_request(harness: Harness) -> None:
+def test_a_quorum_lease_starts_at_the_last_request_that_the_lighthouse_answered(harness: Harness) -> None:
+    """The lease is the period in which a replica may reuse its quorum without contacting the lighthouse."""
     harness.ready()
     assert not harness.supervisor.is_lease_valid(), "there is no lease before the first quorum"
     stands = IN_QUORUM._replace(quorum=IN_QUORUM.quorum._replace(formation=1, lease_s=10.0))

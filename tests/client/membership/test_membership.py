@@ -1,6 +1,9 @@
 """``Membership`` with a fake lighthouse and a fake listener.
 
 A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+
+An incarnation is one registration of a replica with the lighthouse. A Hello is the message that requests this
+registration.
 """
 
 from __future__ import annotations
@@ -168,7 +171,7 @@ def test_joining_passes_the_incarnation_to_the_listener(harness: Harness) -> Non
     assert harness.membership.listening_pids == [77]
 
 
-def test_a_listener_is_subscribed_to_the_topic_of_the_first_hello(harness: Harness) -> None:
+def test_the_first_hello_names_a_topic_that_a_listener_subscribes_to(harness: Harness) -> None:
     listening = harness.wires[1].listening
     assert listening is not None
     assert harness.sent(Hello)[0].topic in listening[1]
@@ -196,7 +199,7 @@ def test_a_rejoin_passes_the_new_incarnation_to_the_listener(harness: Harness) -
     assert harness.listener.receive(Joined).hello.claim.incarnation == incarnation_id(6)
 
 
-def test_an_uncaught_exception_is_reported_as_one_bounded_encodable_line(harness: Harness) -> None:
+def test_an_uncaught_exception_is_reported_as_one_truncated_line_of_valid_unicode(harness: Harness) -> None:
     harness.listener.receive(Joined)
     harness.membership.report_uncaught(ValueError("first line\nsecond"))
     assert harness.listener.receive(UncaughtError).text == "ValueError: first line"
@@ -224,7 +227,7 @@ def test_a_forked_child_does_not_write_its_parents_status(harness: Harness) -> N
 
 
 @pytest.mark.parametrize(("rank", "serves_at"), [(0, "127.0.0.1"), (1, "")])
-def test_only_rank_0_serves_the_group_and_all_calls_raise_after_a_rank_exits(
+def test_only_rank_0_runs_the_group_server_and_all_calls_raise_after_a_rank_exits(
     rank: int, serves_at: str
 ) -> None:
     harness = Harness(identity=IDENTITY._replace(group_rank=rank, group_world_size=2, group_run="run"))

@@ -1,4 +1,8 @@
-"""Uncaught exceptions are reported, then passed to the previous hook. test_manager covers a real fork."""
+"""The process-wide hooks of ``Membership``, the object that represents a replica's place in a job.
+
+An uncaught exception is reported, and then passed to the previously installed ``sys.excepthook``. The tests
+in ``test_manager`` cover a real fork.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,9 @@ def test_keyboard_interrupt_is_not_reported(hook_calls: HookCalls) -> None:
     assert len(hook_calls) == 1
 
 
-def test_a_membership_that_left_or_was_collected_reports_nothing(hook_calls: HookCalls) -> None:
+def test_a_membership_that_left_the_job_or_was_garbage_collected_reports_nothing(
+    hook_calls: HookCalls,
+) -> None:
     left = FakeMembership()
     register(left)
     register(FakeMembership())

@@ -1,4 +1,9 @@
-"""``ProcessWatcher`` on real processes: every kind of trainer exit, and events that are not exits."""
+"""``ProcessWatcher`` on real processes: every kind of trainer exit, and events that are not exits.
+
+The watcher runs in a listener, the process that monitors a trainer. It detects an exit through a pidfd or
+through a robust mutex, which the kernel releases when the mutex's holder exits. The trainer holds the mutex
+in a shared memory page that also contains the trainer's status.
+"""
 
 from __future__ import annotations
 
@@ -279,7 +284,7 @@ def test_the_exit_status_is_kept_after_the_trainer_is_reaped(start_trainer: Star
 # --- several listeners ---------------------------------------------------------------------------
 
 
-def test_a_listener_is_notified_after_two_earlier_ones_were_killed(
+def test_a_listener_detects_the_exit_after_two_earlier_listeners_were_killed(
     start_trainer: StartTrainer, start_listener: Callable[[Trainer], subprocess.Popen[str]]
 ) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
@@ -292,7 +297,7 @@ def test_a_listener_is_notified_after_two_earlier_ones_were_killed(
     assert third.communicate(timeout=DEADLINE_MS / 1000)[0] == f"{Death(signal=9)}\n"
 
 
-def test_two_concurrent_listeners_are_both_notified(
+def test_two_concurrent_listeners_both_detect_the_trainers_exit(
     start_trainer: StartTrainer, start_listener: Callable[[Trainer], subprocess.Popen[str]]
 ) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
@@ -334,7 +339,7 @@ def test_the_exit_of_the_thread_that_holds_the_mutex_is_not_a_trainer_exit(
     assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)
 
 
-def test_the_mutex_also_works_when_held_by_a_running_thread(start_trainer: StartTrainer) -> None:
+def test_a_trainer_exit_is_detected_if_a_non_main_thread_holds_the_mutex(start_trainer: StartTrainer) -> None:
     trainer = start_trainer("threading.Thread(target=lambda: (send_to_test(WatchedProcess()), go())).start()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.kill()
@@ -414,9 +419,9 @@ def test_a_core_dump_counts_as_an_exit_before_it_is_written(
 def test_an_exit_status_that_the_kernel_hides_is_unknown(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int
 ) -> None:
-    """Once a process exits, /proc no longer shows that its exit status is hidden.
+    """The watcher must note that the exit status is hidden while the process is still running.
 
-    The watcher must remember this from an earlier read.
+    After the exit, /proc no longer shows whether the status is hidden.
     """
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: ScriptedEntry(HIDDEN, ENDED))
     watcher = ProcessWatcher(None, own_pidfd)
@@ -424,7 +429,7 @@ def test_an_exit_status_that_the_kernel_hides_is_unknown(
     assert watcher.look().death == Death()
 
 
-def test_without_proc_the_exit_is_detected_by_the_pidfd(
+def test_without_procfs_the_exit_is_detected_by_the_pidfd(
     start_trainer: StartTrainer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def no_proc(pidfd: int) -> ProcEntry:
@@ -515,7 +520,7 @@ def test_watched_process_close_is_idempotent_and_keeps_the_status_writable() -> 
 # --- the status -----------------------------------------------------------------------------------------
 
 
-def test_the_listener_reads_what_the_trainer_writes(start_trainer: StartTrainer) -> None:
+def test_the_listener_reads_the_status_that_the_trainer_writes(start_trainer: StartTrainer) -> None:
     body = (
         "watched = WatchedProcess()\nsend_to_test(watched)\ngo()\n"
         "watched.status.write(phase=2, progress=2**63, step=7); link.send(b'1'); go()\n"

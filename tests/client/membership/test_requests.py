@@ -1,4 +1,10 @@
-"""The trainer's requests to the lighthouse, tested message by message in virtual time."""
+"""The trainer's requests to the lighthouse, tested message by message in virtual time.
+
+An incarnation is one registration of a replica with the lighthouse. A Hello message registers a process, and
+the lighthouse answers with a Welcome. A Hello with a claim requests to keep an existing incarnation. The
+epoch is a number that increases when the lighthouse restarts. A listener is the process or thread that sends
+a trainer's heartbeats and receives failure notifications.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +123,7 @@ def test_hello_is_retried_with_backoff() -> None:
     assert len(sent(driver.advance(1.0), Hello)) == 4, "after 0.1, 0.3, 0.55 and 0.8 s"
 
 
-def test_only_the_first_hello_names_the_topic_that_is_being_subscribed() -> None:
+def test_the_subscription_topic_is_sent_in_the_first_hello_but_not_in_retries() -> None:
     driver = Driver()
     assert driver.requests.join(driver.now, b"topic") == (ToLighthouse(hello(topic=b"topic")),)
     assert only(driver.advance(0.15), Hello) == hello()
@@ -210,7 +216,7 @@ def test_an_unrequested_quorum_is_ignored() -> None:
     assert driver.requests.quorum == quorum(1, participant("a"))
 
 
-def test_the_wait_reason_is_kept_until_the_next_request() -> None:
+def test_the_reason_why_no_quorum_has_formed_is_kept_until_the_next_request() -> None:
     driver = Driver().member()
     driver.ask()
     driver.receive(WAITING)
@@ -233,6 +239,7 @@ def test_an_evicted_replica_rejoins_while_requesting_a_quorum() -> None:
 
 
 def test_a_heartbeat_timeout_that_the_listener_did_not_report_emits_heartbeats_lost() -> None:
+    """``HeartbeatsLost`` is not emitted if the listener has already reported the eviction."""
     driver = Driver().member(1)
     driver.ask()
     effects = driver.receive(Rejoin(TOKEN, incarnation_id(1), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
@@ -294,7 +301,7 @@ def test_an_incarnation_adopted_by_a_later_lighthouse_stays_valid() -> None:
     assert only(driver.ask(asked=2), QuorumRequest).participant.incarnation == incarnation_id(1)
 
 
-def test_an_evicted_incarnation_that_the_next_lighthouse_knows_resumes_heartbeats() -> None:
+def test_heartbeats_resume_if_a_restarted_lighthouse_accepts_an_evicted_incarnation() -> None:
     """The listener registered the incarnation with the new lighthouse before it learned of the eviction.
 
     The trainer's rejoin therefore finds that incarnation alive.
@@ -327,7 +334,7 @@ def test_a_new_incarnation_does_not_claim_the_old_quorum() -> None:
 
 
 def test_a_rejoin_waits_while_the_replica_id_is_in_use() -> None:
-    """Another process took the name while this one was stopped."""
+    """Another process took the replica ID while this process was suspended."""
     driver = Driver().member(1)
     driver.ask()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
@@ -354,7 +361,8 @@ def test_a_restarted_lighthouse_gets_a_hello_and_the_request_again() -> None:
     assert not any(isinstance(effect, NewIncarnation) for effect in effects), "the incarnation is unchanged"
 
 
-def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_hello_raises_it() -> None:
+def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_it_raises_its_epoch() -> None:
+    """The Hello carries the highest epoch seen so far, which makes the lighthouse raise its epoch."""
     driver = Driver().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
     driver.ask(asked=2)
     registration = only(driver.receive(HelloWanted(EPOCH + 3)), Hello)
@@ -418,7 +426,7 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     assert Reconnect() in driver.advance(SILENCE_FIRST_S), "a reply resets the backoff"
 
 
-def test_waiting_messages_prevent_a_reconnect() -> None:
+def test_the_trainer_does_not_reconnect_while_it_receives_quorum_waiting_messages() -> None:
     driver = Driver().member()
     driver.ask()
     for _ in range(20):
@@ -460,7 +468,7 @@ def test_an_eviction_completes_a_pending_leave() -> None:
     assert driver.requests.done
 
 
-def test_leave_reintroduces_the_replica_to_a_restarted_lighthouse() -> None:
+def test_a_leaving_replica_first_registers_with_a_restarted_lighthouse() -> None:
     driver = Driver().member()
     driver.leave(step=5)
     assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(incarnation_id(1), None)

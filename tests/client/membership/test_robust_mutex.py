@@ -92,7 +92,7 @@ def test_a_waiter_wakes_when_the_holder_exits(memfd: int, kill: bool) -> None:
     assert_woken(waiter)
 
 
-def test_every_mutex_of_a_process_is_released(memfd: int) -> None:
+def test_every_mutex_of_a_process_is_released_when_the_process_exits(memfd: int) -> None:
     holder = spawn(HOLDER, memfd, "8")
     address = map_shared(memfd, mmap.PAGESIZE)
     waiters = [waiting_thread(RobustMutex(address + n * MUTEX_BYTES)) for n in range(8)]

@@ -1,6 +1,16 @@
 """The listener's session state machine, event by event, in virtual time.
 
 A listener is the process or thread that sends a trainer's heartbeats and receives failure notifications.
+
+Terms used in the test names:
+
+- Incarnation: one registration of a replica with the lighthouse.
+- Hello, Welcome: a registration request and its reply. A claim in a Hello names an existing incarnation.
+- Epoch: a number that increases when the lighthouse restarts.
+- Batch: a list of failure notifications with a sequence number.
+- Beacon: a periodic broadcast of the latest batch's sequence number.
+- Resync: a request for missed batches.
+- Standing quorum: a quorum that replicas reuse for later steps until its lease expires.
 """
 
 from __future__ import annotations
@@ -225,7 +235,8 @@ def test_frequent_beacons_do_not_delay_heartbeats_for_long() -> None:
     assert min(gaps) >= 1.0 and max(gaps) <= 1.5 * interval_s
 
 
-def test_heartbeats_alternate_between_channels_and_other_messages_are_never_one_way() -> None:
+def test_only_heartbeats_use_the_one_way_channel() -> None:
+    """Heartbeats alternate between the one-way channel and the regular connection to the lighthouse."""
     driver = Driver().registered()
     outgoing = [effect for effect in driver.advance(1.0) if isinstance(effect, ToLighthouse)]
     ways = [effect.one_way for effect in outgoing if isinstance(effect.message, Heartbeat)]
@@ -248,7 +259,7 @@ def test_heartbeats_report_a_stopped_trainer() -> None:
     assert beat == Heartbeat(TOKEN, incarnation_id(1), False, True, Phase.COLLECTIVE, 8, 4)
 
 
-def test_checkpoint_status_is_reported_before_the_compute_time_is_known() -> None:
+def test_checkpoint_status_is_reported_even_before_a_step_time_has_been_measured() -> None:
     driver = Driver().registered()
     assert sent(driver.advance(0.5), Vitals) == []
     failing = SavedState(1.0, None, None, is_failing=True)
@@ -285,7 +296,7 @@ def test_a_sequence_gap_in_a_batch_triggers_a_resync() -> None:
     assert sent(driver.broadcast(Beacon(EPOCH, 6)), Resync) == []
 
 
-def test_a_sequence_gap_in_a_beacon_triggers_resyncs_until_it_is_closed() -> None:
+def test_beacons_trigger_resyncs_until_the_missed_batch_arrives() -> None:
     driver = Driver().registered()
     assert sent(driver.broadcast(Beacon(EPOCH, 1)), Resync) == [Resync(TOKEN, EPOCH, 0)]
     assert sent(driver.broadcast(Beacon(EPOCH, 1)), Resync) == [Resync(TOKEN, EPOCH, 0)], (
@@ -317,7 +328,7 @@ def test_the_first_message_of_a_new_epoch_may_be_a_batch() -> None:
 
 
 @pytest.mark.parametrize("broadcast_message", [batch(4, notice("b"), epoch=EPOCH - 1), Beacon(EPOCH - 1, 9)])
-def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_hello_raises_it(
+def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_its_epoch_is_raised(
     broadcast_message: Message,
 ) -> None:
     """The listener must send a Hello unprompted, to make the lighthouse raise its epoch.
@@ -341,7 +352,7 @@ def test_a_resync_response_from_an_older_epoch_is_dropped() -> None:
     assert driver.receive(batch(4, notice("b"), epoch=EPOCH - 1)) == []
 
 
-def test_a_rejoin_does_not_skip_missed_notices() -> None:
+def test_a_rejoin_does_not_skip_missed_notifications() -> None:
     driver = Driver().registered(seq=3)
     driver.from_trainer(joined(2, seq=5))
     assert sent(driver.receive(welcome(2, seq=5)), Resync) == [Resync(TOKEN, EPOCH, 3)]
@@ -430,7 +441,7 @@ def test_exclusion_from_a_quorum_is_forwarded() -> None:
     "message",
     [Excluded(TOKEN, QuorumId(EPOCH, 4)), Rejoin(TOKEN, incarnation_id(1), Cause(CauseKind.STALLED))],
 )
-def test_a_replica_counts_as_left_behind_until_its_next_quorum(message):
+def test_an_excluded_or_evicted_replica_is_marked_left_behind_until_its_next_quorum(message):
     driver = Driver().registered()
     driver.receive(message)
     assert driver.session.is_left_behind
@@ -543,7 +554,7 @@ def test_the_exit_report_is_repeated_until_it_is_acknowledged() -> None:
     assert driver.session.next_deadline() == inf
 
 
-def test_the_kernels_exit_description_overrides_the_uncaught_error() -> None:
+def test_the_exit_report_prefers_the_kernels_description_to_an_uncaught_error() -> None:
     driver = Driver().registered()
     driver.from_trainer(UncaughtError("KeyboardInterrupt: "))
     (obituary,) = sent(driver.died(KILLED._replace(text="core")), Obituary)
@@ -594,7 +605,7 @@ def test_a_leave_is_resent_with_a_hello_to_a_restarted_lighthouse() -> None:
         Cause(CauseKind.PROCESS_REPLACED, exit_code=0),
     ],
 )
-def test_any_other_exit_is_a_failure(cause: Cause) -> None:
+def test_an_error_exit_an_unknown_exit_status_or_an_exec_is_reported_as_a_failure(cause: Cause) -> None:
     driver = Driver().registered()
     (obituary,) = sent(driver.died(cause), Obituary)
     assert isinstance(obituary, Obituary)
@@ -652,14 +663,14 @@ def test_a_second_exit_event_is_ignored() -> None:
 
 
 def test_the_exit_of_an_evicted_trainer_is_still_reported() -> None:
-    """The exit report keeps the lighthouse from later treating a process with the same token as alive."""
+    """Without the report, the lighthouse could later treat the exited trainer as alive."""
     driver = Driver().registered()
     driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED))
     assert len(sent(driver.died(), Obituary)) == 1
     assert to_trainer(driver.receive(Rejoin(TOKEN, incarnation_id(1), STOPPED)), IncarnationEnded) == []
 
 
-def test_stop_finishes_the_session_without_a_report() -> None:
+def test_a_stop_message_finishes_the_session_without_an_exit_report() -> None:
     driver = Driver().registered()
     assert driver.from_trainer(StopListener()) == []
     assert driver.session.state is SessionState.DONE
@@ -702,6 +713,7 @@ def test_a_standing_quorums_lease_is_renewed_before_it_expires() -> None:
 
 
 def test_a_batch_without_a_request_time_does_not_renew_the_lease() -> None:
+    """The reply to a resync echoes the time at which the resync was sent. A renewal needs that time."""
     assert in_standing_quorum().receive(NoticeBatch(EPOCH, 0, ())) == []
 
 
@@ -723,6 +735,6 @@ def test_no_lease_is_renewed_without_a_standing_quorum(how: dict[str, bool]) -> 
     assert sent(advance_with_beacons(driver, 60), Resync) == []
 
 
-def test_the_outage_log_states_how_long_training_continues() -> None:
+def test_the_log_states_how_long_training_can_continue_without_the_lighthouse() -> None:
     lines = [e.message for e in in_standing_quorum().advance(2.5) if isinstance(e, ToTrainer)]
     assert "training continues without it for up to 60 s" in str(lines)

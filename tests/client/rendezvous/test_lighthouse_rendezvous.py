@@ -1,4 +1,7 @@
-"""The blocking calls of a node, against a real lighthouse."""
+"""A node's blocking rendezvous calls, against a real lighthouse.
+
+A round is one completed rendezvous: a fixed set of nodes that share a key-value store.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +87,7 @@ def await_cancellation(local_node: LighthouseRendezvous) -> str:
     return local_node.called_off()
 
 
-def test_a_round_serves_its_store_and_is_canceled_when_a_node_is_killed(address: str) -> None:
+def test_a_round_provides_a_store_and_is_canceled_when_a_node_is_killed(address: str) -> None:
     local_node, peer = node(address, "death", local_world_size=3), Peer(address, "death")
     try:
         formed = local_node.join()
@@ -119,7 +122,7 @@ def test_worker_failures_count_toward_the_runs_restart_limit(address: str) -> No
     local_node.leave()
 
 
-def test_a_waiting_join_raises_on_timeout_or_leave(address: str) -> None:
+def test_a_blocked_join_raises_when_it_times_out_or_the_node_leaves(address: str) -> None:
     local_node = node(address, "timeout", RunLimits(2, 2, 0.0, None), join_timeout_s=0.2)
     with pytest.raises(RendezvousTimeout, match="too few nodes: 1 of 2"):
         local_node.join()

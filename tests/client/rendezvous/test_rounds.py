@@ -1,4 +1,4 @@
-"""Checks of the node addresses in a round."""
+"""Validation of the node addresses that a rendezvous returns."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from procguard.client.rendezvous.rounds import Node, unreachable_master
         (("10.0.0.1", "10.0.0.2"), False),
     ],
 )
-def test_a_loopback_master_address_is_reported_if_other_nodes_are_remote(
+def test_a_loopback_master_address_is_flagged_if_other_nodes_are_remote(
     addresses: tuple[str, ...], is_wrong: bool
 ) -> None:
     nodes = tuple([Node(f"n{rank}", address, 1) for rank, address in enumerate(addresses)])

@@ -1,4 +1,8 @@
-"""A node's rendezvous session: its retries and its handling of responses."""
+"""A node's rendezvous session: its retries and its handling of responses.
+
+A round is one completed rendezvous, with a fixed set of nodes. A report is the message in which a node sends
+its state to the lighthouse.
+"""
 
 from __future__ import annotations
 
@@ -121,7 +125,7 @@ def test_a_round_is_canceled_by_the_lighthouse_or_by_a_later_round(driver: Drive
     assert driver.session.called_off == ""
 
 
-def test_the_report_to_a_restarted_lighthouse_claims_the_current_round(driver: Driver) -> None:
+def test_the_report_to_a_restarted_lighthouse_names_the_nodes_current_round(driver: Driver) -> None:
     formed = driver.join_round(3)
     driver.advance(RETRY_LAST_S)
     driver.receive(HelloWanted(8))
@@ -165,6 +169,7 @@ def test_a_store_request_is_retried_until_the_matching_answer_arrives(driver: Dr
 def test_a_finished_node_can_rerun_unless_it_finished_permanently(
     driver: Driver, finish: Finish, *, stops_waiting: bool
 ) -> None:
+    """If the round is canceled, a node with ``Finish.FOR_NOW`` stops waiting for the other nodes."""
     driver.join_round(1)
     driver.session.finished(finish, driver.now)
     assert not driver.session.should_stop_waiting

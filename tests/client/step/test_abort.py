@@ -1,4 +1,9 @@
-"""``FencedAbort``: which events abort the process group and the transport, and which reach callbacks."""
+"""``FencedAbort`` decides which events abort the process group and checkpoint transfers.
+
+It also reports peer failures to the user's callbacks. A departure means that a peer left the job gracefully.
+An incarnation is one registration of a replica with the lighthouse. To install a quorum is to make it the
+current quorum.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +81,7 @@ def test_a_failure_outside_the_quorum_is_reported_without_an_abort(harness: Harn
     assert harness.reported == [notice("c", 3)]
 
 
-def test_duplicate_notices_are_reported_once(harness: Harness) -> None:
+def test_duplicate_failure_notifications_are_reported_once(harness: Harness) -> None:
     harness.hear(notice("b", 2), notice("c", 3))
     harness.hear(notice("b", 2), notice("c", 3))
     harness.hear(notice("b", 7))
@@ -98,7 +103,7 @@ def test_nothing_is_aborted_between_two_quorums(harness: Harness) -> None:
     assert harness.reported == [notice("b", 2)]
 
 
-def test_an_error_aborts_only_the_quorum_that_it_names(harness: Harness) -> None:
+def test_an_error_aborts_the_current_quorum_only_if_the_quorum_id_matches(harness: Harness) -> None:
     harness.abort.end(QuorumId(EPOCH, 9), "late")
     assert harness.pg.aborted == []
     harness.abort.end(PAIR.quorum_id, "error")
@@ -114,7 +119,7 @@ def test_a_departure_aborts_after_a_grace_period(harness: Harness, caplog: pytes
     assert harness.pg.aborted == [PAIR.quorum_id.packed]
 
 
-def test_a_delayed_departure_abort_spares_the_next_quorum(harness: Harness) -> None:
+def test_an_abort_scheduled_after_a_departure_does_not_affect_the_next_quorum(harness: Harness) -> None:
     harness.hear(notice("b", 2, LEFT, step=0))
     harness.abort.begin_round()
     harness.abort.install(NEXT)

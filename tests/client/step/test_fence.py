@@ -1,4 +1,9 @@
-"""The fence decides which quorum a failure notification aborts, in any order of arrival."""
+"""``Fence`` decides which quorum a failure notification aborts.
+
+Notifications and quorums can arrive in any order. To install a quorum is to make it the current quorum. An
+incarnation is one registration of a replica with the lighthouse. The epoch is a number that increases when
+the lighthouse restarts. A departure means that a peer left the job gracefully.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +64,7 @@ def test_a_quorum_with_a_departed_member_is_not_installed() -> None:
     assert not fence.install(trio())
 
 
-def test_a_late_notice_about_an_earlier_quorum_does_not_abort_the_current_one() -> None:
+def test_a_late_notification_about_an_earlier_quorum_does_not_abort_the_current_one() -> None:
     fence = Fence()
     fence.install(trio(1))
     fence.begin_round()
@@ -88,7 +93,7 @@ def test_a_peer_terminated_by_a_signal_aborts_the_quorum_without_a_grace_period(
     )
 
 
-def test_each_incarnations_failure_is_new_only_once_in_any_order() -> None:
+def test_a_repeated_notification_is_recognized_as_a_duplicate_in_any_arrival_order() -> None:
     fence = Fence()
     assert [fence.receive(notice("b", n), EPOCH, 0).news for n in (5, 2, 5, 2, 7)] == [
         True,
@@ -100,7 +105,7 @@ def test_each_incarnations_failure_is_new_only_once_in_any_order() -> None:
     assert not fence.install(trio(b=6)), "the latest failed incarnation counts"
 
 
-def test_a_notice_repeated_in_a_later_epoch_is_not_new() -> None:
+def test_a_notification_repeated_in_a_later_epoch_is_recognized_as_a_duplicate() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     assert fence.receive(notice("b", 2), LATER, 0) == Outcome(False)
@@ -109,7 +114,7 @@ def test_a_notice_repeated_in_a_later_epoch_is_not_new() -> None:
 # --- incarnations that a restarted lighthouse has adopted ---------------------------------------------
 
 
-def test_a_notice_does_not_apply_to_quorums_of_a_later_lighthouse() -> None:
+def test_a_notification_does_not_apply_to_quorums_of_a_later_epoch() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     assert fence.install(trio(1, LATER))
@@ -117,6 +122,7 @@ def test_a_notice_does_not_apply_to_quorums_of_a_later_lighthouse() -> None:
 
 
 def test_a_readopted_incarnation_that_fails_again_aborts_the_quorum() -> None:
+    """A restarted lighthouse accepted an incarnation that the previous lighthouse had reported as failed."""
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     fence.install(trio(1, LATER))

@@ -1,4 +1,8 @@
-"""One round, from the quorum request to a configured process group, run on the test's thread."""
+"""``Formation`` runs one round: it requests a quorum, configures the process group, and transfers state.
+
+The round runs on the test's thread. To heal is to load the state of an up-to-date replica, which is called
+the source. A handle is the address at which a member of the process group can be reached.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +108,7 @@ def test_the_request_carries_the_replicas_progress_and_addresses(harness: Harnes
     assert harness.membership.timeouts_s == [60.0]
 
 
-def test_the_group_is_configured_with_all_handles_in_the_order_of_ranks(harness: Harness) -> None:
+def test_the_process_group_is_configured_with_all_handles_in_rank_order(harness: Harness) -> None:
     round_ = harness.run(quorum_with(1, peer("b"), peer("0")))
     assert round_.quorum is not None
     packed = round_.quorum.quorum_id.packed
@@ -114,7 +118,7 @@ def test_the_group_is_configured_with_all_handles_in_the_order_of_ranks(harness:
     assert round_.error is None
 
 
-def test_a_quorum_that_stays_the_same_is_not_configured_again(harness: Harness) -> None:
+def test_the_process_group_is_not_reconfigured_for_an_unchanged_quorum(harness: Harness) -> None:
     for _ in range(3):
         harness.run(quorum_with(1, peer()))
     assert len(harness.pg.configured) == 1
@@ -155,7 +159,7 @@ def test_an_abort_during_configure_triggers_a_new_request(harness: Harness) -> N
     assert len(harness.membership.asked) == 2
 
 
-def test_a_second_failure_in_the_aborted_quorum_does_not_affect_the_next(harness: Harness) -> None:
+def test_a_second_failure_in_an_aborted_quorum_does_not_affect_the_next_quorum(harness: Harness) -> None:
     """The second failure arrives while the next quorum is being requested.
 
     Aborting the checkpoint transport at that point would fail the heal in the next quorum.
@@ -175,7 +179,7 @@ def test_a_second_failure_in_the_aborted_quorum_does_not_affect_the_next(harness
     assert round_.state == STATE
 
 
-def test_a_peer_that_cannot_be_reached_fails_the_step_and_frees_the_others(harness: Harness) -> None:
+def test_an_unreachable_peer_fails_the_step_and_aborts_the_process_group(harness: Harness) -> None:
     packed = quorum(1, peer()).quorum_id.packed
     harness.pg.configure_errors.append(CollectiveError("connection refused", packed))
     round_ = harness.run(quorum_with(1, peer(step=8)))
@@ -254,7 +258,7 @@ def test_a_failure_of_the_source_aborts_the_fetch(harness: Harness) -> None:
     assert harness.run(quorum_with(1, peer(step=8))).state is None
 
 
-def test_a_peer_failure_just_before_serving_does_not_fail_the_round(harness: Harness) -> None:
+def test_a_peer_failure_just_before_the_state_is_sent_does_not_fail_the_round(harness: Harness) -> None:
     harness.transport.at_send = lambda: harness.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     round_ = harness.run(quorum_with(1, peer(step=3)))
     assert round_.error is None
@@ -294,7 +298,7 @@ def test_transfers_time_out_after_half_the_collective_timeout(harness: Harness) 
     assert harness.transport.inactivity_timeouts == [MINUTE / 2, MINUTE / 2]
 
 
-def test_before_the_first_step_all_replicas_load_one_state(harness: Harness) -> None:
+def test_before_the_first_step_one_replica_sends_its_state_to_the_others(harness: Harness) -> None:
     harness.state.progress = Progress()
     harness.run(quorum_with(1, peer(step=0, committed_in=0)))
     assert [(ranks, step) for _, ranks, step in harness.transport.sent] == [([1], 0)]
@@ -371,7 +375,7 @@ def test_a_rank_heals_from_the_same_rank_of_another_group(rank_1: Harness) -> No
     assert round_.state == STATE
 
 
-def test_a_rank_that_is_ahead_of_its_group_heals_with_it(rank_1: Harness) -> None:
+def test_an_up_to_date_rank_also_heals_if_its_replica_group_is_behind(rank_1: Harness) -> None:
     rank_1.transport.states["checkpoint of b/1"] = STATE
     round_ = rank_1.run(quorum_of_groups(1, peer(step=5), step=4))
     assert round_.behind
@@ -394,6 +398,7 @@ def test_groups_of_different_sizes_cannot_train_together(rank_1: Harness) -> Non
 
 
 def test_a_rank_fails_the_step_instead_of_requesting_another_quorum(rank_1: Harness) -> None:
+    """When the quorum contains a failed peer, only a single-rank replica requests a new quorum."""
     rank_1.abort.on_peers_failed(EPOCH, (notice("b", 2),))
     round_ = rank_1.run(quorum_of_groups(1, peer("b")))
     assert rank_1.rounds() == [1]

@@ -1,4 +1,7 @@
-"""After a heal: at which steps replicas compare states, and which replica is blamed for a mismatch."""
+"""At which steps replicas compare their states after a heal, and which replica is blamed for a mismatch.
+
+To heal is to load the state of an up-to-date replica.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +30,13 @@ def comparisons(name, members, is_loaded=False):
     return found
 
 
-def test_all_members_compare_after_a_heal_and_at_the_next_epoch():
+def test_all_replicas_compare_states_after_a_heal_and_at_the_next_data_epoch():
     members = [participant("a", step=10), participant("b")]
     assert comparisons("a", members) == dict.fromkeys([11, 12, 20, 21], 0)
     assert comparisons("b", members) == dict.fromkeys([11, 12, 20, 21], 10)
 
 
-def test_a_resumed_replica_triggers_comparisons_on_its_peers():
+def test_all_replicas_compare_states_after_one_resumes_from_a_checkpoint():
     members = [participant("a", step=10), with_digest("b", 1, healed_at=10)]
     assert (
         comparisons("a", members).keys()
@@ -43,13 +46,13 @@ def test_a_resumed_replica_triggers_comparisons_on_its_peers():
     assert not comparisons("a", [participant("a", step=10), participant("b", step=10)])
 
 
-def test_healed_replicas_are_the_suspects_even_as_a_majority():
+def test_healed_replicas_are_blamed_for_a_mismatch_even_if_they_are_the_majority():
     members = [with_digest("a", 1, 8), with_digest("b", 1, 8), with_digest("c", 2, 0)]
     assert divergence_among(members).healing == ("a", "b")
     assert divergence_among(members[1:]).healing == ("b",)
 
 
-def test_the_majority_is_the_reference_if_replicas_that_never_healed_differ():
+def test_the_minority_is_blamed_if_replicas_that_never_healed_have_different_states():
     assert divergence_among(
         [with_digest("a", 2, 0), with_digest("b", 1, 0), with_digest("c", 1, 8)]
     ).healing == ("a",)

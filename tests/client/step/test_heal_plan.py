@@ -1,4 +1,8 @@
-"""The choice of heal sources: a table of cases, and properties that hold for every quorum."""
+"""The choice of heal sources: a table of cases, and properties that hold for every quorum.
+
+To heal is to load the state of an up-to-date replica, which is called the source. A healer is a replica that
+loads a state. A group is a replica with several ranks.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ def test_recovery_plan_matches_the_expected_sources_and_healers(
     assert {plan.replica_world_size for plan in found} == {len(found)}
 
 
-def test_a_plan_is_initial_only_if_all_are_at_step_0_with_init_sync() -> None:
+def test_a_plan_is_an_initial_sync_only_with_init_sync_and_all_replicas_at_step_0() -> None:
     assert all(plan.initial for plan in plans(of((0, 0), (0, 0))))
     assert not any(plan.initial for plan in plans(of((0, 0), (0, 0)), init_sync=False))
     assert not any(plan.initial for plan in plans(of((0, 0), (1, 1))))
@@ -92,7 +96,9 @@ def members() -> st.SearchStrategy[list[Participant]]:
 
 
 @given(members(), st.booleans(), st.integers(0, 3))
-def test_all_replicas_derive_one_plan(found: list[Participant], init_sync: bool, group_rank: int) -> None:
+def test_all_replicas_compute_consistent_recovery_plans(
+    found: list[Participant], init_sync: bool, group_rank: int
+) -> None:
     formed = quorum(1, *found)
     all_plans = plans(formed, init_sync, group_rank)
     newest = max((p.step, p.committed_in) for p in formed.participants)
@@ -120,7 +126,8 @@ def in_groups(formed: Quorum, quorum_id: QuorumId) -> Quorum:
     return formed._replace(quorum_id=quorum_id, participants=groups)
 
 
-def test_only_multi_rank_replicas_queue_to_heal_and_a_broken_quorum_does_not_make_them_queue() -> None:
+def test_only_multi_rank_replicas_wait_for_their_turn_to_heal() -> None:
+    """A step that failed because its quorum broke does not make more replicas wait."""
     states = [(0, 0)] * 80
     assert plans(of(*states))[0].waiting == ()
     crowd = in_groups(of(*states), QuorumId(1, 1))
@@ -129,7 +136,7 @@ def test_only_multi_rank_replicas_queue_to_heal_and_a_broken_quorum_does_not_mak
     assert plans(few)[0].waiting == ()
 
 
-def test_hundreds_of_groups_sync_although_a_source_serves_four_per_step() -> None:
+def test_hundreds_of_groups_heal_although_a_source_serves_only_four_groups_per_step() -> None:
     """A source may serve any four groups.
 
     Here, rank 0 serves the first four, and rank 1 serves the last four.
@@ -148,8 +155,8 @@ def test_hundreds_of_groups_sync_although_a_source_serves_four_per_step() -> Non
 
 
 @given(members(), st.integers(0, 3))
-def test_sources_share_the_work(found: list[Participant], group_rank: int) -> None:
-    """Without failed steps, the sources' numbers of healers differ by at most one."""
+def test_healers_are_spread_evenly_over_the_sources(found: list[Participant], group_rank: int) -> None:
+    """If no step has failed, each source serves the same number of healers, give or take one."""
     formed = quorum(1, *[member._replace(commit_failures=0) for member in found])
     all_plans = plans(formed, group_rank=group_rank)
     served = [len(all_plans[source].healers) for source in all_plans[0].contributors]

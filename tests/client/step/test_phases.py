@@ -52,7 +52,9 @@ def test_an_exception_ends_the_phase(phases: Phases, status: Status) -> None:
     assert status.phase is COMPUTE
 
 
-def test_overlapping_collectives_end_the_phase_with_the_last_one(phases: Phases, status: Status) -> None:
+def test_the_collective_phase_lasts_until_all_overlapping_collectives_finish(
+    phases: Phases, status: Status
+) -> None:
     first, second = phases.during(COLLECTIVE), phases.during(COLLECTIVE)
     first.__enter__()
     second.__enter__()

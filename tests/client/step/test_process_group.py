@@ -19,7 +19,7 @@ class Subclass(FakeGroup, ProcessGroup):
 
 
 class WithoutInPlace(FakeGroup):
-    """A duck-typed group as release b3093b4 specified it."""
+    """A duck-typed group whose ``allreduce`` has no ``in_place`` argument."""
 
     def allreduce(self, buffers, op="sum"):
         return super().allreduce(buffers, op)
@@ -57,6 +57,6 @@ def test_optional_members_of_a_duck_typed_group_override_the_defaults():
     assert as_process_group(adapted) is adapted
 
 
-def test_an_object_that_is_not_a_process_group_is_rejected_by_its_type():
+def test_the_error_for_an_object_that_is_not_a_process_group_names_its_type():
     with pytest.raises(UsageError, match=r"builtins\.object"):
         as_process_group(object())

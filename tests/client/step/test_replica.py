@@ -1,7 +1,11 @@
 """How ``Replica`` runs and commits a step, with a fake membership, process group and transport.
 
+To heal is to load the state of an up-to-date replica, which is called the source. A departure means that a
+peer left the job gracefully. A spare is a replica beyond the fixed world size, and it contributes zeros to
+the all-reduce.
+
 The thread that requests quorums is real. The test delivers failure notifications by calling ``observer``, as
-the failure thread does in a real trainer.
+a background thread does in a real trainer.
 """
 
 from __future__ import annotations
@@ -178,7 +182,7 @@ def test_a_step_without_collectives_commits(harness: Harness) -> None:
     assert harness.start(quorum_with(1)).should_commit()
 
 
-def test_should_commit_waits_for_what_is_still_in_flight(harness: Harness) -> None:
+def test_should_commit_waits_for_pending_collectives(harness: Harness) -> None:
     harness.pg.blocks_in_wait = True
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(2))
@@ -200,7 +204,7 @@ def test_no_step_commits_below_min_replica_size() -> None:
     assert harness.start(quorum_with(2, *synced_peers("b"))).should_commit()
 
 
-def test_failures_are_counted_until_a_step_commits(harness: Harness) -> None:
+def test_the_count_of_failed_steps_is_reset_when_a_step_commits(harness: Harness) -> None:
     for _ in range(2):
         replica = harness.start(quorum_with(1, *synced_peers("b")))
         replica.report_error(ValueError("bad batch"))
@@ -230,6 +234,7 @@ def test_is_in_step_and_steps_begun_track_the_step(harness: Harness) -> None:
 
 
 def test_an_abandoned_step_counts_as_failed(harness: Harness) -> None:
+    """A step is abandoned if the next ``start_quorum`` is called without ``should_commit``."""
     replica = harness.start(quorum_with(1, *synced_peers("b", step=3)))
     assert harness.transport.is_serving
     harness.start(quorum_with(2))
@@ -321,7 +326,7 @@ def test_an_invalid_timeout_is_rejected_without_side_effects(harness: Harness, t
     assert replica.should_commit()
 
 
-def test_an_error_of_an_old_quorum_changes_nothing(harness: Harness) -> None:
+def test_an_error_from_an_earlier_quorum_does_not_fail_the_current_step(harness: Harness) -> None:
     harness.start(quorum_with(1, *synced_peers("b"))).should_commit()
     replica = harness.start(quorum_with(2, *synced_peers("c")))
     replica.report_error(CollectiveError("from the previous step", packed(1)))
@@ -345,7 +350,7 @@ def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(harness: Ha
     assert replica.should_commit()
 
 
-def test_late_work_of_an_old_step_fails_that_step_only(harness: Harness) -> None:
+def test_a_late_error_from_an_earlier_steps_collective_is_ignored(harness: Harness) -> None:
     """Backend errors carry no quorum ID, so they belong to the step that started the work."""
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     replica.allreduce(np.ones(1))
@@ -415,7 +420,7 @@ def test_a_wrapped_future_that_times_out_fails_the_step(harness: Harness) -> Non
     assert not replica.should_commit()
 
 
-def test_a_future_wrapped_in_an_earlier_step_does_not_fail_this_one(harness: Harness) -> None:
+def test_a_future_wrapped_in_an_earlier_step_does_not_fail_the_current_step(harness: Harness) -> None:
     future = Future[int]()
     wrapped = harness.start(quorum_with(1)).wrap_future(future, -1, timedelta(milliseconds=1))
     assert not harness.replica.should_commit()
@@ -505,7 +510,7 @@ def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(ha
     assert replica.should_commit(), "no step is lost"
 
 
-def test_a_failure_notification_that_overtakes_its_quorum_is_not_lost(harness: Harness) -> None:
+def test_a_failure_notification_that_arrives_before_its_quorum_is_not_lost(harness: Harness) -> None:
     def answer(request: Participant) -> Quorum:
         harness.hear(notice("b", 2))  # sent after the answer but received before it
         return quorum(1, request, *synced_peers("b"))
@@ -584,7 +589,8 @@ def test_with_sync_quorums_start_quorum_waits_and_raises() -> None:
     assert harness.replica.should_commit()
 
 
-def test_members_and_hears_of_peers_reflect_the_quorum_and_the_lighthouse(harness: Harness) -> None:
+def test_members_lists_the_quorum_and_hears_of_peers_needs_a_reachable_lighthouse(harness: Harness) -> None:
+    """``hears_of_peers()`` returns whether this replica receives failure notifications about its peers."""
     replica, membership = harness.replica, harness.membership
     assert replica.members() == ()
     harness.start(quorum_with(1, *synced_peers("b", "c", step=5)))
@@ -648,7 +654,7 @@ def test_the_state_is_not_served_until_the_next_step_if_the_quorum_changes_mid_s
     assert harness.transport.sent
 
 
-def test_a_replica_that_fails_on_its_old_state_heals_before_the_next_step(harness: Harness) -> None:
+def test_a_lagging_replica_whose_step_fails_heals_before_it_computes_the_next_step(harness: Harness) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b", step=8)))
     replica.report_error(ValueError("the loss is NaN"))
     assert not replica.should_commit()
@@ -748,7 +754,7 @@ def test_a_heal_source_serves_its_committed_state(harness: Harness) -> None:
     assert harness.transport.sent == [({"procguard": own, "user": {"default": "own"}}, [1], 5)]
 
 
-def test_before_the_first_step_all_replicas_load_one_state() -> None:
+def test_before_the_first_step_all_replicas_get_the_same_state() -> None:
     replica = Harness().start(quorum_with(1, peer("b")))
     assert replica.participating_rank() == 0, "this replica is the source"
     assert replica.num_participants() == 1
@@ -794,7 +800,7 @@ def test_without_allow_heal_a_lagging_replica_skips_the_step(use_async_quorum: b
 # --- contributors -------------------------------------------------------------------------------------
 
 
-def test_with_a_fixed_world_size_further_replicas_are_spares() -> None:
+def test_replicas_beyond_the_fixed_world_size_are_spares() -> None:
     harness = Harness(5, min_replica_size=2, world_size_mode=WorldSizeMode.FIXED_WITH_SPARES)
     replica = harness.start(quorum_with(1, *synced_peers("b", "c")))
     assert replica.num_participants() == 2
@@ -817,7 +823,7 @@ def test_with_a_fixed_world_size_further_replicas_are_spares() -> None:
 def test_a_healing_replica_contributes_in_place_of_a_spare_only_with_sync_quorums(
     use_async_quorum: bool, present: int, rank: int | None
 ) -> None:
-    """Contributors are the first up-to-date replicas in async mode, and the first of all in sync mode."""
+    """Contributors are chosen in rank order. Only async quorums skip replicas that are healing."""
     rules = {"min_replica_size": 2, "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
     harness = Harness(5, use_async_quorum=use_async_quorum, **rules)
     harness.serve("b", 8)
@@ -849,7 +855,7 @@ def test_there_are_no_participants_before_the_first_quorum(harness: Harness) -> 
     )
 
 
-def test_sums_are_not_divided_and_a_sequence_is_reduced_as_one(harness: Harness) -> None:
+def test_allreduce_sums_a_list_of_buffers_in_one_collective_without_averaging(harness: Harness) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     first, second = np.array([1.0]), np.array([2.0])
     work = replica.allreduce([first, second], op="sum")
@@ -859,7 +865,7 @@ def test_sums_are_not_divided_and_a_sequence_is_reduced_as_one(harness: Harness)
     assert [work.op for work in harness.pg.works] == ["sum"]
 
 
-def test_integers_are_averaged_too(harness: Harness) -> None:
+def test_allreduce_averages_integer_buffers(harness: Harness) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     counts = np.array([3, 4])
     work = replica.allreduce(counts)
@@ -903,7 +909,7 @@ def test_waiting_for_a_collective_reports_the_collective_phase(harness: Harness)
     assert harness.membership.phases == [Phase.COLLECTIVE, Phase.COMPUTE]
 
 
-def test_loading_a_fetched_state_is_healing_and_not_computing(harness: Harness) -> None:
+def test_loading_a_fetched_state_reports_the_heal_phase(harness: Harness) -> None:
     seen: list[Phase] = []
     harness.serve("b", 8)
     harness.start(quorum_with(1, *synced_peers("b", step=8)))
@@ -939,7 +945,7 @@ def test_a_pause_lasts_until_the_end_of_its_block(harness: Harness) -> None:
 # --- shutdown -----------------------------------------------------------------------------------------
 
 
-def test_shutting_down_leaves_at_the_step_reached_and_closes_everything(harness: Harness) -> None:
+def test_shutdown_reports_the_final_step_and_closes_the_process_group_and_transport(harness: Harness) -> None:
     harness.start(quorum_with(1)).should_commit()
     harness.replica.shutdown()
     assert harness.membership.left_at == 6
@@ -971,7 +977,7 @@ def test_shutdown_interrupts_wait_quorum(harness: Harness) -> None:
     assert "shut down" in str(errors[0])
 
 
-def test_shutting_down_frees_a_group_that_is_connecting(harness: Harness) -> None:
+def test_shutdown_unblocks_a_process_group_that_is_connecting(harness: Harness) -> None:
     connecting, freed = threading.Event(), threading.Event()
 
     def connect(quorum_id: int) -> None:
@@ -1052,7 +1058,7 @@ def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
     assert len(harness.reported) == steps
 
 
-def test_a_notice_during_the_quorum_request_does_not_abort_the_new_round(harness: Harness) -> None:
+def test_a_failure_notification_during_a_quorum_request_does_not_abort_the_new_step(harness: Harness) -> None:
     replica = harness.start(quorum_with(1, *synced_peers("b")))
     assert replica.should_commit()
     replica.start_quorum()
@@ -1110,7 +1116,8 @@ def test_a_step_commits_only_if_all_ranks_vote_yes(rank_1: Harness, outvoted: bo
     assert replica.current_step() == 5 + (not outvoted)
 
 
-def test_other_ranks_may_vote_as_late_as_their_collectives_time_out(rank_1: Harness) -> None:
+def test_the_vote_timeout_is_twice_the_collective_timeout(rank_1: Harness) -> None:
+    """Another rank might not vote until its collective times out, so the vote must wait longer."""
     for timeout, limit_s in ((None, 2.0), (SECOND / 10, 2.0), (3 * SECOND, 6.0)):
         rank_1.start(grouped(quorum_with(1, *synced_peers("b"))))
         rank_1.replica.should_commit(timeout)
@@ -1134,7 +1141,7 @@ def test_step_methods_raise_after_the_replica_group_is_lost(rank_1: Harness) -> 
     assert rank_1.membership.left_at == 5
 
 
-def test_an_unsupported_state_raises_before_any_peer_needs_it() -> None:
+def test_a_state_that_cannot_be_serialized_raises_before_any_peer_needs_it() -> None:
     harness = Harness()
     harness.transport.check = encode
     harness.weights = {"since": timedelta(1)}
