@@ -1,4 +1,8 @@
-"""Pure modules perform no I/O, and imports load few modules. ``.importlinter`` checks the layering."""
+"""Checks that pure modules perform no I/O, and that importing ProcGuard loads few other modules.
+
+A pure module receives time, randomness and I/O as arguments. ``PURE`` lists these modules. A listener is the
+monitor process that each trainer starts. The layering of packages is checked by ``.importlinter`` instead.
+"""
 
 from __future__ import annotations
 
@@ -197,7 +201,7 @@ def test_pure_modules_do_no_io(module):
     assert violations(MODULES[module].read_text(encoding="utf-8"), module) == []
 
 
-def test_pure_modules_exist():
+def test_every_module_listed_as_pure_exists():
     assert [name for name in PURE if not any(is_within(module, [name]) for module in MODULES)] == []
 
 
@@ -277,7 +281,7 @@ def test_importing_the_package_imports_nothing_else() -> None:
     assert "importlib.metadata" not in loaded
 
 
-def test_the_version_is_the_installed_one() -> None:
+def test_the_version_attribute_matches_the_installed_package() -> None:
     assert procguard.__version__ == version("procguard")
     with pytest.raises(AttributeError, match="has no attribute 'versoin'"):
         _ = procguard.versoin
@@ -289,8 +293,8 @@ def test_importing_env_loads_only_env_and_errors() -> None:
     assert third_parties(loaded) == set()
 
 
-def test_a_listener_imports_only_its_own_packages_zmq_and_msgspec() -> None:
-    """Every trainer on a machine pays for the startup time and memory of a listener."""
+def test_a_listener_imports_only_zmq_msgspec_and_a_few_procguard_packages() -> None:
+    """Each trainer starts its own listener, so every extra import costs time and memory per trainer."""
     loaded = loaded_by("import procguard.client.membership.listener")
     unexpected = third_parties(loaded) - {"zmq", "msgspec"}
     unexpected -= {"typing_extensions"}  # msgspec tries to import this module
@@ -304,7 +308,10 @@ def test_a_listener_imports_only_its_own_packages_zmq_and_msgspec() -> None:
 
 OWN_VARIABLE = re.compile(r"(PROCGUARD|TORCHFT)_\w+")
 WITHOUT_ENV_MODULE = ("agent.hook", "transport.progress_channel")
-"""Cannot import ``procguard.env``: the hook runs without ProcGuard, and listeners must start quickly."""
+"""Modules that cannot import ``procguard.env``.
+
+The hook runs without ProcGuard. Listeners import the progress channel and must start quickly.
+"""
 
 
 def string_constants(tree: ast.Module) -> Iterator[tuple[str, object]]:

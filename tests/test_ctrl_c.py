@@ -38,7 +38,7 @@ sys.meta_path.insert(0, CtrlC())
 """Code that sends SIGINT just before the module ``wanted`` is imported."""
 
 
-def test_the_scripts_are_found() -> None:
+def test_the_console_scripts_under_test_include_procguard_and_procguard_lighthouse() -> None:
     assert {"procguard", "procguard-lighthouse"} <= SCRIPTS.keys()
 
 
@@ -89,7 +89,7 @@ def test_a_command_can_catch_keyboard_interrupt() -> None:
         signal.raise_signal(signal.SIGINT)
 
 
-def test_an_inherited_ignored_sigint_stays_ignored() -> None:
+def test_sigint_stays_ignored_if_the_parent_process_ignored_it() -> None:
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         ctrl_c.quiet_start()

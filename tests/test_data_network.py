@@ -1,4 +1,8 @@
-"""Addresses, ports and authentication of the connections between replicas."""
+"""Addresses, ports and authentication of the connections between replicas.
+
+In a job with authentication keys, the members of each quorum derive a shared secret. They use this secret to
+authenticate their connections to each other.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +75,7 @@ def test_an_invalid_port_range_is_rejected(monkeypatch, text):
 
 
 @pytest.mark.parametrize("secret", [b"", b"of another quorum"])
-def test_a_connection_without_the_secret_is_refused_and_does_no_harm(secret):
+def test_a_connection_without_the_secret_is_refused_and_the_ring_still_forms(secret):
     with Ranks() as ranks:
         groups = ranks.add(2)
         handles = tuple(group.handle() for group in groups)
@@ -107,6 +111,7 @@ def test_a_quorum_with_a_member_of_an_older_release_has_no_secret():
 def test_a_job_with_keys_uses_a_new_secret_per_quorum_and_binds_the_advertised_loopback(
     tmp_path, monkeypatch
 ):
+    """A replica that advertises a loopback address to its peers listens only on that address."""
     keys, secrets = Keys(tmp_path / "keys"), []
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
     with lighthouse(f"--keys={keys.directory}") as address, ExitStack() as stack:

@@ -1,7 +1,8 @@
 """Run the proactive recovery example, making replica 0 fail in each way that the example supports.
 
-Each failure runs with and without proactive recovery. All jobs train concurrently on one lighthouse. Each has
-two replicas, or three if the survivors' weights are compared.
+With proactive recovery, the surviving replicas are notified of a failure instead of waiting for a timeout.
+Each failure runs with and without it, as a separate job. All jobs train concurrently on one lighthouse. A job
+has two replicas, or three if the survivors' weights are compared.
 """
 
 from __future__ import annotations
@@ -157,6 +158,7 @@ CAUSES = {"leave": "left", "kill": "SIGKILL", "stop": "stopped", "wedge": "no pr
 
 @pytest.mark.parametrize("how", FAULTS)
 def test_proactive_survivors_are_notified_of_the_cause(jobs: dict[tuple[str, bool], Job], how: str) -> None:
+    """With proactive recovery, each survivor receives a notification that states why replica 0 is gone."""
     job = jobs[how, True]
     for survivor in job.survivors:
         notifications = survivor.events("told")
@@ -185,7 +187,7 @@ def commands_of_the_readme() -> list[list[str]]:
 
 
 def test_the_readme_commands_work_under_torchrun(tmp_path: Path) -> None:
-    """Only the ports are changed, and options are appended to shorten the run."""
+    """The commands run as written, except for other ports and extra options that shorten the run."""
     ours = {"29510": str(free_ports()), "29600": str(free_ports()), "29601": str(free_ports())}
     ports = re.compile("|".join(ours))
     options = "--how=leave --steps=10 --step-time-ms=20"

@@ -289,16 +289,17 @@ def test_a_long_value_is_truncated_in_the_error() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a\0b", "é" * 128, "\udcff"])
-def test_an_invalid_name_is_rejected(text: str) -> None:
+def test_parse_name_rejects_an_invalid_name(text: str) -> None:
     with pytest.raises(UsageError, match="UTF-8"):
         parse_name(text)
 
 
-def test_a_name_of_255_bytes_is_accepted() -> None:
+def test_parse_name_accepts_a_name_of_255_bytes() -> None:
     assert len(parse_name("é" * 127 + "e").encode()) == 255
 
 
-def test_lighthouse_variables_are_found_by_option_name() -> None:
+def test_the_environment_variable_of_each_lighthouse_option_is_found() -> None:
+    """For example, the option ``min_replicas`` is read from ``PROCGUARD_LIGHTHOUSE_MIN_REPLICAS``."""
     environ = {
         "PROCGUARD_LIGHTHOUSE": "host:29510",
         "PROCGUARD_LIGHTHOUSE_MIN_REPLICAS": "2",
@@ -312,6 +313,7 @@ def test_lighthouse_variables_are_found_by_option_name() -> None:
 
 
 def test_kubernetes_service_variables_are_ignored() -> None:
+    """Kubernetes sets ``PROCGUARD_LIGHTHOUSE_PORT=tcp://...`` for a service named procguard-lighthouse."""
     environ = {
         "PROCGUARD_LIGHTHOUSE_PORT": "tcp://10.0.0.11:29510",
         "PROCGUARD_LIGHTHOUSE_PORT_29510_TCP_ADDR": "10.0.0.11",

@@ -1,7 +1,8 @@
-"""A trainer's forked children, such as data loader workers, neither block it nor hide its crash.
+"""A trainer's forked children, such as data loader workers, neither block the trainer nor hide its crash.
 
-Each trainer is a real process connected to a real lighthouse. The lighthouse's log must show that it learned
-of the exit directly, rather than from a heartbeat timeout, which would be too slow.
+Each trainer is a real process connected to a real lighthouse. A listener is the monitor process that reports
+its trainer's exit. The lighthouse's log must show that the exit was detected directly, because waiting for a
+heartbeat timeout would be too slow.
 """
 
 from __future__ import annotations
@@ -77,7 +78,9 @@ def cause(lighthouse: Lighthouse) -> str:
     return lighthouse.error_line("sending failure notification")
 
 
-def test_a_trainer_that_keeps_forking_is_monitored(lighthouse: Lighthouse) -> None:
+def test_a_crash_is_reported_for_a_trainer_that_forks_while_its_manager_starts(
+    lighthouse: Lighthouse,
+) -> None:
     program = """
 done = threading.Event()
 def keep_forking():

@@ -62,7 +62,7 @@ class Job:
                     manager.allreduce(value).wait()
                     if manager.should_commit():
                         averages.append((manager.num_participants(), float(value[0])))
-            except Exception as error:  # noqa: BLE001  # shutdown ends the loop this way, too
+            except Exception as error:  # noqa: BLE001  # a shutdown also ends the loop with an error
                 self.errors[name] = error
 
         thread = threading.Thread(target=train, daemon=True)
@@ -101,7 +101,7 @@ def test_nonfinite_gradients_are_excluded_and_their_replica_is_eventually_quaran
     assert set(averages[averages.index((3, 3.0)) :]) == {(3, 3.0), (3, 1.5), (2, 1.5)}
 
 
-def test_a_stall_shows_the_stack_of_the_replica_that_hangs(job):
+def test_the_status_of_a_stalled_job_shows_the_stack_of_the_replica_that_hangs(job):
     released = threading.Event()
 
     def hangs_in_step_five(manager):
@@ -141,13 +141,13 @@ def test_a_slow_state_transfer_may_exceed_the_timeout_while_it_makes_progress(jo
     assert state["weights"].sum() == 48 << 20
 
 
-def test_a_probe_reports_only_addresses_that_do_not_accept_connections():
+def test_the_reachability_check_reports_only_addresses_that_do_not_accept_connections():
     with socket.create_server(("127.0.0.1", 0)) as listening, socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         good, bad = (f"127.0.0.1:{sock.getsockname()[1]}" for sock in (listening, closed))
         assert unreachable([good, bad, "not an address"]) == (bad,)
 
 
-def test_an_unknown_nonfinite_policy_is_rejected(address):
+def test_an_unknown_value_of_on_nonfinite_is_rejected(address):
     with pytest.raises(UsageError, match=r"on_nonfinite.*'skip'"):
         Manager(RingProcessGroup(), None, None, 1, lighthouse_addr=address, on_nonfinite="skip")

@@ -1,8 +1,9 @@
 """Healing under network faults, with real transports and a real ring all-reduce in one process.
 
-``FakeLighthouse`` forms one quorum per step. Each transfer passes through a ``Proxy``
-that can reset the connection, stall or corrupt a byte. In each case the other replicas commit the
-step, no replica loads invalid state, and the joining replica heals in the next step.
+A joining replica heals by loading the state of an up-to-date replica, called the source. ``FakeLighthouse``
+forms one quorum per step. Each transfer passes through a ``Proxy`` that can reset the connection, stall or
+corrupt a byte. After each of these faults, the other replicas commit the step, no replica loads invalid
+state, and the joining replica heals in the next step.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ from procguard.wire.messages import Participant, Quorum
 from tests.client.fakes import DEADLINE_S, FakeMembership, quorum
 
 LONG = timedelta(seconds=60)  # expires only if something is broken
-ENDLESS = timedelta(hours=1)  # a test that waits for this fails at its own deadline
-SHORT = timedelta(seconds=6)  # the stalled-transfer test waits for half of this
+ENDLESS = timedelta(hours=1)  # longer than the deadline of any test
+SHORT = timedelta(seconds=6)  # the stalled-transfer test waits for half of this timeout
 STATE_BYTES = 3 * SENT_BYTES
 FAULT_AT_BYTES = SENT_BYTES + (SENT_BYTES >> 1)
 """The fault is injected after this many bytes."""
@@ -325,7 +326,10 @@ SPARES = {"world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
 def test_replicas_agree_on_the_participants_in_each_mode(
     make_job: Callable[..., Replicas], rules: dict[str, Any], ranks: list[int | None]
 ) -> None:
-    """Each participant contributes 1, so the average is 1, and every replica commits the step."""
+    """The participants are the replicas whose gradients are averaged. The step options determine them.
+
+    Each participant contributes a gradient of 1, so the average is 1. Every replica commits the step.
+    """
     job = make_job(rules, a=5, b=5, c=0)
     outcomes = job.step("a", "b", "c")
     assert [replica.participating_rank() for replica in job.replicas.values()] == ranks
@@ -337,7 +341,9 @@ def test_replicas_agree_on_the_participants_in_each_mode(
 
 
 @pytest.mark.parametrize("init_sync", [True, False])
-def test_init_sync_controls_weight_sync(make_job: Callable[..., Replicas], init_sync: bool) -> None:
+def test_replicas_adopt_the_same_initial_weights_only_with_init_sync(
+    make_job: Callable[..., Replicas], init_sync: bool
+) -> None:
     job = make_job({"init_sync": init_sync, "min_replica_size": 3}, a=0, b=0, c=0)
     for number, name in enumerate("abc"):
         job.weights[name] += 100 * number
@@ -347,7 +353,7 @@ def test_init_sync_controls_weight_sync(make_job: Callable[..., Replicas], init_
     assert firsts == ([1, 1, 1] if init_sync else [1, 101, 201])
 
 
-def test_unsupported_state_raises_on_the_source_and_blocks_no_peer(
+def test_unserializable_state_raises_on_the_source_and_blocks_no_peer(
     make_job: Callable[..., Replicas],
 ) -> None:
     job = make_job({"timeout": ENDLESS}, a=5, b=5, c=0)

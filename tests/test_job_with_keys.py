@@ -1,4 +1,8 @@
-"""A real job with authentication keys trains, recovers, and accepts commands only from an operator."""
+"""A real job with authentication keys trains, recovers, and accepts commands only from an operator.
+
+Trainers authenticate with member keys. An operator is a user whose key also permits commands, such as
+evicting or draining a replica.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +147,9 @@ def test_a_member_key_is_added_and_revoked_while_the_job_trains(
     job.await_training(*duo)
     assert job.members()["c"].state is MemberState.FAILED
     joiner.close()
-    for pid in joiner.last["listeners"]:  # it would keep retrying its exit report with a revoked key
+    for pid in joiner.last[
+        "listeners"
+    ]:  # a listener would keep retrying its exit report with the revoked key
         os.kill(pid, signal.SIGKILL)
 
 
@@ -155,6 +161,7 @@ def test_status_without_a_key_names_the_variable_to_set(job: Job) -> None:
 
 @pytest.mark.parametrize("has_key", [False, True])
 def test_keys_on_only_one_side_give_a_clear_error(keys: Keys, tmp_path: Path, has_key: bool) -> None:
+    """Either the trainer or the lighthouse has keys, but not both. The error names ``PROCGUARD_KEYS``."""
     flags = [] if has_key else [f"--keys={keys.directory}"]
     environ = {"PROCGUARD_KEYS": str(keys.directory)} if has_key else {}
     with Lighthouse("--port=0", f"--state-dir={tmp_path}", *flags).listening() as lighthouse:
@@ -173,7 +180,7 @@ def test_keys_on_only_one_side_give_a_clear_error(keys: Keys, tmp_path: Path, ha
         lighthouse.error_line("PROCGUARD_KEYS")
 
 
-def test_a_public_lighthouse_requires_keys_or_the_insecure_flag(keys: Keys) -> None:
+def test_a_lighthouse_on_all_interfaces_requires_keys_or_the_insecure_flag(keys: Keys) -> None:
     with Running("procguard.lighthouse.cli", "--port=0", "--bind=0.0.0.0") as lighthouse:
         assert lighthouse.exit_code() == 2
         errors = lighthouse.rest_of_errors()

@@ -1,4 +1,10 @@
-"""The protocol between the lighthouse and trainers, with and without faults, in virtual time."""
+"""The protocol between the lighthouse and trainers, with and without faults, in virtual time.
+
+- A listener is a trainer's monitor process. It sends heartbeats, reports the trainer's exit, and passes
+  notifications about failed peers to the trainer.
+- An incarnation is one membership of a replica. A replica that rejoins after an eviction gets a new one.
+- A departure is a graceful exit, as opposed to a failure.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +94,7 @@ def test_the_quorum_id_is_stable_across_steps(trio: VirtualCluster) -> None:
     assert trio.member("a").step == 5
 
 
-def test_a_starting_replica_does_not_block_the_quorum(trio: VirtualCluster) -> None:
+def test_a_new_replica_that_has_not_requested_a_quorum_does_not_block_one(trio: VirtualCluster) -> None:
     trio.add("d")
     trio.quorum(*NAMES)
     trio["d"].ask()
@@ -109,7 +115,8 @@ def test_a_quorum_request_waits_for_min_replicas() -> None:
     cluster.await_quorum("a", "b")
 
 
-def test_a_late_replica_is_excluded_aborted_and_readmitted(trio: VirtualCluster) -> None:
+def test_a_replica_that_misses_the_join_timeout_is_left_out_and_can_rejoin(trio: VirtualCluster) -> None:
+    """Its peers form a quorum without it, and its collective is aborted."""
     trio["a"].ask()
     trio["b"].ask()
     trio.advance(SETTINGS.join_timeout_s - 1)
@@ -122,7 +129,7 @@ def test_a_late_replica_is_excluded_aborted_and_readmitted(trio: VirtualCluster)
     trio.assert_no_failures()
 
 
-def test_without_proactive_recovery_a_listener_stays_connected_but_notifies_nothing(
+def test_without_proactive_recovery_a_listener_stays_connected_but_does_not_notify_its_trainer(
     cluster: VirtualCluster,
 ) -> None:
     cluster.add("a", "b", proactive=False)
@@ -245,7 +252,7 @@ def test_exit_code_0_counts_as_a_departure(trio: VirtualCluster) -> None:
     assert only_notification(trio, "c", "a", "b").left
 
 
-def test_a_departure_after_finishing_the_step_aborts_nothing(trio: VirtualCluster) -> None:
+def test_a_departure_after_finishing_the_step_aborts_no_collective(trio: VirtualCluster) -> None:
     trio["c"].commit()
     trio["c"].leave()
     trio.advance(1.0)
@@ -293,7 +300,10 @@ def test_a_briefly_suspended_trainer_is_not_evicted(trio: VirtualCluster) -> Non
 
 
 def test_an_evicted_trainer_gets_a_new_incarnation_from_a_restarted_lighthouse(trio: VirtualCluster) -> None:
-    """The old incarnation would be a member without heartbeats, because its listener stopped sending them."""
+    """The evicted trainer's listener has stopped sending heartbeats for the old incarnation.
+
+    If the restarted lighthouse accepted that incarnation, it would have a member without heartbeats.
+    """
     first = trio["c"].incarnation
     trio["c"].suspend()
     trio.advance(1.3)
@@ -364,7 +374,7 @@ def test_a_stalled_trainer_is_evicted_and_can_rejoin(names: tuple[str, ...], hol
     assert stalled.notifications == []
 
 
-def test_a_waiting_trainer_does_not_hit_the_progress_timeout() -> None:
+def test_a_waiting_or_paused_trainer_does_not_hit_the_progress_timeout() -> None:
     cluster = with_progress_timeout(*NAMES)
     cluster.add("d", progress_timeout_s=PROGRESS_TIMEOUT_S)
     for name, phase in zip(NAMES, (Phase.COLLECTIVE, Phase.HEAL, Phase.PAUSED), strict=True):
@@ -387,7 +397,7 @@ def test_progress_reports_keep_a_long_step_from_timing_out() -> None:
     cluster.assert_no_failures()
 
 
-def test_a_lighthouse_restart_resets_the_progress_timeout_once() -> None:
+def test_a_lighthouse_restart_delays_the_progress_timeout_but_does_not_disable_it() -> None:
     cluster = with_progress_timeout(*NAMES)
     cluster["a"].enter_phase(Phase.COLLECTIVE)
     cluster["b"].enter_phase(Phase.COLLECTIVE)
@@ -413,7 +423,7 @@ def test_a_lighthouse_hang_does_not_count_toward_the_progress_timeout() -> None:
 
 
 def test_jobs_with_the_same_replica_ids_are_isolated(trio: VirtualCluster) -> None:
-    """This also holds when one job ID is a prefix of the other."""
+    """The jobs stay isolated even if one job ID is a prefix of the other."""
     theirs = ("train2:a", "train2:b")
     trio.add(*theirs, min_replicas=2)
     trio.quorum(*theirs)
@@ -570,7 +580,7 @@ def test_a_trainer_rejoins_after_a_long_partition(trio: VirtualCluster) -> None:
 # --- Listener replacement ---
 
 
-def test_a_new_listener_keeps_the_incarnation(trio: VirtualCluster) -> None:
+def test_a_trainer_keeps_its_incarnation_when_its_listener_is_replaced(trio: VirtualCluster) -> None:
     trio["c"].start_listener()
     trio.advance(5.0)
     trio.assert_no_failures()
@@ -601,7 +611,7 @@ def test_a_new_listener_delivers_the_notifications_that_the_old_one_missed(trio:
 @pytest.mark.parametrize(
     "epoch", [None, EPOCH + 500, EPOCH - 500], ids=["state", "no state", "clock went back"]
 )
-def test_a_lighthouse_restart_fails_no_member_and_a_new_quorum_forms(
+def test_a_lighthouse_restart_evicts_no_member_and_a_new_quorum_forms(
     trio: VirtualCluster, epoch: int | None
 ) -> None:
     incarnations = [trio[name].incarnation for name in NAMES]
@@ -679,9 +689,9 @@ def test_peers_accept_an_evicted_incarnation_that_a_new_lighthouse_readmits(trio
 def test_an_epoch_seen_by_only_one_connection_excludes_no_member(
     trio: VirtualCluster, connection: int
 ) -> None:
-    """A lighthouse with a higher epoch (start counter) runs briefly, and only one connection reaches it.
+    """A lighthouse with a high epoch (start counter) runs briefly, and only one connection reaches it.
 
-    All members must still join a quorum on the next lighthouse, which starts with a lower epoch.
+    The next lighthouse starts with a lower epoch. All members must still be able to join its quorum.
     """
     for other in set(trio.wires()) - {list(trio.wires())[connection]}:
         trio.network.cut(other.end)
@@ -702,7 +712,7 @@ def test_an_epoch_seen_by_only_one_connection_excludes_no_member(
     only_notification(trio, "c", "a", "b")
 
 
-def test_a_lighthouse_hang_fails_no_member(trio: VirtualCluster) -> None:
+def test_a_lighthouse_hang_evicts_no_member(trio: VirtualCluster) -> None:
     before = trio["a"].installed
     trio["a"].ask()
     trio.hang_lighthouse(5.0)
@@ -716,7 +726,7 @@ def test_a_lighthouse_hang_fails_no_member(trio: VirtualCluster) -> None:
     trio.assert_no_failures()
 
 
-def test_repeated_lighthouse_restarts_fail_no_member(trio: VirtualCluster) -> None:
+def test_repeated_lighthouse_restarts_evict_no_member(trio: VirtualCluster) -> None:
     for _ in range(3):
         trio.restart_lighthouse()
         trio.advance(0.2)

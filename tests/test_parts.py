@@ -35,7 +35,9 @@ def test_each_integration_pattern_matches_a_file(pattern):
         ([], "2 passed, 1 skipped"),
     ],
 )
-def test_part_option_selects_tests_and_forbids_skips(tmp_path, monkeypatch, options, summary):
+def test_part_option_selects_tests_and_fails_a_test_that_lacks_a_package(
+    tmp_path, monkeypatch, options, summary
+):
     (tmp_path / "test_suite.py").write_text(SUITE)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     command = [

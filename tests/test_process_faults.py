@@ -2,6 +2,9 @@
 
 Most tests share one job of three trainers. They must leave all three running, with equal weights and no stray
 processes. Each test first restores the job, so that one failing test does not break the rest.
+
+A listener is the monitor process that sends a trainer's heartbeats and reports its exit. An incarnation is
+one membership of a replica, from joining the job until failing or leaving.
 """
 
 from __future__ import annotations
@@ -135,6 +138,7 @@ def test_each_kind_of_exit_is_reported_with_its_cause(job: Job, trio: list[Train
 
 
 def test_ctrl_c_is_reported_as_a_departure(job: Job, trio: list[Trainer]) -> None:
+    """A departure is a graceful exit, as opposed to a failure."""
     *survivors, victim = trio
     (listener,) = victim.last["listeners"]
     for number in SENT_TO_ALL:
@@ -165,7 +169,9 @@ def test_trainers_survive_a_lighthouse_restart(job: Job, trio: list[Trainer], em
     assert [trainer.incarnation for trainer in trio] == before
 
 
-def test_a_trainer_is_killed_while_the_lighthouse_is_down(job: Job, trio: list[Trainer]) -> None:
+def test_a_trainer_killed_during_a_lighthouse_outage_is_reported_afterward(
+    job: Job, trio: list[Trainer]
+) -> None:
     *survivors, victim = trio
     job.kill_lighthouse()
     victim.inject_signal(signal.SIGKILL)
@@ -177,7 +183,7 @@ def test_a_trainer_is_killed_while_the_lighthouse_is_down(job: Job, trio: list[T
     job.await_training(*survivors)
 
 
-def test_a_trainer_is_replaced_while_the_lighthouse_is_down(job: Job, trio: list[Trainer]) -> None:
+def test_a_trainer_replaced_during_a_lighthouse_outage_joins_afterward(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     job.kill_lighthouse()
     victim.inject_signal(signal.SIGKILL)
@@ -205,7 +211,9 @@ def test_trainers_survive_a_long_lighthouse_suspension(job: Job, trio: list[Trai
 # --- Listener failures ---
 
 
-def test_a_killed_listener_is_replaced_by_one_that_reports_exits(job: Job, trio: list[Trainer]) -> None:
+def test_a_killed_listener_is_replaced_and_the_new_listener_reports_exits(
+    job: Job, trio: list[Trainer]
+) -> None:
     *survivors, victim = trio
     incarnation, (listener,) = victim.incarnation, victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
@@ -233,7 +241,7 @@ def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trio
     job.await_training(*trio)
 
 
-def test_killing_both_listener_and_trainer_is_reported(job: Job, trio: list[Trainer]) -> None:
+def test_a_trainer_killed_together_with_its_listener_is_reported(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     (listener,) = victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
@@ -431,7 +439,7 @@ def test_surviving_children_do_not_hide_a_trainer_crash(job: Job, trio: list[Tra
 # --- Without proactive recovery ---
 
 
-def test_without_proactive_recovery_a_killed_trainer_costs_its_step(job: Job) -> None:
+def test_without_proactive_recovery_peers_survive_a_kill_without_a_notification(job: Job) -> None:
     threaded = {"PROCGUARD_PROACTIVE_RECOVERY": "0", "PROCGUARD_JOB_ID": "threaded"}
     *survivors, victim = job.ensure_training("t0", "t1", "t2", **threaded)
     assert not any(trainer.last["listeners"] for trainer in (*survivors, victim))

@@ -68,6 +68,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     ],
 )
 def test_a_rank_exit_fails_its_group_until_restarted(agent: Agent, rank: int, number: int, how: str) -> None:
+    """When one rank exits, the other rank of its group exits too. The group trains again after a restart."""
     job, survivors, group = agent.job, agent.groups["0"], agent.groups["1"]
     victim, other = group[rank], group[1 - rank]
     victim.hang()
@@ -115,7 +116,7 @@ def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_group_rejoins_in_place_after_one_rank_was_stopped(agent: Agent, rank: int) -> None:
+def test_a_group_rejoins_without_a_restart_after_a_suspended_rank_resumes(agent: Agent, rank: int) -> None:
     job, survivors, victim = agent.job, agent.groups["0"], agent.groups["1"][rank]
     victim.inject_signal(signal.SIGSTOP)
     assert job.await_notifications(victim, survivors) == {f"process stopped (SIGSTOP) (rank {rank})"}
@@ -151,7 +152,7 @@ def test_without_proactive_recovery_a_group_fails_when_a_rank_is_killed_and_can_
         agent.await_training("0", "1")
         agent.groups["1"][1].inject_signal(signal.SIGKILL)
         agent.await_training("0")
-        # Rank 0 has no listener process to notify it of the kill, so it exits only once its group restarts.
+        # Without a listener process, rank 0 is not notified of the kill. It exits when the group restarts.
         survivor = agent.groups["1"][0]
         agent.start("1")
         assert survivor.exit_code() == LOST_PEERS

@@ -1,6 +1,8 @@
 """Four real trainers keep committing steps with a cached quorum while replicas join and leave.
 
 A cached ("standing") quorum is reused across steps without a request to the lighthouse.
+
+A replica loses a step if it has to discard the step instead of committing it.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from tests.job import Job, Trainer
 
 REPLICAS = ("0", "1", "2", "3")
 STEPS_WITHOUT_LIGHTHOUSE = 100
-"""Steps to take without the lighthouse: about 3 s on an idle machine, and longer than a quorum timeout."""
+"""The number of steps without the lighthouse. They take about 3 s, which exceeds the quorum timeout."""
 
 
 @pytest.fixture(scope="module")
@@ -49,8 +51,8 @@ def replicas_with_lost_steps(trainers: list[Trainer], seen: list[int]) -> list[s
 def leave_and_return(job: Job, nth: int) -> list[str]:
     """Make one replica leave and a replacement join and heal. Return the replicas that lost a step.
 
-    The peers receive the departure while they compute their next step. A peer that entered a collective
-    before that would lose the step.
+    The peers are notified of the departure while they compute their next step. A peer that entered a
+    collective before the notification would lose the step.
     """
     trainers = full_job(job)
     leaver = trainers.pop(nth % len(trainers))

@@ -191,7 +191,7 @@ def allocated_bytes() -> int:
 
 @pytest.mark.parametrize("steps", [5, pytest.param(50, marks=pytest.mark.chaos)])
 def test_memory_does_not_grow_with_the_number_of_steps(library: Any, world: World, steps: int) -> None:
-    """The collector is off, so leaking 4 MiB per step and replica would add up quickly."""
+    """The garbage collector is disabled, so a reference cycle would leak 4 MiB per step and replica."""
 
     def run(rank: int, replica: Replica) -> None:
         for _ in range(steps):

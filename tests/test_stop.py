@@ -1,6 +1,7 @@
-"""When one rank receives a stop signal, all ranks that must stop exit cleanly after the same step.
+"""When one rank receives a stop signal, the ranks in the stop's scope exit cleanly after the same step.
 
-The job has two replica groups of two ranks each.
+The scope is either the signaled rank's replica group or the whole job. The job has two replica groups of two
+ranks each.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def test_all_ranks_stop_after_the_same_step(tmp_path: Path, scope: str) -> None:
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("scope", ["group", "job"])
-def test_ranks_stop_together_whenever_the_signal_arrives(tmp_path: Path, scope: str) -> None:
+def test_ranks_stop_together_regardless_of_when_the_signal_arrives(tmp_path: Path, scope: str) -> None:
     for seed in range(1, SIGNAL_TIMES // 2 + 1):
         directory = tmp_path / str(seed)
         directory.mkdir()

@@ -69,7 +69,7 @@ def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, i
                     0,
                 )
 
-            # The saver continues alone while the stopped replica is still a member, writing its checkpoint.
+            # The saver trains alone. The stopped replica stays a member, as if writing its own checkpoint.
             assert any(list(steps(saver)) == [True] * ranks for _ in range(2))
             for each in saver:
                 assert (each.current_step(), each.num_participants()) == (saved + 1, 1)

@@ -35,7 +35,7 @@ LONG_TIMEOUTS = (
     "--thread-heartbeat-timeout-ms=20000",
     "--disconnect-grace-ms=3000",
 )
-"""On a loaded machine, a listener may be unable to send a heartbeat for a second."""
+"""Longer lighthouse timeouts, because a loaded machine may delay a heartbeat by a second."""
 Event = dict[str, Any]
 
 
@@ -212,7 +212,7 @@ def test_a_group_killed_mid_step_is_restarted_and_heals(job: Job, fsdp: str) -> 
 
     # Gloo does not detect a suspended rank, and an abort does not unblock a collective that waits for one.
     os.kill(one[1].pid, signal.SIGSTOP)
-    # All ranks of the other group are notified of this kill, even one that waits for the suspended rank.
+    # Both ranks of group 0 are notified of this kill, including the one that waits for the suspended rank.
     os.kill(one[0].pid, signal.SIGKILL)
     job.train(*zero, groups=1)
     assert all("Peer failure received: replica 1:" in trainer.log for trainer in zero)

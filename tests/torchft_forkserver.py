@@ -27,7 +27,7 @@ def reap(number: int, frame: object) -> None:
         if pid == 0:
             return
         children.discard(pid)
-        # Avoid print(), because this signal handler may interrupt another call to it.
+        # Avoid print(), because this signal handler may interrupt a print() in progress.
         os.write(1, (json.dumps({"ended": pid, "code": os.waitstatus_to_exitcode(status)}) + "\n").encode())
 
 
@@ -46,7 +46,7 @@ def main() -> None:
     signal.signal(signal.SIGCHLD, reap)
     for line in sys.stdin:
         request = json.loads(line)
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})  # until the child is on the list
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})  # until ``children`` has the new PID
         pid = os.fork()
         if pid == 0:
             run_trainer(request)

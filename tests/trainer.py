@@ -81,7 +81,7 @@ class Trainer:
                 is_finishing = True
             elif command is not None:
                 exec(command, globals(), {"trainer": self, "manager": manager})
-            last = np.array([float(is_finishing)])  # averaged, so all end after the same step
+            last = np.array([float(is_finishing)])  # all-reduced, so that all replicas finish together
             manager.allreduce([gradients, last]).wait()
             committed = manager.should_commit()
             if committed:

@@ -1,9 +1,9 @@
 """Run the real lighthouse and trainer logic in one process, in virtual time.
 
-The lighthouse consists of its service and core. A trainer consists of its requests, its listener's session
-and its fence. ``MemoryNetwork`` carries encoded frames between them. A test scripts the quorum requests,
-crashes and network faults. ``VirtualCluster.advance`` moves the clock from deadline to deadline and delivers
-all messages at each.
+A simulated trainer combines the real ``Requests``, the ``Session`` of its listener (monitor process), and
+``FencedAbort``, which aborts collectives. ``MemoryNetwork`` carries encoded frames between the trainers and
+the lighthouse. A test scripts the quorum requests, crashes and network faults. ``VirtualCluster.advance``
+moves the clock from deadline to deadline and delivers all pending messages each time.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ class Listener:
 
 
 class Trainer:
-    """A simulated trainer process. It requests quorums on the test's command, and its listener does the rest.
+    """A simulated trainer process. It requests a quorum only when the test calls ``ask``.
 
     ``name`` is the replica ID, or ``job:replica_id`` for a job other than ``JOB``. ``overrides`` overrides
     fields of its ``Hello``.
@@ -161,7 +161,7 @@ class Trainer:
         self.eviction: IncarnationEnded | None = None
         self.round = 0
         self.installed: Quorum | None = None
-        """The last quorum that the fence accepted."""
+        """The last quorum that ``FencedAbort`` accepted."""
         self._joined: Joined | None = None
         self._in_quorum: InQuorum | None = None
 

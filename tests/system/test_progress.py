@@ -1,4 +1,7 @@
-"""Hang detection in virtual time: ``Watchdog`` measures idle time, and ``Pace`` learns a timeout."""
+"""Hang detection in virtual time: ``Watchdog`` measures idle time, and ``Pace`` learns a timeout.
+
+Idle time is the time since any rank last made progress. An armed watchdog has a deadline for that progress.
+"""
 
 from __future__ import annotations
 
@@ -51,13 +54,14 @@ def test_resuming_resets_the_idle_time_only_if_the_timer_was_suspended(other, id
     assert watchdog.idle_s(51.0) == idle_s
 
 
-def test_a_repeated_wait_signal_does_not_restart_the_wait_time():
+def test_a_repeated_wait_signal_does_not_reset_the_time_spent_waiting_for_peers():
     watchdog = armed_watchdog(Signal.WAIT)
     watchdog.step(Signal.WAIT, 9.0, 0)
     assert watchdog.waited_s(10.0) == 10.0
 
 
-def test_time_in_which_the_observer_was_suspended_is_excluded():
+def test_skipped_time_counts_as_neither_idle_time_nor_waiting_time():
+    """The process that runs the watchdog calls ``skip`` for the time during which it was suspended."""
     computing, waiting = armed_watchdog(Signal.RESUME), armed_watchdog(Signal.WAIT)
     for watchdog in computing, waiting:
         watchdog.skip(100.0, 103.0)
@@ -72,7 +76,7 @@ def paced(*runs):
     return pace
 
 
-def test_the_learned_timeout_is_ten_step_times_and_at_least_the_floor():
+def test_the_learned_timeout_is_ten_times_the_step_time_but_at_least_the_given_minimum():
     assert paced((3, 2.0)).limit_s(15.0) == 20.0
     assert paced((100, 0.1)).limit_s(15.0) == 15.0
 

@@ -10,7 +10,7 @@ from procguard.system.text import display_width, table, truncate
 NAMES = ["plain", "\u8bad\u7ec3", "cafe\u0301", "\U0001f525", "\uff21"]
 
 
-def test_wide_combining_and_escaped_characters_align():
+def test_table_cells_with_wide_combining_or_escaped_characters_align():
     lines = list(table([(name, name, "end") for name in [*NAMES, "\x1b[2J\n"]], right=[1]))
     assert len({cell_len(line) for line in lines}) == 1
 

@@ -1,4 +1,7 @@
-"""``JobThread`` runs jobs in order on a single thread."""
+"""``JobThread`` runs jobs in order on a single thread.
+
+``submit`` queues a job and returns a future. ``call`` queues a job without a future.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ def test_a_blocked_job_does_not_prevent_process_exit() -> None:
     assert ended.returncode == 0
 
 
-def test_an_exception_in_a_call_is_logged_and_the_next_call_runs(
+def test_an_exception_in_a_job_without_a_future_is_logged_and_the_next_job_runs(
     thread: JobThread, caplog: pytest.LogCaptureFixture
 ) -> None:
     done = threading.Event()
@@ -84,7 +87,7 @@ def test_close_with_cancel_finishes_the_running_job_and_skips_the_rest(thread: J
     def close_within() -> None:
         begun.set()
         assert go.wait(DEADLINE_S)
-        thread.close(DEADLINE_S, cancel=True)  # On its own thread, close() does not join.
+        thread.close(DEADLINE_S, cancel=True)  # A job calls this, so close() does not join the thread.
 
     running = thread.submit(close_within)
     waiting = thread.submit(done.set)

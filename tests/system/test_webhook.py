@@ -57,7 +57,7 @@ def test_events_arrive_in_order_after_a_retry(server):
 
 
 @pytest.mark.parametrize("status", [500, 302])
-def test_a_failure_is_logged_without_the_secret(server, status, caplog):
+def test_a_failed_delivery_is_logged_without_the_secret_path_of_the_webhook_url(server, status, caplog):
     server.statuses += [status] * 3
     server.hook.send({})
     until(lambda: str(status) in caplog.text, "the warning")

@@ -1,9 +1,9 @@
 """A single-threaded in-memory transport that delivers immediately and never blocks.
 
-It serves simulations and virtual-time tests of a lighthouse with its members. It has no sockets, clock or
-randomness, so the same calls produce the same order, and it passes the contract tests of the real adapter. A
-network has one lighthouse, and each member's connection can be cut and restored. The three classes use each
-other's private attributes; other code must not.
+Simulations and virtual-time tests use it to connect a lighthouse with its members. It has no sockets, clock
+or randomness, so the same calls always deliver frames in the same order. It passes the same contract tests as
+the ZeroMQ transport. Each member's connection can be cut and restored. The three classes in this module use
+each other's private attributes; other code must not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The transport contract of procguard/transport/base.py, checked for both adapters."""
+"""The transport contract of procguard/transport/base.py, checked for the in-memory and ZeroMQ transports.
+
+A member (a client of the lighthouse) has two connections. The main connection carries its frames and the
+lighthouse's answers, and the lighthouse identifies it by a peer ID. The notice connection carries notices,
+which are frames that the lighthouse publishes to the subscribers of a topic. A one-way frame is a frame from
+a member that expects no answer.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +76,7 @@ class ZmqWire:
         return member
 
     def close(self) -> None:
-        for transport in reversed(self._opened):  # members first, or they would linger
+        for transport in reversed(self._opened):  # members first, or closing them would block
             transport.close()
 
     def _bind(self) -> ZmqLighthouseTransport:
@@ -205,7 +211,7 @@ def test_answers_arrive_whole_and_in_order(wire, lighthouse):
     assert received(member, len(frames)) == frames
 
 
-def test_each_member_is_a_peer_of_its_own_and_gets_its_own_answers(wire, lighthouse):
+def test_each_member_has_its_own_peer_id_and_gets_its_own_answers(wire, lighthouse):
     members = [wire.member() for _ in range(5)]
     peers = [introduce(lighthouse, member) for member in members]
     assert len(set(peers)) == 5
@@ -220,7 +226,7 @@ def test_a_member_keeps_its_peer_id_across_frames(wire, lighthouse):
     assert {introduce(lighthouse, member) for _ in range(3)} == {introduce(lighthouse, member)}
 
 
-def test_a_frame_over_the_limit_is_refused_and_harms_nothing(wire, lighthouse):
+def test_an_oversized_frame_is_refused_and_the_connection_still_works(wire, lighthouse):
     member = wire.member()
     assert not member.send(bytes(FRAME_BYTES_MAX + 1))
     peer = introduce(lighthouse, member)
@@ -229,7 +235,7 @@ def test_a_frame_over_the_limit_is_refused_and_harms_nothing(wire, lighthouse):
     assert received(member) == [b"answer"]
 
 
-def test_frames_sent_before_there_is_a_lighthouse_wait_for_one(wire):
+def test_frames_sent_before_the_lighthouse_starts_are_delivered_once_it_runs(wire):
     first = wire.lighthouse()
     first.close()
     member = wire.member()
@@ -238,7 +244,7 @@ def test_frames_sent_before_there_is_a_lighthouse_wait_for_one(wire):
     assert payloads(arrived(wire.lighthouse(), 2)) == [b"one", b"two"]
 
 
-def test_a_member_finds_the_lighthouse_after_its_restart_as_a_new_peer(wire):
+def test_a_member_reconnects_to_a_restarted_lighthouse_with_a_new_peer_id(wire):
     first = wire.lighthouse()
     member = listening(wire, first, b"train\0")
     before = introduce(first, member)
@@ -303,7 +309,7 @@ def test_a_peer_id_is_not_used_again(wire, lighthouse):
     assert len(seen) == 30
 
 
-def test_a_member_is_a_new_peer_after_reconnect(wire, lighthouse):
+def test_a_member_has_a_new_peer_id_after_reconnect(wire, lighthouse):
     member = wire.member()
     before = introduce(lighthouse, member)
     member.reconnect()
@@ -371,7 +377,7 @@ def test_one_way_frames_use_the_main_connection_without_a_subscription(wire, lig
     assert frame.payload == b"hello"
 
 
-def test_a_closed_listener_is_unsubscribed(wire, lighthouse):
+def test_closing_a_member_unsubscribes_it_from_its_topics(wire, lighthouse):
     member = listening(wire, lighthouse, b"mine")
     member.close()
     assert arrived(lighthouse) == [Unsubscribed(b"mine")]
@@ -480,7 +486,7 @@ def test_a_peer_that_does_not_read_does_not_block_answers_to_other_peers(wire, l
     assert poll(lambda: received(non_reader, 50) and lighthouse.send(non_reader_peer, b"again"), bool)
 
 
-def test_a_listener_that_does_not_read_blocks_no_other_listener(wire, lighthouse):
+def test_a_subscriber_that_does_not_read_blocks_no_other_subscriber(wire, lighthouse):
     non_reader = listening(wire, lighthouse, b"", b"deaf")
     reader = listening(wire, lighthouse, b"train\0")
     for _ in range(20_000):
@@ -498,14 +504,14 @@ def test_a_listener_that_does_not_read_blocks_no_other_listener(wire, lighthouse
 # --- waiting
 
 
-def test_a_wake_before_a_wait_ends_that_wait(lighthouse):
+def test_calling_wake_before_wait_makes_wait_return(lighthouse):
     lighthouse.wake()
     began = time.monotonic()
     lighthouse.wait(DEADLINE_S)
     assert time.monotonic() - began < DEADLINE_S / 2
 
 
-def test_a_wake_from_another_thread_ends_the_wait(lighthouse):
+def test_calling_wake_from_another_thread_interrupts_wait(lighthouse):
     began = time.monotonic()
     waiter = threading.Thread(target=lighthouse.wait, args=(DEADLINE_S,))
     waiter.start()
@@ -522,7 +528,7 @@ def test_repeated_wakes_do_not_block_or_produce_events(lighthouse):
 
 
 @pytest.mark.parametrize("timeout_s", [0, 0.0001, -1.0])
-def test_a_short_wait_returns(wire, lighthouse, timeout_s):
+def test_wait_returns_when_its_timeout_is_very_short(wire, lighthouse, timeout_s):
     lighthouse.wait(timeout_s)
     assert wire.member().wait(timeout_s) == []
 

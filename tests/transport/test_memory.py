@@ -1,4 +1,7 @@
-"""Features specific to the memory adapter: exact ordering, and cutting and restoring connections."""
+"""Features specific to the in-memory transport: exact ordering, and simulated network faults.
+
+``cut`` disconnects a member from the lighthouse, and ``mend`` restores the connection.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ def test_cut_does_not_affect_other_members(network, lighthouse, member):
     assert payloads(lighthouse.drain(ALL)) == [b"from the other"]
 
 
-def test_mend_connects_a_new_peer_and_delivers_queued_frames(network, lighthouse, member):
+def test_mend_reconnects_with_a_new_peer_id_and_delivers_queued_frames(network, lighthouse, member):
     member.listen(lighthouse.notice_port, [b"t"])
     member.send(b"before")
     [_, (before, _)] = lighthouse.drain(ALL)
@@ -109,7 +112,7 @@ def test_one_network_has_one_lighthouse(network, lighthouse):
         network.lighthouse()
 
 
-def test_frames_of_a_former_connection_do_not_count_against_the_bound(network, lighthouse, member):
+def test_frames_sent_before_a_reconnect_do_not_count_toward_the_queue_limit(network, lighthouse, member):
     while member.send(b"old"):
         pass
     member.reconnect()

@@ -35,7 +35,7 @@ web: {enabled: true, port: 0}
 state: {state_file: state.json}
 """
 DEADLINE_S = 60.0
-"""A remote agent that registers and then goes silent blocks a recovery for the heartbeat timeout."""
+"""The request timeout. An unresponsive remote agent can block a request until its heartbeat times out."""
 CHECKS = [
     not_a_server_error,
     status_code_conformance,

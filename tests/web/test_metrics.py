@@ -9,7 +9,8 @@ from tests.cli.incident_views import job
 from tests.lighthouse.scenario import SETTINGS
 
 
-def test_lost_seconds_count_only_time_that_is_certainly_lost() -> None:
+def test_the_lost_seconds_counter_excludes_provisional_losses_of_training_time() -> None:
+    """A provisional loss may still be revised, but a Prometheus counter must never decrease."""
     train = job(cost=CostView(1, 0, 0, 5.0, 60.0, 0.9, 2.0))
     text = exposition(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
     assert 'procguard_job_lost_seconds_total{job_id="train"} 2.0' in text

@@ -94,7 +94,7 @@ def test_an_externally_killed_worker_shows_its_failure_and_restart(
     failed.filter(has_text=re.compile(r"killed by SIGKILL.*restarted after", re.DOTALL)).wait_for()
 
 
-def test_restart_and_kill_by_click(page: Any, site: tuple[Guard, str]) -> None:
+def test_a_worker_is_restarted_and_killed_by_click(page: Any, site: tuple[Guard, str]) -> None:
     guard, _ = site
     before = guard.until_running("b")["b"]
     row(page, "b").get_by_role("button", name="Restart b").click()
@@ -149,7 +149,7 @@ def test_a_log_is_followed_as_colored_text_until_the_user_scrolls_up(page: Any) 
     )
 
 
-def test_a_failure_opens_its_report(page: Any, site: tuple[Guard, str]) -> None:
+def test_clicking_a_failure_opens_its_report(page: Any, site: tuple[Guard, str]) -> None:
     guard, _ = site
     os.kill(guard.until_running("c")["c"], signal.SIGABRT)
     page.locator(".timeline .failure").filter(has_text="killed by SIGABRT").get_by_role("button").click()
@@ -159,7 +159,7 @@ def test_a_failure_opens_its_report(page: Any, site: tuple[Guard, str]) -> None:
     page.get_by_role("heading", name="c", exact=True).wait_for()
 
 
-def test_keyboard_shortcuts_filter_open_and_close(page: Any) -> None:
+def test_keyboard_shortcuts_filter_and_select_workers_and_open_and_close_panels(page: Any) -> None:
     page.keyboard.press("/")
     page.keyboard.type("nobody")
     page.get_by_text("No workers match this filter").wait_for()
@@ -213,7 +213,7 @@ def test_dashboard_recovers_from_an_aborted_module_download(browser: Any, site: 
 
 
 def test_the_state_column_fits_on_a_laptop_screen(browser: Any) -> None:
-    """It must fit with all columns shown, including the lighthouse columns."""
+    """The state does not overlap the host column, even when the lighthouse's columns are also shown."""
     rank = RankView(0, False, 0.1, 7, Phase.COMPUTE, Process("node1", "boot", 5, 99))
     member = MemberView("0", MemberState.ALIVE, 95.0, 7, Incarnation(7, 1), 1, (rank,), False, None)
     snapshot = as_json(Snapshot(7, 95.0, SETTINGS, (job(members=(member,)),), ()))

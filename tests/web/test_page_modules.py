@@ -64,8 +64,8 @@ def test_a_log_keeps_its_colors_and_drops_other_escapes(call: Call, parts: list[
     assert lines(call, *parts) == shown
 
 
-def test_a_log_is_still_followed_after_a_multiline_message(call: Call) -> None:
-    """In a narrow panel, the message is taller than the margin that counts as scrolled to the end."""
+def test_the_log_view_keeps_auto_scrolling_after_a_multiline_message(call: Call) -> None:
+    """The view auto-scrolls only while it is near the end. A tall message must not count as scrolling up."""
     follow = """(async () => {
         const log = new it.LogView();
         log.terminal = new (await import("/static/terminal_text.js")).TerminalText();
@@ -107,6 +107,7 @@ def test_related_events_are_merged_into_the_failure_entry(call: Call) -> None:
 
 
 def test_adopting_a_worker_does_not_count_as_recovery_from_an_old_failure(call: Call) -> None:
+    """A restarted guard adopts workers that are still running. The timeline must not call this a recovery."""
     adopted = [event(1, 82800.0, "started", "adopted, pid 7")]
     entries = call("timeline.js", "it.timelineOf(all[0], all[1], [], new Map())", adopted, [failure(1, 0.0)])
     assert [(entry["kind"], entry["text"]) for entry in entries] == [
@@ -117,6 +118,11 @@ def test_adopting_a_worker_does_not_count_as_recovery_from_an_old_failure(call: 
 
 
 def test_a_failure_keeps_its_incident_when_the_replica_is_forgotten(call: Call) -> None:
+    """The timeline merges a worker's failure with the lighthouse's record of it, called an incident.
+
+    The two are merged even if the dashboard no longer knows which replica the worker ran.
+    """
+
     def incident(replica_id: str) -> dict[str, Any]:
         fields = {"key": f"i/{replica_id}", "at": AT + 0.3, "cause": {"words": "killed by SIGKILL"}}
         return {**fields, "job": "j", "replica_id": replica_id, "departure": False}
@@ -172,7 +178,7 @@ def test_a_short_wait_for_a_quorum_is_not_shown(call: Call) -> None:
     assert call("jobs.js", expression, *seen) == [False, False, True, False, True]
 
 
-def test_the_headline_ignores_a_brief_failure(call: Call) -> None:
+def test_the_status_headline_does_not_change_for_a_brief_failure(call: Call) -> None:
     good, bad = {"tone": "good", "parts": ["2 run"]}, {"tone": "bad", "parts": [{"bad": "a failed"}]}
     expression = "((calm) => all.map((one) => calm.of(one).tone))(new it.DebouncedHeadline(() => {}))"
     assert call("summary.js", expression, good, bad, good) == ["good", "good", "good"]

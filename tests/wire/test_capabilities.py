@@ -1,4 +1,8 @@
-"""Release 25e89d7 can decode every enum value that is sent to it: it knows the value or a fallback."""
+"""Enum values stay decodable for peers that run an older release.
+
+Each peer announces a capability level. An enum value that is newer than the peer's level is replaced with an
+older fallback value before it is sent. Level 0 is the release at commit 25e89d7.
+"""
 
 from __future__ import annotations
 
@@ -51,13 +55,14 @@ def test_every_enum_value_can_be_sent_to_a_level_0_peer():
     assert maximum == LEVEL_0_MAXIMUM | ONLY_IN_LATER_FIELDS
 
 
-def test_a_peer_of_the_announced_level_receives_every_enum_value_unchanged():
+def test_a_peer_at_the_current_level_receives_every_enum_value_unchanged():
     """This fails if a value is added to ``ADDED_VALUES`` without raising ``CAPABILITY_LEVEL``."""
     values = tuple(value for enum in wire_enums() for value in enum)
     assert downgrade(values, CAPABILITY_LEVEL) == values
 
 
 def test_enum_fallbacks_apply_transitively_and_do_not_change_plain_integers(monkeypatch):
+    """If a fallback is also too new for the peer, the fallback's own fallback is sent."""
     kinds = CauseKind.PROCESS_EXIT, CauseKind.STALLED, CauseKind.OPERATOR
     added = [AddedValue(kinds[level], level, kinds[level - 1]) for level in (1, 2)]
     monkeypatch.setattr(capabilities, "ADDED_VALUES", added)

@@ -1,4 +1,7 @@
-"""A quorum that thousands of members include in their Hello messages is decoded only once."""
+"""The cache that decodes a quorum only once, even if thousands of members send it.
+
+A claim is the quorum that a member includes in its ``Hello`` message to show which quorum it belongs to.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ def hello(replica_id: str, number: int, quorum: QuorumClaim | None) -> Hello:
     return Hello("job", replica_id, replica_id.encode() * 16, PROCESS, claim=claim)
 
 
-def test_members_of_one_quorum_have_it_decoded_once() -> None:
+def test_identical_claims_from_different_members_are_decoded_once() -> None:
     sent = [hello("a", 1, QUORUM), hello("b", 2, QUORUM)]
     first, second = decoded = [decode(encode(each)) for each in sent]
     assert decoded == sent
@@ -33,6 +36,6 @@ def test_the_claim_cache_distinguishes_different_and_absent_quorums() -> None:
         assert decode(encode(hello("a", 1, quorum))) == hello("a", 1, quorum)
 
 
-def test_an_invalid_field_in_a_claimed_quorum_is_named() -> None:
+def test_the_error_for_an_invalid_claim_names_the_field() -> None:
     with pytest.raises(ProtocolError, match=r"Hello\.claim\[1\]\[2\]"):
         decode(encode(hello("a", 1, QUORUM._replace(formation=-1))))

@@ -135,7 +135,7 @@ def test_encoding_is_stable_across_a_round_trip(message):
     assert encode(decode(encode(message))) == encode(message)
 
 
-def test_limits_are_inclusive():
+def test_the_length_and_value_limits_of_a_field_are_inclusive():
     class Bounded(NamedTuple):
         text: Annotated[str, Meta(min_length=1, max_length=3)]
         blob: Annotated[bytes, Meta(min_length=2, max_length=2)]
@@ -342,7 +342,7 @@ def test_an_invalid_enum_field_is_rejected(value):
 
 
 @pytest.mark.parametrize("value", [b"", b"x" * 15, b"x" * 17, b"x" * 100_000])
-def test_a_wrong_length_is_named_with_its_bound(value):
+def test_the_error_for_a_field_of_the_wrong_length_states_the_limit(value):
     bound = "<= 16" if len(value) > 16 else ">= 16"
     assert rejection_of(heartbeat_with(token=value)) == f"Heartbeat.token: Expected `bytes` of length {bound}"
 
@@ -386,7 +386,7 @@ def test_extension_types_are_rejected(timestamp):
     rejection_of(b"\x99\x01\x02" + timestamp + b"\0" * 6)
 
 
-def test_the_error_names_the_field_and_the_position_in_it():
+def test_the_error_for_a_nested_value_names_the_field_and_the_indices():
     participant = ["r0", [1, 1], 0, 0, 0, 1, "a", False, 0, b"", [["handle", 7]]]
     assert rejection_of(packed(PROTOCOL_VERSION, 36, 1, [[1, 1], "job", [participant]])) == (
         "QuorumFormed.quorum[2][0][10][0][1]: Expected `str`, got `int`"
@@ -444,7 +444,7 @@ def with_an_odd_value(array: Any, data: st.DataObject) -> Any:
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_the_codec_accepts_exactly_what_the_reference_check_accepts(kind):
+def test_the_codec_accepts_exactly_what_an_independent_schema_check_accepts(kind):
     @given(built(kind), st.data())
     def check(message, data):
         fields = with_an_odd_value(msgpack.unpackb(encode(message), use_list=False)[2:], data)
@@ -457,7 +457,7 @@ def test_the_codec_accepts_exactly_what_the_reference_check_accepts(kind):
     check()
 
 
-def test_every_field_has_its_bounds():
+def test_every_number_string_and_bytes_field_declares_bounds():
     """Check all codecs and their nested types. A plain ``int`` would accept a negative number."""
     seen: set[Any] = set()
     for codec in (WIRE, GUARD, GROUP, LINK, MANAGER):
@@ -516,7 +516,7 @@ def test_a_malformed_field_of_a_later_version_is_a_protocol_error(unknown_fields
     assert rejection_of(frame).startswith("Leave: ")
 
 
-def test_text_that_is_not_utf8_is_sent_within_its_length_limit():
+def test_unencodable_characters_are_replaced_without_exceeding_the_length_limit():
     def drain(reason):
         return Drain("job", "é", Incarnation(1, 2), StopScope.JOB, reason)
 

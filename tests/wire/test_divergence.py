@@ -1,4 +1,8 @@
-"""Divergence detection: checksum encoding, majority decisions, and a run with real trainers."""
+"""Detection of replicas whose state has diverged: checksum encoding, majority decisions, and real trainers.
+
+Each replica reports a checksum of its state. A replica whose checksum differs from the majority's can heal,
+which means that it loads the state of another replica.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ def test_data_without_a_valid_checksum_is_left_unchanged(data: bytes) -> None:
     assert split_checksum(data) == (data, None)
 
 
-def test_the_minority_replica_is_named_and_heals_if_enabled() -> None:
+def test_a_replica_in_the_minority_is_reported_and_heals_if_healing_is_enabled() -> None:
     divergence = found(reporting("a", 1), reporting("b", 2), reporting("c", 1))
     assert divergence == Divergence(100, ("b",), ("a", "c"), ("b",))
     assert str(divergence) == "the state of b differs from that of a and c after step 100; b will heal"
@@ -77,7 +81,7 @@ def test_a_group_has_a_checksum_only_if_all_its_ranks_do() -> None:
     )
 
 
-def test_real_trainers_find_one_wrong_bit_and_heal_it(tmp_path: Path) -> None:
+def test_real_trainers_detect_a_flipped_weight_bit_and_heal_the_replica(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
         trio = job.ensure_training("a", "b", "c", PROCGUARD_CHECK_STATE_EVERY="5", ON_DIVERGENCE="heal")
         job.await_training(*trio)  # a replica that is still healing would overwrite the bit

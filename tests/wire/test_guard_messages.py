@@ -1,4 +1,7 @@
-"""The guard protocol reuses lighthouse messages with their kind numbers and adds two of its own."""
+"""The guard protocol reuses some lighthouse messages and adds two of its own, ``Command`` and ``Answer``.
+
+A kind number identifies the type of a message on the wire. Reused messages keep their kind numbers.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ def test_shared_messages_are_encoded_identically_in_both_protocols() -> None:
         assert KIND_OF.get(kind, number) == number  # type: ignore[call-overload]
 
 
-def test_commands_have_numbers_of_their_own() -> None:
+def test_command_and_answer_have_kind_numbers_that_no_lighthouse_message_uses() -> None:
     own = {number for number, kind in GUARD_KINDS.items() if kind in (Command, Answer)}
     assert len(own) == 2
     assert not own & set(KINDS)
@@ -43,7 +46,7 @@ def test_commands_and_answers_round_trip_only_in_the_guard_protocol(message: Com
         Answer(b"t" * 16, 0, False, b"", "x" * 4097),
     ],
 )
-def test_each_field_is_checked(message: Command | Answer) -> None:
+def test_a_command_or_answer_with_an_invalid_field_is_rejected(message: Command | Answer) -> None:
     with pytest.raises(ProtocolError):
         GUARD.decode(GUARD.encode(message))
 

@@ -1,4 +1,8 @@
-"""Message types: kind numbers, ID ordering, descriptions of causes, and disjoint topics."""
+"""Message types: their kind numbers, the ordering of IDs, descriptions of failure causes, and topics.
+
+A kind number identifies the type of a message on the wire. A notice is a notification that a replica has
+failed or left. The lighthouse publishes it under the job's topic, a prefix that subscribers filter on.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ QUORUM_IDS = st.builds(QuorumId, EPOCHS, NUMBERS)
 JOB_IDS = st.text(min_size=1, max_size=255).filter(lambda job_id: "\0" not in job_id)
 
 
-def test_every_message_has_one_number_and_one_sender():
+def test_every_message_type_has_one_kind_number_and_is_sent_in_only_one_direction():
     assert {KINDS[number] for number in KIND_OF.values()} == set(KINDS.values())
     assert set(get_args(FromMember)) | set(get_args(FromLighthouse)) == set(KINDS.values())
     assert not set(get_args(FromMember)) & set(get_args(FromLighthouse))
@@ -78,7 +82,7 @@ def test_message_kind_numbers_are_never_reassigned():
 
 
 @given(QUORUM_IDS, QUORUM_IDS)
-def test_a_packed_quorum_id_is_unique_and_keeps_the_order(one, other):
+def test_quorum_ids_packed_into_integers_stay_unique_and_keep_their_order(one, other):
     assert (one.packed < other.packed) == (one < other)
     assert (one.packed == other.packed) == (one == other)
     assert 0 <= one.packed < 1 << 63
@@ -118,7 +122,7 @@ def test_a_notice_prints_its_replica_cause_and_step():
     assert str(notice) == "b: killed by SIGKILL, step 59"
 
 
-def test_notice_left_distinguishes_a_departure_from_a_failure():
+def test_the_left_property_of_a_notice_distinguishes_a_departure_from_a_failure():
     notice = Notice("r0", Incarnation(1, 1), Cause(CauseKind.LEFT), step=3)
     assert notice.left
     assert not notice._replace(cause=Cause(CauseKind.STALLED)).left
@@ -131,5 +135,6 @@ def test_a_job_topic_matches_only_the_notifications_of_that_job(job_id, other, p
 
 
 @given(JOB_IDS, st.binary(min_size=1), st.binary())
-def test_no_notice_reaches_a_listeners_own_topic(job_id, nonce, packed):
+def test_no_notice_matches_the_private_topic_of_a_listener(job_id, nonce, packed):
+    """A listener is a trainer's monitor process. It subscribes to a private topic besides its job's topic."""
     assert not (notice_topic(job_id) + packed).startswith(listener_topic(nonce))

@@ -1,4 +1,8 @@
-"""Behavior specific to the ZeroMQ adapter, including its handling of misbehaving peers."""
+"""Behavior specific to the ZeroMQ adapter, including its handling of misbehaving peers.
+
+The lighthouse listens on two ports. Members (its clients) send frames to the main port, and subscribe to
+failure notifications on the notice port.
+"""
 
 from __future__ import annotations
 
@@ -117,13 +121,13 @@ def free_port() -> int:
     raise AssertionError("no two consecutive ports are free")
 
 
-def test_the_notice_port_is_the_next_one(free_port):
+def test_the_notice_port_is_the_main_port_plus_one(free_port):
     lighthouse = ZmqLighthouseTransport("127.0.0.1", free_port)
     assert (lighthouse.port, lighthouse.notice_port) == (free_port, free_port + 1)
     lighthouse.close()
 
 
-def test_a_port_in_use_is_named_with_a_suggested_fix(lighthouse):
+def test_the_port_in_use_error_names_the_port_and_suggests_a_fix(lighthouse):
     with pytest.raises(UsageError, match=rf"port {lighthouse.port} on 127\.0\.0\.1 is in use.*--port"):
         ZmqLighthouseTransport("127.0.0.1", lighthouse.port)
 
@@ -140,7 +144,7 @@ def test_the_port_in_use_error_mentions_the_ephemeral_range_if_it_applies(tmp_pa
     assert "outside" not in reported[1]
 
 
-def test_a_notice_port_in_use_is_named_and_the_other_freed(free_port):
+def test_a_notice_port_in_use_raises_an_error_and_the_main_port_is_released(free_port):
     with socket.create_server(("127.0.0.1", free_port + 1)):
         with pytest.raises(UsageError, match=rf"port {free_port + 1} on 127\.0\.0\.1 is in use"):
             ZmqLighthouseTransport("127.0.0.1", free_port)
@@ -148,7 +152,7 @@ def test_a_notice_port_in_use_is_named_and_the_other_freed(free_port):
 
 
 @pytest.mark.parametrize("bind", ["192.0.2.1", "no-such-interface", "", "a" * 300, "a b", "127.0.0.1:80"])
-def test_an_address_of_another_machine_is_refused(bind):
+def test_binding_to_an_address_of_another_machine_is_rejected(bind):
     with pytest.raises(UsageError, match="--bind"):
         ZmqLighthouseTransport(bind, 0)
 
@@ -217,8 +221,8 @@ def test_a_member_reaches_a_host_name_again_after_each_reconnect(lighthouse):
         member.close()
 
 
-def test_the_address_family_that_answered_is_kept(lighthouse):
-    """Reconnects use the same family, because an outage reveals nothing about the lighthouse's address."""
+def test_reconnects_keep_the_address_family_on_which_the_lighthouse_answered(lighthouse):
+    """An outage is no reason to switch between IPv4 and IPv6."""
     one = ZmqMemberTransport("localhost", lighthouse.port)
     lighthouse.send(introduce(lighthouse, one), b"answer")
     one.wait(DEADLINE_S)
@@ -260,7 +264,7 @@ def test_reconnect_keeps_the_old_connection_while_no_descriptor_is_free(lighthou
     assert introduce(lighthouse, member) != peer
 
 
-def test_a_process_without_a_free_descriptor_outlives_an_outage():
+def test_a_member_without_a_free_file_descriptor_survives_a_lighthouse_outage():
     """libzmq aborts the process if it cannot open a descriptor that it considers essential."""
     script = """
         import os, resource, zmq
@@ -309,7 +313,7 @@ def test_frames_from_a_peer_that_sets_its_own_routing_id_are_dropped(lighthouse,
     assert lighthouse.drain(100) == []
 
 
-def test_the_id_of_another_peer_cannot_be_taken(lighthouse, member, raw_socket):
+def test_a_client_cannot_take_over_the_routing_id_of_another_peer(lighthouse, member, raw_socket):
     peer = introduce(lighthouse, member)
     thief = raw_socket(zmq.DEALER, lighthouse.port, routing_id=peer)
     thief.send(b"stolen")
@@ -360,8 +364,8 @@ def test_a_member_drops_answers_of_several_parts():
         context.destroy(linger=0)
 
 
-def test_a_shared_topic_is_subscribed_and_unsubscribed_once(lighthouse, raw_socket):
-    """The subscribers reach different, independent sockets of the notice port."""
+def test_a_topic_with_many_subscribers_causes_one_subscribe_and_one_unsubscribe_event(lighthouse, raw_socket):
+    """The notice port is served by several independent sockets, and the subscribers are spread over them."""
     listeners = [raw_socket(zmq.XSUB, lighthouse.notice_port, linger=0) for _ in range(3 * SOCKETS_COUNT)]
     for n, listener in enumerate(listeners):
         listener.send(b"\1shared")
@@ -381,7 +385,7 @@ def test_a_shared_topic_is_subscribed_and_unsubscribed_once(lighthouse, raw_sock
     assert not lighthouse._notices._subscribers
 
 
-def test_a_frame_over_the_limit_cuts_off_only_its_sender(lighthouse, member, raw_socket):
+def test_an_oversized_frame_disconnects_only_its_sender(lighthouse, member, raw_socket):
     misbehaving = raw_socket(zmq.DEALER, lighthouse.port)
     misbehaving.send(bytes(FRAME_BYTES_MAX + 1))
     misbehaving.send(b"after")
@@ -580,7 +584,7 @@ def test_closing_or_garbage_collecting_a_transport_in_a_forked_child_does_not_af
 
 
 def test_a_forked_child_holds_no_connection_and_no_port():
-    """Otherwise the next lighthouse would share its notice port with a socket that never responds."""
+    """An inherited socket would share the notice port with a restarted lighthouse and never respond."""
     output = run(
         """
         import os, socket, stat
@@ -635,7 +639,7 @@ def test_close_returns_even_if_the_lighthouse_does_not_answer():
             assert time.monotonic() - began < DEADLINE_S / 2
 
 
-def test_the_limit_of_open_files_is_raised():
+def test_the_lighthouse_transport_raises_its_soft_limit_of_open_files():
     output = run(
         """
         import resource
@@ -650,7 +654,7 @@ def test_the_limit_of_open_files_is_raised():
     assert output == "True True\n"
 
 
-def test_descriptor_exhaustion_is_reported_once_per_episode():
+def test_a_shortage_of_file_descriptors_is_reported_once_each_time_it_occurs():
     output = run(
         """
         import os, resource
@@ -708,7 +712,7 @@ def test_the_endpoints_module_imports_nothing_heavy():
     assert heavy == "[]"
 
 
-def test_a_wait_is_rounded_up_and_bounded():
+def test_a_wait_timeout_is_rounded_up_to_milliseconds_and_capped():
     assert [milliseconds(at) for at in (-1.0, 0.0, 1e-9, 0.0003, 0.0011, 2.0)] == [0, 0, 1, 1, 2, 2000]
     assert milliseconds(float("inf")) == WAIT_S_MAX * 1000
 

@@ -1,4 +1,7 @@
-"""Key files: their creation and validation, and that secrets never appear in messages."""
+"""Key files: their creation and validation, and that secrets never appear in messages.
+
+A key directory holds the key files and the allow list, which names the keys that the lighthouse accepts.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,7 @@ def test_names_and_fingerprints_are_listed(keys: Keys) -> None:
 # --- nothing is overwritten
 
 
-def test_a_directory_in_use_is_left_alone(keys: Keys, tmp_path: Path) -> None:
+def test_existing_keys_are_never_overwritten(keys: Keys, tmp_path: Path) -> None:
     before = {path: path.read_bytes() for path in keys.directory.rglob("*") if path.is_file()}
     with pytest.raises(UsageError, match="already"):
         make_directory(keys.directory, ["x"], [])
@@ -92,7 +95,7 @@ def test_a_directory_in_use_is_left_alone(keys: Keys, tmp_path: Path) -> None:
     assert read_server(tmp_path / "empty")
 
 
-def test_a_key_that_could_not_be_listed_is_not_left_behind(
+def test_a_new_key_file_is_removed_if_the_allow_list_cannot_be_updated(
     keys: Keys, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -143,7 +146,7 @@ def test_a_key_name_must_be_a_safe_file_name(tmp_path: Path, name: str) -> None:
         make_directory(tmp_path / "keys", [name], [])
 
 
-def test_a_revoked_name_can_be_reused(keys: Keys) -> None:
+def test_the_name_of_a_revoked_key_can_be_reused(keys: Keys) -> None:
     before = keys.member().public
     revoke_key(keys.directory, "a")
     assert not keys.path("a").exists()
@@ -172,7 +175,9 @@ def test_a_secret_readable_by_others_is_rejected(keys: Keys, open_to: int) -> No
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to a group")
-def test_root_may_hand_a_secret_to_another_users_group(keys: Keys, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_group_readable_key_file_is_accepted_if_root_owns_it(
+    keys: Keys, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 10001)
     keys.path("a").chmod(0o440)
     assert keys.member()
@@ -260,7 +265,7 @@ def test_errors_for_malformed_key_files_do_not_leak_secrets(keys: Keys) -> None:
 @pytest.mark.parametrize(
     "line", ["member a", "member a b c", "boss a " + "0" * 64, "member a/b " + "0" * 64, "member a zz"]
 )
-def test_a_broken_list_names_its_line(keys: Keys, line: str) -> None:
+def test_the_error_for_a_malformed_allow_list_names_the_line(keys: Keys, line: str) -> None:
     path = keys.directory / "allowed"
     path.write_text(f"# who\n{line}\n")
     with pytest.raises(ConfigError, match="allowed, line 2: "):
@@ -293,7 +298,7 @@ def test_find_member_accepts_a_key_file_or_the_key_directory(keys: Keys) -> None
         find_member(keys.directory, "../operators/op")
 
 
-def test_find_person_resolves_a_directory_to_its_only_operator_key(keys: Keys) -> None:
+def test_find_interactive_key_resolves_a_directory_to_its_only_operator_key(keys: Keys) -> None:
     assert find_interactive_key(keys.path("a")) == keys.path("a")
     assert find_interactive_key(keys.directory) == keys.path("op", OPERATOR)
     second = add_key(keys.directory, Listed(OPERATOR, "ann"))
@@ -307,7 +312,7 @@ def test_find_person_resolves_a_directory_to_its_only_operator_key(keys: Keys) -
 # --- reloading the allow list
 
 
-def test_the_list_is_read_again_when_it_has_changed(keys: Keys) -> None:
+def test_the_allow_list_is_reloaded_when_it_changes(keys: Keys) -> None:
     allowed = AllowList(keys.directory / "allowed")
     a = keys.member()
     assert allowed.refresh() == ""
@@ -332,7 +337,7 @@ def test_a_broken_allow_list_leaves_the_previous_one_in_effect(keys: Keys) -> No
     assert "Failed to reload" in allowed.refresh()
 
 
-def test_a_list_that_cannot_be_read_for_a_moment_is_tried_again(
+def test_a_temporarily_unreadable_allow_list_is_read_again_later(
     keys: Keys, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def too_many(*_: object) -> None:

@@ -1,4 +1,8 @@
-"""Key authentication on real sockets: accepted peers, rejected peers, and each side's diagnostics."""
+"""Key authentication on real sockets: accepted peers, rejected peers, and each side's diagnostics.
+
+The allow list names the keys that the lighthouse accepts. On a member's transport, ``explain`` returns the
+likely reason why the lighthouse does not answer.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +119,7 @@ def test_operator_frames_are_distinguished_from_member_frames(lighthouse, keys):
             assert (ours.payload, ours.operator) == (b"operator", "op")
 
 
-def test_an_unlisted_key_is_rejected_on_both_ports(lighthouse, keys):
+def test_a_key_that_is_not_on_the_allow_list_is_rejected_on_both_lighthouse_ports(lighthouse, keys):
     b = keys.member("b")
     revoke_key(keys.directory, "b")
     lighthouse._authenticator.refresh()
@@ -152,7 +156,7 @@ def test_a_peer_without_a_key_is_rejected(lighthouse, keys):
         assert frames(until(lighthouse, frames)) == [b"member"]
 
 
-def test_a_lighthouse_without_keys_reports_a_member_with_a_key(plain, keys):
+def test_a_lighthouse_without_keys_reports_a_failed_handshake_if_a_member_uses_a_key(plain, keys):
     with member(plain, keys.member()) as unauthorized:
         unauthorized.send(b"stranger")
         text = first(plain, HandshakeFailed).text
@@ -174,7 +178,7 @@ PARTS_MANY = 100
 
 @pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
 def test_frames_before_the_handshake_completes_are_not_buffered(lighthouse, keys, greeting):
-    """Without keys, libzmq would buffer every part of a multipart message that never ends."""
+    """If they were, a client without a key could fill the memory with an endless multipart message."""
     part = b"\x03" + FRAME_BYTES_MAX.to_bytes(8, "big") + bytes(FRAME_BYTES_MAX)
     with socket.create_connection(("127.0.0.1", lighthouse.port), timeout=DEADLINE_S) as unauthorized:
         taken = 0

@@ -1,4 +1,4 @@
-"""Rank 0's server over real sockets: it receives each rank's frames and routes the responses."""
+"""The server that rank 0 of a replica group runs for the group's ranks, tested over real sockets."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_send_to_an_unknown_rank_returns_false(server: ZmqRankServer) -> None:
     assert not server.send(b"\0gone", b"hello")
 
 
-def test_a_non_local_host_binds_all_interfaces() -> None:
+def test_the_server_binds_all_interfaces_if_its_host_address_is_not_local() -> None:
     server = ZmqRankServer("192.0.2.7")
     try:
         host, _, port = server.address.rpartition(":")
@@ -96,8 +96,11 @@ def test_the_server_uses_the_given_bind_address_and_port(server: ZmqRankServer) 
         rebound.close()
 
 
-def test_explain_does_not_send_the_lighthouse_probe_to_a_group_server(server):
-    """A group server never answers the probe, so sending it would delay each timeout error by a second."""
+def test_explain_sends_no_probe_to_a_rank_server(server):
+    """After a timeout, ``explain`` normally probes the lighthouse to find the reason.
+
+    A rank server never answers this probe, so sending it would delay each timeout error by a second.
+    """
     host, _, port = server.address.rpartition(":")
     with closing(ZmqMemberTransport(host, int(port), is_lighthouse=False)) as client:
         assert client.explain() == ""

@@ -1,4 +1,7 @@
-"""Authentication and origin checks for HTTP requests."""
+"""Authentication and origin checks for HTTP requests.
+
+The token is the server's API token. By default, only requests from other machines need it.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +92,7 @@ def test_same_origin_requests_are_accepted(admission: Admission) -> None:
     admission.check(request_from(REMOTE, "POST", cookie=TOKEN, host="gpu7", origin="http://gpu7"), 0.0)
 
 
-def test_cross_site_requests_are_rejected_except_for_links(admission: Admission) -> None:
+def test_cross_site_requests_are_rejected_unless_the_user_follows_a_link(admission: Admission) -> None:
     assert (
         rejection_status(admission, request_from(sec_fetch_site="cross-site", sec_fetch_mode="no-cors"))
         == 403
@@ -104,13 +107,13 @@ def test_proxied_requests_need_the_token(admission: Admission, header: str) -> N
     assert rejection_status(admission, request_from(**{header: "127.0.0.1"})) == 401
 
 
-def test_loopback_needs_the_token_if_it_is_not_trusted() -> None:
+def test_loopback_requests_need_the_token_if_trust_loopback_is_off() -> None:
     admission = Admission(TOKEN, trust_loopback=False)
     assert rejection_status(admission, request_from()) == 401
     admission.check(request_from(authorization=f"Bearer {TOKEN}"), 0.0)
 
 
-def test_a_token_in_the_url_is_accepted_only_for_pages(admission: Admission) -> None:
+def test_a_token_in_the_url_is_accepted_for_pages_but_not_for_api_routes(admission: Admission) -> None:
     assert admission.check(request_from(REMOTE, path="/", url_token=TOKEN), 0.0) is True
     assert rejection_status(admission, request_from(REMOTE, path="/api/workers", url_token=TOKEN)) == 401
     assert rejection_status(admission, request_from(REMOTE, path="/", url_token="wrong")) == 401
@@ -129,6 +132,7 @@ def test_a_valid_token_allows_any_host_header(admission: Admission) -> None:
 
 
 def test_only_distinct_wrong_tokens_are_rate_limited(admission: Admission) -> None:
+    """Repeating one wrong token is not guessing, so it does not trigger the rate limit."""
     for _ in range(5 * GUESSES_COUNT_MAX):
         assert rejection_status(admission, request_from(REMOTE, authorization="Bearer an-old-token")) == 401
     admission.check(request_from(REMOTE, authorization=f"Bearer {TOKEN}"), 0.0)

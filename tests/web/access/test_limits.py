@@ -52,7 +52,7 @@ def test_an_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch, url: s
         assert is_closed(slow)
 
 
-def test_a_trickling_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+def test_a_request_that_arrives_too_slowly_times_out(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     monkeypatch.setattr(connections, "RECEIVE_S", 0.3)
     until = time.monotonic() + DEADLINE_S
     with closing(connect(url)) as slow, pytest.raises(ConnectionError):
@@ -137,7 +137,7 @@ def test_a_cross_site_form_cannot_send_commands() -> None:
     assert guard.calls == [("kill", ["w0"], 9)]
 
 
-def test_the_first_visit_leaves_the_token_in_a_cookie() -> None:
+def test_a_visit_with_the_token_in_the_url_stores_the_token_in_a_cookie() -> None:
     token = "a-token-of-this-guard"
     with fake_site(token=token, trust_loopback=False) as (url, _), httpx.Client(base_url=url) as browser:
         assert browser.get("/").status_code == 401

@@ -12,14 +12,14 @@ from procguard.web.access.token import FILE_NAME, find_token
 CHOSEN, OTHER = "chosen-by-a-person", "chosen-by-another"
 
 
-def test_the_setting_overrides_the_environment_variable(tmp_path: Path) -> None:
+def test_a_configured_token_overrides_the_environment_variable(tmp_path: Path) -> None:
     variable = {"PROCGUARD_TOKEN": OTHER}
     assert find_token(CHOSEN, variable, tmp_path) == (CHOSEN, True)
     assert find_token(None, variable, tmp_path) == (OTHER, True)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_generated_token_is_kept_for_the_next_guard(tmp_path: Path) -> None:
+def test_a_generated_token_is_reused_after_the_guard_restarts(tmp_path: Path) -> None:
     made = find_token(None, {}, tmp_path / "new")
     assert len(made.text) > 40
     assert not made.is_chosen
@@ -35,7 +35,7 @@ def test_a_file_that_holds_no_token_is_replaced(tmp_path: Path, content: str) ->
     assert find_token(None, {}, tmp_path).text == file.read_text().strip() != content
 
 
-def test_a_token_that_others_may_have_read_is_replaced(tmp_path: Path) -> None:
+def test_a_token_in_a_file_that_other_users_can_read_is_replaced(tmp_path: Path) -> None:
     first = find_token(None, {}, tmp_path)
     (tmp_path / FILE_NAME).chmod(0o644)
     assert find_token(None, {}, tmp_path) != first

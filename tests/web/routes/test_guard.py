@@ -1,4 +1,4 @@
-"""The HTTP routes for a guard, its logs and its failures."""
+"""The HTTP routes of a guard (the process supervisor): its workers, their logs and their failures."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_a_bulk_command_applies_to_all_workers_and_is_validated(
     assert guard.calls == [("start", ["w0", "w1"])]
 
 
-def test_an_unknown_worker_is_answered_with_the_nearest_names(
+def test_the_error_for_an_unknown_worker_suggests_similar_names(
     client: httpx.Client, guard: FakePageGuard
 ) -> None:
     answer = client.post("/api/command", json={"command": "stop", "workers": ["w0", "w2"]})
@@ -78,7 +78,7 @@ def test_an_unknown_worker_is_answered_with_the_nearest_names(
     assert guard.calls == []
 
 
-def test_a_path_in_place_of_a_name_returns_404(client: httpx.Client) -> None:
+def test_path_traversal_in_a_url_parameter_returns_404(client: httpx.Client) -> None:
     for path in ("/api/workers/{}", "/api/workers/{}/logs", "/api/failures/{}", "/static/{}"):
         for name in ("%2e%2e", "..%2f..%2fetc%2fpasswd", "%2fetc%2fpasswd", "w0%00"):
             answer = client.get(client.base_url.copy_with(raw_path=path.format(name).encode()))
@@ -116,7 +116,9 @@ def test_a_slow_command_does_not_block_other_requests(client: httpx.Client, guar
         assert all(stop.result(DEADLINE_S).json()["ok"] for stop in stops)
 
 
-def test_only_the_failure_details_include_stderr(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_stderr_is_in_the_details_of_a_failure_but_not_in_the_failure_list(
+    client: httpx.Client, guard: FakePageGuard
+) -> None:
     guard.fails("w0", "killed by SIGKILL")
     (failure,) = client.get("/api/failures").json()
     assert "stderr" not in failure

@@ -1,4 +1,7 @@
-"""The HTTP routes for remote agents (launchers): registration, heartbeats, commands and logs."""
+"""The HTTP routes for remote agents (launchers): registration, heartbeats, commands and logs.
+
+A long poll is a heartbeat request that the server holds open until it has a command for the launcher.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +125,7 @@ def test_server_shutdown_answers_pending_long_polls(remote: FakeRemote) -> None:
         assert time.monotonic() - began < DEADLINE_S
 
 
-def test_worker_id_logs_is_not_confused_with_the_log_upload_route(client: httpx.Client) -> None:
+def test_a_worker_named_logs_is_not_confused_with_the_log_upload_route(client: httpx.Client) -> None:
     """Log uploads have their own body size limit and parsing, which must not apply to the other routes."""
     register(client, "logs")
     heartbeat = json.dumps({"launcher_id": LAUNCHER, "epoch": 7, "worker": WORKER})
