@@ -669,9 +669,11 @@ class Answered:
         if any(job.members[name].health.quarantine for name in missing if name in job.members):
             return False  # a quarantined member holds the newest state
         newest = max(m.request.step for m in live if m.request)
-        suspected = [m for m in job.members.values() if m.cause and m.cause.is_suspicion]
+        suspected = [
+            m for m in job.members.values() if m.is_regathering or (m.cause and m.cause.is_suspicion)
+        ]
         if any(m.replica_id in missing and m.step > newest for m in suspected):
-            return False  # an evicted member may still hold a newer state; "stuck" bounds the wait
+            return False  # an evicted or rejoining member holds a newer state; "stuck" bounds the wait
         if asking == len(live):
             return True
         back = bool(incumbents) and all(m.request for m in incumbents)

@@ -150,8 +150,12 @@ def _leaves_between_steps() -> list[Violation]:
 
 
 def _partitioned() -> list[Violation]:
-    """Let unreachable members keep training, with a lease that expires and one that does not."""
-    return run(partitioned(2.0)).violations + run(partitioned(20.0)).violations
+    """Let unreachable members keep training, with a lease that expires and one that does not.
+
+    The long partition outlasts the lighthouse's wait for their newer state, so that another quorum forms.
+    """
+    schedules = partitioned(2.0), partitioned(20.0), partitioned(2.0, partition_s=25.0)
+    return [violation for schedule in schedules for violation in run(schedule).violations]
 
 
 def _state_lost_in_partition() -> list[Violation]:
@@ -754,6 +758,7 @@ def run_mutant(name: str) -> Caught:
         scenarios = [
             _mass_crash,
             _one_hangs,
+            _partitioned,
             _extra_collective,
             _split_commit,
             _late_answer,

@@ -356,15 +356,15 @@ def undisturbed(members: int, seed: int = 1) -> Schedule:
     )
 
 
-def partitioned(lease_s: float) -> Schedule:
+def partitioned(lease_s: float, partition_s: float = 8.0) -> Schedule:
     """Return a schedule in which one member rejoins while the other two are partitioned."""
     base = undisturbed(3)
     faults = (
         Fault(4.0, Kind.LEAVE, base.names[2:], 3.0, 0.0, ""),
-        Fault(6.5, Kind.PARTITION, base.names[:2], 8.0, 0.0, "both"),
+        Fault(6.5, Kind.PARTITION, base.names[:2], partition_s, 0.0, "both"),
     )
     settings = base.settings._replace(standing_lease_s=lease_s, join_timeout_s=1.0)
-    return replace(base, faults=faults, settings=settings, check_state_every=0)
+    return replace(base, faults=faults, settings=settings, check_state_every=0, length_s=12.0 + partition_s)
 
 
 def one_hangs() -> Schedule:
