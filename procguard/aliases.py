@@ -58,6 +58,7 @@ MOVED = {
 """Maps the old path of a module or package to its current path. A package entry covers all its modules."""
 
 RENAMED = {"messages": {"Killed": "OperatorAnswer", "KillResult": "OperatorResult"}}
+"""For each old module path, maps the old names of its classes to their current names."""
 
 
 class _AliasLoader(Loader):

@@ -70,7 +70,7 @@ class EmbeddedLighthouse:
         """Stop the lighthouse once the other nodes have left, or immediately after a stop signal."""
         is_interrupted = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
         with closing(self):
-            while kind is None and self._has_running_nodes():  # they need the job's result
+            while kind is None and self._has_running_nodes():  # those nodes need the job's result
                 time.sleep(10 * POLL_S)
             until = time.monotonic() + (0.0 if is_interrupted else LEAVE_TIMEOUT_S)
             while time.monotonic() < until and self._has_members():

@@ -114,9 +114,9 @@ def split(endpoint: str, default_port: int) -> tuple[str, int]:
 def lighthouse_ports(port: int) -> tuple[int, ...]:
     """Return the two candidate ports for a job's embedded lighthouse, the preferred one first.
 
-    A lighthouse uses two consecutive ports. If ``port`` differs by 1 between two jobs, their preferred ports
-    therefore conflict. The fallback port is always even and differs between such jobs, which avoids the
-    conflict.
+    Both are offsets from ``port``. A lighthouse also uses the port after its own, so two jobs with adjacent
+    values of ``port`` conflict on their preferred ports. Their fallback ports are different even numbers, so
+    those do not conflict.
     """
     offsets = PORT_OFFSET, 2001 if port % 2 else 1000
     return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

@@ -58,7 +58,7 @@ class FunctionCall:
         (directory / "prepare.json").write_text(json.dumps(preparation), encoding="utf-8")
 
     def command(self, local_rank: int) -> list[str]:
-        """Prepare one start of this worker. Raises ``UsageError`` if the call cannot be pickled."""
+        """Save the call and return the worker's command line. Raises ``UsageError`` if pickling fails."""
         context.set_spawning_popen(_SPAWNING)
         try:
             content = reduction.ForkingPickler.dumps((self._function, tuple(self._arguments[local_rank])))

@@ -196,7 +196,7 @@ def _host(host: str, ports: Sequence[int]) -> EmbeddedLighthouse:
     bind = "::" if any(family == socket.AF_INET6 for family, _ in _addresses(host, 0)[:1]) else "0.0.0.0"
     for port in ports[:-1]:
         if _can_bind(bind, port) and _can_bind(bind, port + 1):
-            # Another job may have taken one of the two ports since the check.
+            # Another job may bind ``port`` or ``port + 1`` before the lighthouse does.
             with suppress(UsageError):
                 return EmbeddedLighthouse(port, bind)
     return EmbeddedLighthouse(ports[-1], bind)

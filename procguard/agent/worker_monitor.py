@@ -27,7 +27,7 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 NOTE = struct.Struct(">Qd?")
-"""The round number, the node's idle time, and whether it requests the other nodes' idle times."""
+"""The round number, the node's idle time, and whether the node requests the other nodes' idle times."""
 INTERVALS = 2
 """The time between exchanges with the other nodes, in multiples of ``StepWatch.interval_s``."""
 
@@ -81,13 +81,16 @@ class WorkerMonitor:
                 self._other_nodes.check(self._state.round.number)
 
     def on_hang(self, hang: Hang, workers: Workers) -> core.WorkerHangs | None:
-        """Log one worker's timeout and send its timer's signal. Return an event if the round must fail."""
+        """Log one worker's timeout, and return an event if the round must fail.
+
+        If the timeout comes from a timer, also send the worker the signal that the timer specifies.
+        """
         rank = owner_of(hang.pid, {pid: rank for rank, pid in self._state.pids.items()})
         if hang.timer is not None:
             fields = {"scope_id": hang.timer.scope, "expiration_time": hang.timer.expires_at}
             fields |= {"signal": hang.timer.signal, "worker_pid": hang.pid, "local_rank": rank}
             self._events.write("timer expired", **fields)
-        if rank is None:  # it has exited in the meantime, or is not one of this agent's workers
+        if rank is None:  # the process has already exited, or belongs to none of this agent's workers
             return None
         path = self._state.save_stacks(rank, hang.stacks)
         if hang.why:

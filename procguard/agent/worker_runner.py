@@ -105,7 +105,7 @@ class WorkerRunner:
             self.console.show(workers, files)
         except UsageError as error:
             self._post(core.NotStarted(str(error)))
-        except (NodeUnfit, OSError) as error:  # the directory was writable before, so the node is at fault
+        except (NodeUnfit, OSError) as error:  # the run directory was writable before, so blame the node
             self._post(core.NotStarted(str(error), core.Ending.NO_RESOURCES))
 
     def stop(self, stop: core.StopWorkers, began_at: float) -> None:

@@ -134,7 +134,7 @@ def _named_guard(config: str | None, socket: str | None, timeout_s: float) -> Fa
             raise
         state_file = state_file_in(parse_path(config))
         directory = state_file.with_name(state_file.name + DIRECTORY_SUFFIX) / DIRECTORY_NAME
-        if not os.path.isdir(directory):  # also if access is denied
+        if not os.path.isdir(directory):  # isdir also returns False if access is denied
             raise
         return ExitedGuard(directory)
 

@@ -254,7 +254,7 @@ class LogPrinter:
                 self._followers.setdefault(stream, self._follow(stream, b""))
 
     def print_new(self) -> None:
-        """Print the new output. Unless the logs are followed, that includes unterminated lines."""
+        """Print the new output. Without ``follow``, also print a last line that has no newline."""
         for stream, follower in self._followers.items():
             while content := follower.poll(flush=not self._follows):
                 sys.stdout.buffer.write(self._format(stream, content) if self._by_line else content)

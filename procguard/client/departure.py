@@ -71,8 +71,9 @@ class DepartureFile:
     def state(self, reason: LeaveReason, step: int) -> LeaveReason:
         """Record why this replica leaves, and return that reason.
 
-        A script cannot tell whether a signal came from its agent or from a scheduler. If the agent has
-        recorded why it sent a signal, that reason can therefore replace ``reason``.
+        A script cannot tell whether a signal came from its agent or from a scheduler. The agent therefore
+        records why it sent a signal. The agent's reason is used if it is ``FAILED``, or if ``reason`` is
+        ``FINISHED``. It is ignored if the previous call recorded a stop.
         """
         if self._path is None or self.provenance is None:
             return reason
@@ -90,7 +91,7 @@ class DepartureFile:
         return reason
 
     def record_peer_finished(self, step: int) -> None:
-        """Record for the launcher that a peer has finished the job, which older lighthouses do not report."""
+        """Record that a peer has finished the job, because older lighthouses do not notify the launcher."""
         if self._path is not None:
             self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
             self._path = None

@@ -1,9 +1,9 @@
 """Reports this process's progress to the lighthouse and to its local supervisor.
 
-A local supervisor is ``procguard-run`` or a guard, and each has its own hang timeout. A timeout starts to run
-only once the program has called a function that is meant for that supervisor. For example, ``report_step``
-does not start the guard's timeout, because steps may be too far apart to meet it. Once a timeout is running,
-every progress function resets it.
+A local supervisor is ``procguard-run`` or a guard, and each has its own hang timeout. ``report_step`` starts
+only the timeout of ``procguard-run``, because steps may be too far apart for the guard's timeout. ``beat``
+starts only the guard's timeout. ``report_progress`` starts the timeout of ``procguard-run`` if the process
+runs under it, and otherwise the guard's. Once a timeout is running, all three functions reset it.
 """
 
 from __future__ import annotations

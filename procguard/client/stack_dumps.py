@@ -14,10 +14,10 @@ __all__ = ["STACK_SIGNAL", "write_stacks_when_asked"]
 
 
 def write_stacks_when_asked(signal_number: int = STACK_SIGNAL) -> bool:
-    """Dump all thread stacks to stderr when the signal arrives. Returns whether a guard was notified.
+    """Dump all thread stacks to stderr when the signal arrives.
 
-    A guard sends the signal only to processes that have called this function. Without a guard, the function
-    does nothing.
+    A guard signals only the processes that have sent it their signal number through this function. Returns
+    whether the number was sent. Without a guard, the function does nothing.
     """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):

@@ -24,7 +24,7 @@ from procguard.exit_codes import FAILED, code_for
 _log = logging.getLogger(__name__)
 
 REPORT_AFTER_S = 1.0
-"""The delay after an uncaught exception before a process that has not yet exited reports its failure."""
+"""If the process is still running this long after an uncaught exception, it reports its failure."""
 EXIT_AFTER_S = 30.0
 """How long other threads get to finish, such as one that uploads a checkpoint."""
 

@@ -347,7 +347,7 @@ def _duplicates(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]
 
 
 def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
-    """Yield conflicts in which another worker also writes to a stderr file (``x.err`` for ``x.log``)."""
+    """Yield conflicts in which one worker's stderr file (``x.err`` for ``x.log``) is another's log too."""
     owner: dict[Path, tuple[str, str]] = {}
     for index, worker in workers:
         if worker.log_file is None:

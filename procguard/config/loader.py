@@ -200,7 +200,8 @@ class ConfigLoader:
             if key != "workers" and key not in content:
                 sections[key] = field.default
         state = sections.get("state")
-        if isinstance(state, StateConfig) and not os.path.isabs(state.state_file):  # the default is relative
+        # The default value of state_file is a relative path.
+        if isinstance(state, StateConfig) and not os.path.isabs(state.state_file):
             sections["state"] = state.model_copy(update={"state_file": self._absolute(state.state_file)})
         return sections
 
@@ -271,7 +272,7 @@ class ConfigLoader:
     def _env_file(self, file: object, place: KeyPath) -> tuple[object, dict[str, str]]:
         """Return an environment file's absolute path and its variables."""
         if not isinstance(file, str) or not file:
-            return file, {}  # the model reports the error
+            return file, {}  # WorkerConfig's validation reports the invalid value later
         try:
             path = self._absolute(file)
         except ValueError as error:

@@ -3,9 +3,9 @@
 A ``command`` is split into words by shell rules and executed directly, so ``|`` or ``> out.log`` would reach
 the program as arguments, which is almost never intended.
 
-``$NAME`` and ``*.txt`` would also reach the program unexpanded, but some programs expect such arguments.
-``Outer$Inner``, torchrun's ``${local_rank}``, and option values as in ``find . -name *.txt`` are therefore
-accepted.
+Unquoted ``$NAME`` and ``*.txt`` are reported too, because they would reach the program unexpanded. Forms that
+some programs expect are accepted: ``Outer$Inner``, torchrun's ``${local_rank}``, and a glob that follows an
+option, as in ``find . -name *.txt``.
 
 A trailing backslash continues a line, as in a shell. If YAML has already joined the lines, the command
 contains a backslash followed by a space, which is reported as an error.

@@ -131,6 +131,7 @@ def _rounded(milliseconds: float | None) -> float | None:
 # --- text
 
 
+# Sentence fragments for the table and the timeline, by kind of fault.
 _FAULT_NAMES = {Kind.KILL: "kill -9", Kind.STOP: "SIGSTOP"}
 _PARTICIPLES = {Kind.KILL: "killed", Kind.STOP: "stopped"}
 _RETURNS = {Kind.KILL: "is restarted", Kind.STOP: "is resumed (SIGCONT)"}

@@ -55,7 +55,7 @@ class Incident:
 
     @property
     def next_step_ms(self) -> float | None:
-        """The time until every survivor had committed another step."""
+        """The time from the fault until every survivor had committed a step without the victim."""
         if len(self.resumed) < len(self.survivors):
             return None
         return (max(self.resumed.values()) - self.at) * 1000

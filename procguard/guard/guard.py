@@ -266,7 +266,7 @@ class ProcGuard:
                 raise ConfigError(one_line_each(problems))
             result = self._reload.apply(self._loaded(), after)
             self.config = self._loaded().model_copy(update={"workers": after.workers})
-            if not self._stop_requested.is_set():  # otherwise, the next guard finishes the reload
+            if not self._stop_requested.is_set():  # after a stop, the reload resumes at the next startup
                 self._reload.finish()
         self.event_log.add("reload", f"configuration reloaded: {result}")
         result.log()
@@ -417,7 +417,8 @@ class ProcGuard:
                 )
         if adopted:
             _log.info("Adopted from an earlier guard: %s", ", ".join(adopted))
-        desired.finish_end()  # before opening the adapter, which may block on a lighthouse
+        # Finish a killed guard's shutdown first, because opening the adapter may block on a lighthouse.
+        desired.finish_end()
         self._events.open_adapter(self._loaded().communication.adapter_type, self._worker_configs)
         # Report the guard as ready without waiting for all workers to start, because a recovery may take a
         # long time.
@@ -445,7 +446,7 @@ class ProcGuard:
 
     def _recovery_ended(self, outcome: RecoveryOutcome) -> None:
         if outcome.kind is OutcomeKind.GAVE_UP:
-            if self.remote_workers.statuses():  # remote workers still need the dashboard and subcommands
+            if self.remote_workers.statuses():  # operators control remote workers through this guard
                 _log.error(
                     "The guard keeps running for its remote workers; run `procguard start --all` to "
                     "restart them"

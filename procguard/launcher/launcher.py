@@ -94,7 +94,7 @@ class Launcher:
         exit_reporter: reports the worker's exits to the lighthouse.
 
     Raises:
-        UsageError: another launcher of this worker runs here, or a setting is invalid.
+        UsageError: another launcher is using ``directory``, or a setting is invalid.
         StateError: the directory cannot be used.
     """
 
@@ -374,7 +374,7 @@ class Launcher:
         self._report_due.set()
 
     def _exchange(self, link: GuardLink, wait_s: float) -> bool:
-        """Send one heartbeat, and return whether it brought a command. Raises like ``GuardLink.post``."""
+        """Send one heartbeat, and return whether the reply has a command. Raises like ``GuardLink.post``."""
         with self._lock:  # the status must be at least as recent as the heartbeat's events and results
             heartbeat = self._core.heartbeat(self._worker_report(), wait_s)
         if heartbeat is None:

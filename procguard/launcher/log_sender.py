@@ -1,4 +1,4 @@
-"""Uploads the worker's output to the guard at a bounded rate, from where the guard's copy ends.
+"""Uploads the worker's output to the guard at a bounded rate, starting after what the guard already has.
 
 Output that is rotated out before it can be sent is skipped with a warning.
 """

@@ -43,7 +43,10 @@ class RecordFile:
             ) from None
 
     def read(self, *, wanted: bool) -> LauncherRecord:
-        """Return the previous launcher's record, or a new one with the given ``wanted``."""
+        """Return the previous launcher's record, or a new record if none can be read.
+
+        In a new record, ``wanted`` sets whether the worker should run.
+        """
         record = None
         try:
             record = LauncherRecord.model_validate_json(self._path.read_bytes())

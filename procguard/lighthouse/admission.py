@@ -34,8 +34,8 @@ class Admission(Enum):
     SUPERSEDE_AND_JOIN = auto()
     """Mark the current holder of the ID as failed, and assign the sender a new incarnation.
 
-    This applies if the holder is suspect, or if it is a rejoining group in which the sender's rank is
-    missing.
+    This applies if the holder is suspect. It also applies if the holder is a group that has already trained
+    and is rejoining, and the sender is a newly started process for one of the group's missing ranks.
     """
     SUPERSEDE_AND_ADOPT = auto()
     """Fail the holder, which is an earlier incarnation of the sender, and accept the claim.

@@ -166,7 +166,7 @@ def _serve(config: LighthouseConfig) -> None:
         core = Core(options, epoch, time.monotonic())
         stay_in_memory()
         # If the agent that started this lighthouse is killed, keep running long enough to relay the exit
-        # report.
+        # reports of that agent's workers.
         linger_after_parent_exit(0.2)
         alert = None
         if config.webhook_url:

@@ -151,7 +151,7 @@ class Core:
         return bool(self.members.changed_jobs) or self._outbox.has_pending
 
     def next_deadline(self) -> float:
-        """Return the deadline for the next ``TurnEnded``. It is possible that no timer is due then."""
+        """Return the deadline for the next ``TurnEnded``: the earliest time at which a timer may expire."""
         return self.timers.next()
 
     def snapshot(self, job_id: str, now: float) -> Snapshot:

@@ -105,7 +105,7 @@ Effect = SendMessage | Publish | PersistEpoch | Log
 
 
 class Outbox:
-    """The effects of the current step, and event counters since the start."""
+    """The effects of the current ``Core.step`` call, and event counters since the lighthouse started."""
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []

@@ -11,7 +11,7 @@ from procguard.lighthouse.events import Outbox, PersistEpoch
 from procguard.wire.messages import EPOCH_MAX, QUORUM_NUMBER_BITS
 
 EPOCHS_RESERVED = 1 << 32
-"""The number of epochs that must remain unused. A member's epoch is ignored if it would leave fewer."""
+"""An epoch that a member reports is ignored if fewer than this many epochs remain up to ``EPOCH_MAX``."""
 NUMBER_MAX = (1 << QUORUM_NUMBER_BITS) - 1
 
 

@@ -276,14 +276,14 @@ class JoinRequests:
                 self._learn_member(job, replica_id, incarnation, claimant, now)
 
     def _learn_standing(self, job: Job, quorum: QuorumClaim, now: float) -> None:
-        """Record a claimed quorum as the job's last one, and restore it if it is a standing quorum."""
+        """Record a claimed quorum as the job's last one. Restore it if it is standing (reused each step)."""
         job.previous, job.standing = quorum, None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
             job.standing.is_end_published = any(job.has_ended(*member) for member in quorum.members)
 
     def _invalidate(self, job: Job, quorum: QuorumClaim) -> None:
-        """Invalidate a standing quorum that a later one has replaced, so that its members request another."""
+        """Notify the members of a replaced standing quorum that they must request a new quorum."""
         if quorum.formation:
             job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, 0, is_over=True))
 

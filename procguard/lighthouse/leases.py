@@ -1,6 +1,6 @@
 """Leases: a rank counts as alive until a deadline that each of its heartbeats extends.
 
-A lost connection also makes a rank suspect, and the rank fails unless it reconnects within
+A rank that loses its connection becomes *suspect*, and fails unless it reconnects within
 ``disconnect_grace``. Heartbeats may also report that the process is stopped or makes no progress. Each of
 these conditions has its own timeout.
 """
@@ -26,7 +26,7 @@ RETURN_S_MAX = 12.0
 A listener that receives nothing reconnects at least every 10 s.
 """
 INTERVALS_TOGETHER = 2
-"""How many heartbeat intervals apart members may go silent and still count as going silent together."""
+"""Members count as going silent together if their last heartbeats are at most this many intervals apart."""
 RECHECK_S = 1.0
 """How often a postponed eviction is reconsidered."""
 

@@ -1,8 +1,8 @@
 """Stores the members of all jobs, records their failures and departures, and eventually forgets them.
 
 Every exit from membership goes through ``end``, so an incarnation ends exactly once, with one notification.
-This module handles the three messages that end one: ``Leave`` from the member, ``Obituary`` (an exit report)
-from a process that saw it exit, and ``Kill`` from an operator. ``leases`` detects silent failures.
+This module handles the messages that end an incarnation: ``Leave`` from the member, ``Obituary`` (an exit
+report) from a process that saw the exit, and ``Kill`` from an operator. ``leases`` detects silent failures.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class MemberList:
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
-                # Peers interpret a departure without a text as the end of training.
+                # Peers interpret a departure whose cause has no text as the end of training.
                 text = text or "before the end of training"
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
         elif slot is not None and not slot.member.live:  # the member was evicted after its last step

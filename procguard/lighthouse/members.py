@@ -232,7 +232,7 @@ class Member:
         self.state = state
         self.state_since = now
         self.slots: dict[int, Slot] = {}
-        """Ranks by group rank. Empty if the member is known only from another member's claim."""
+        """Ranks by group rank. Empty if the member is known only from a peer's ``QuorumClaim``."""
         self.group_run = ""
         self.group_world_size = 1
         self.group_address = ""
@@ -257,7 +257,7 @@ class Member:
         self.answer: Quorum | None = None
         self.answered_at = now
         self.answered_to = b"", 0
-        """The connection and epoch of the last answer sent.
+        """The connection on which ``answer`` was last sent, and the lighthouse's epoch at that time.
 
         A member that has seen a later epoch ignores that answer.
         """

@@ -40,7 +40,7 @@ class NoticeLog:
             del self._last[next(iter(self._last))]
 
     def regroup(self, regroup: Regroup) -> None:
-        """Add the end of a standing quorum to the next batch, unless a later ``Regroup`` supersedes it."""
+        """Add a ``Regroup``, which ends a standing quorum, to the next batch. An outdated one is ignored."""
         if self._regroup is None or regroup.order >= self._regroup.order:
             self._regroup, self._regroup_seq = regroup, 0
 

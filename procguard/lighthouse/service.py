@@ -10,12 +10,12 @@ are:
   flood cannot make a member time out: transports read their connections round-robin, so a heartbeat does not
   queue behind the flood. In addition, a member's lease lasts at least three heartbeat intervals.
 - *A stall of the loop does not count against members.* If a turn starts more than a heartbeat interval late
-  or lasts longer than that, this process was stopped, suspended or starved of CPU. The core learns of the
-  stall before it checks deadlines. The loop waits for messages for at most half an interval, so it detects
-  every stall that is long enough to expire a lease.
-- *Notifications come first.* The first frame of a turn is handled alone, and its effects are sent before more
-  is read. The loop then sleeps for up to a few milliseconds, or until the next frame arrives, to leave the
-  CPU to the notified members. Less urgent work, such as logging, follows.
+  or lasts longer than one interval, this process was stopped, suspended or starved of CPU. The core learns of
+  the stall before it checks deadlines. The loop waits for messages for at most half an interval, so it
+  detects every stall that is long enough to expire a lease.
+- *Notifications come first.* The first frame of a turn is handled alone, and its effects are sent before the
+  next frame is read. The loop then sleeps for up to a few milliseconds, or until the next frame arrives, to
+  leave the CPU to the notified members. Less urgent work, such as logging, follows.
 - *Heartbeats are batched.* Members send heartbeats together when they receive the periodic ``Beacon``. After
   two heartbeats within half a millisecond, the loop reads once per millisecond until the burst ends.
 

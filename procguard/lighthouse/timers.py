@@ -49,7 +49,7 @@ class Timer(IntEnum):
     RESTART_LIMIT = auto()
     """A worker failure would exceed the restart limit. The run waits in case a lost node caused it."""
     NODES_RETURN = auto()
-    """The nodes of a run's round from before a lighthouse restart may still reconnect."""
+    """After a lighthouse restart, a run waits for the nodes of its last round to reconnect."""
     SETTLE = auto()
     """The lighthouse has restarted, and members may still reconnect."""
     BEACON = auto()

@@ -16,7 +16,7 @@ from procguard.system import proc
 _log = logging.getLogger(__name__)
 
 INTENT_WAIT_S = 0.5
-"""How long to search for a worker's process if its record has no PID yet."""
+"""How long to search for a worker's process if its record is only an intent to start, without a PID."""
 INTENT_PAUSE_S = 0.02
 
 

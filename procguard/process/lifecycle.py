@@ -9,12 +9,14 @@ stage       what is running                            what ends the stage
 IDLE        nothing                                    a start
 WAITING     nothing; a start is scheduled              the end of the delay; a start; a stop (cancels it)
 RUNNING     the main process                           its exit; a stop
-STOPPING    the main process, signaled                 its exit; the deadline (SIGKILL; then UNKILLABLE)
-CLEANUP     perhaps orphans of the main process        none is left; the deadline (SIGKILL; then UNKILLABLE)
+STOPPING    the main process, signaled                 its exit; surviving SIGKILL
+CLEANUP     orphans of the main process, if any        the last orphan's exit; an orphan surviving SIGKILL
 UNKILLABLE  a process that survived SIGKILL            its exit
 ==========  =========================================  ====================================================
 
 A stop signals only the main process, so that it can shut down its children without seeing them crash.
+SIGKILL follows at the stop's deadline.
+
 Descendants that outlive the main process are called orphans. They get the same stop signal and deadline,
 because the main process may be just a shell wrapper. After a *crash*, orphans are killed immediately, because
 they may hold GPU memory or a port that the replacement needs. A start waits until all orphans have exited.
@@ -93,7 +95,7 @@ class MainProcessExited:
     status: int | None
     oom: bool = False
     message: str = ""
-    """The reason that the process wrote to stderr."""
+    """The cause of the exit, taken from the process's stderr."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,7 +58,7 @@ class LogFile:
         self._run_lock = threading.Lock()
         """Held only briefly, for example while the front of the file is removed."""
         self._run_start = 0
-        """The file position where the current run's output starts. -N if N bytes are in the backup."""
+        """The position where the current run's output starts, or -N if its first N bytes were rotated out."""
         self._position: Position | None = None
         self._size_known = 0
         """The last observed size. A smaller size means that another program truncated the file."""
@@ -224,7 +224,7 @@ class LogFile:
             self._cut_copied(source)
 
     def _mark(self, source: int, cut: int = 0) -> None:
-        """Overwrite the file's first bytes with a unique mark. Copy them first if they are still needed."""
+        """Overwrite the file's first bytes with a unique mark. The caller makes any backup beforehand."""
         assert self._position is not None
         mark = f"[{secrets.token_hex(16)}]\n"
         marking = self._position._replace(stage=Stage.MARKING, mark=mark, cut=cut)

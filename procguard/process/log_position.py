@@ -39,7 +39,7 @@ class Position(NamedTuple):
     start: int = 0
     """The offset of the file's first byte."""
     kept_from: int = 0
-    """The lowest offset after which no output is missing from the backups and the file."""
+    """The offset just past the last output that was cut without a backup. Reads never start before it."""
     stage: Stage = Stage.IDLE
     mark: str = ""
     cut: int = 0

@@ -79,7 +79,7 @@ class LogFiles:
         descriptor: int | None = None,
         writer: tuple[int, int] | None = None,
     ) -> None:
-        """Start rotating a file. With ``descriptor``, its existing content belongs to earlier runs."""
+        """Start rotating a file. See ``LogFile.begin_run`` for ``descriptor`` and ``writer``."""
         file = self._file(path)
         file.begin_run(descriptor, writer)
         file.bytes_max, file.backups = bytes_max, backups

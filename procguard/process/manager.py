@@ -8,8 +8,8 @@ Methods may be called from any thread, and block until done unless documented ot
 worker run in order and are never rejected as busy. All work runs on one lazily started thread that waits on
 the workers' pidfds, so exits are detected immediately.
 
-It does not restart workers automatically, assign tasks, or check health. It installs no signal handlers and
-never waits for children that belong to the host program.
+``ProcessManager`` does not restart workers automatically, assign tasks, or check health. It installs no
+signal handlers and never waits for children that belong to the host program.
 """
 
 from __future__ import annotations
@@ -284,7 +284,7 @@ class ProcessManager:
         return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
 
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
-        """If the log ends before ``offset``, assume it was recreated, and make ``offset`` its start."""
+        """If the log ends before ``offset``, assume it was recreated, and count its bytes from ``offset``."""
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:

@@ -1,8 +1,8 @@
 """Runs ``reaper_program``, which kills workers that must not outlive the guard.
 
-The reaper process starts with the first such worker. It identifies each worker by a token in the worker's
-environment. If the reaper exits, the guard logs a warning, restarts it and resends all tokens. If the guard
-dies before that restart, the workers keep running.
+The guard starts the reaper process just before the first such worker. The reaper identifies each worker by a
+token in the worker's environment. If the reaper exits, the guard logs a warning, restarts the reaper and
+resends all tokens. If the guard dies before that restart, the workers keep running.
 """
 
 from __future__ import annotations

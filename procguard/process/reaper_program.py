@@ -23,8 +23,8 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""The last token in the environment of a trainer's listener (its monitor process). A listener exits on its
-own after reporting the trainer's exit."""
+"""A process whose ``PROCGUARD_START`` ends with this token is a trainer's listener (its monitor process).
+``carries`` ignores a listener, which exits on its own after reporting the trainer's exit."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """The signals that a terminal or a scheduler sends to every process of a job. The reaper ignores them."""

@@ -158,7 +158,7 @@ class MainProcess:
 
 
 Forker = Callable[[Sequence[str], Mapping[str, str], Sequence[int]], MainProcess | None]
-"""Starts a command without exec, given its environment and standard streams. Returns None if it cannot."""
+"""Forks a worker without exec, given its command, environment and standard streams, or returns None."""
 
 
 def spawn(
@@ -209,7 +209,8 @@ def environment_of(
 ) -> dict[str, str]:
     """Build a worker's environment. ``added`` overrides ``own``, which overrides ``inherited``.
 
-    ``token`` is appended to any start tokens in ``inherited``.
+    ``own`` is the worker's configured ``env``. ``token`` identifies this start of the worker. It is
+    appended to the inherited value of ``START_VARIABLE``.
     """
     kept = {name: value for name, value in inherited.items() if name not in GUARDS_OWN_VARIABLES}
     above = inherited.get(START_VARIABLE, "")

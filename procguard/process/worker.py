@@ -102,7 +102,7 @@ class Worker:
         self._futures: dict[int, Future[bool]] = {}
         self._process: MainProcess | None = None
         self.orphan_search: OrphanSearch | None = None
-        """How to find the worker's processes. None if it cannot have any."""
+        """How to find the worker's processes. None if no process of the worker can exist."""
         self._token = ""
         self._started_at: float | None = None
         self._started_with = ""
@@ -181,7 +181,7 @@ class Worker:
 
     @property
     def key(self) -> str:
-        """The prefix of all of this worker's tokens."""
+        """The prefix of this worker's tokens. A token identifies one start, and is put in its environment."""
         return self._context.book.key_of(self.config.worker_id)
 
     def adopt(self, record: Record | None, carriers: list[tuple[str, ProcessId]]) -> bool:
@@ -457,7 +457,8 @@ class Worker:
         """Return the recorded main process if it is running.
 
         Otherwise, the previous guard may have started a new process without recording its PID. In that case,
-        return the oldest process of that start in ``carriers``, provided that it is a session leader.
+        return the oldest process in ``carriers`` that is not from the recorded PID's run, provided that it is
+        a session leader.
         """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):

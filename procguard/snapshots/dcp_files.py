@@ -33,6 +33,7 @@ class Stored(NamedTuple):
     start: int
     crc32: int
     record: tuple[int, int]
+    """The start and length of the archive that contains the chunk."""
 
 
 def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryview]) -> Stored:

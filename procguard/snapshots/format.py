@@ -1,6 +1,6 @@
 """The records that describe a snapshot or a checkpoint. ``docs/reference/checkpoint-format.md`` defines them.
 
-Later releases must read what is written here. Add only fields with defaults, or raise ``FORMAT``.
+Later releases must read what is written here. Add only fields with defaults, or increment ``FORMAT``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``SnapshotKeeper``: holds a node's snapshots in ``procguard-run``, and writes them if trainers cannot.
+"""``SnapshotKeeper``: holds a node's snapshots in ``procguard-run``, and persists them if trainers cannot.
 
 Trainers connect to a Unix socket in a private directory and receive the descriptors of the slots. From then
 on they write to the slots without involving the keeper. Each message is a small JSON object:
@@ -141,10 +141,10 @@ class SnapshotKeeper:
         return self._writer
 
     def _write_all(self) -> None:
-        """Write the newest snapshots after the workers exit.
+        """Write the newest snapshots to disk once ``close`` is called.
 
-        Workers may hang until they are killed. If they still run after ``GRACE_S``, write the snapshots then,
-        and again after the workers exit.
+        Hung workers delay ``close`` until they are killed. If it has not been called within ``GRACE_S``, also
+        write the snapshots at that time.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:
@@ -222,7 +222,7 @@ class KeeperLink:
 
 @contextmanager
 def _address(path: str) -> Iterator[str]:
-    """Yield an alias of a path that fits the 108 bytes of a socket address."""
+    """Yield a short alias of ``path``, because a socket address is limited to 108 bytes."""
     with opened(os.path.dirname(path), os.O_PATH) as directory:
         yield f"/proc/self/fd/{directory}/{os.path.basename(path)}"
 

@@ -28,6 +28,7 @@ class Vote(NamedTuple):
     copy_failed: bool = False
     lacks_memory: bool = False
     stops: bool = False
+    """This rank votes to stop training."""
     is_discarded: bool = False
     """The step did not commit on this rank, so the other fields are meaningless."""
 

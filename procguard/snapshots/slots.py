@@ -38,13 +38,14 @@ class Overwritten(CheckpointError):
 
 
 class Index(msgspec.Struct, frozen=True):
-    """A rank's part, and the settings that the agent needs to write it to disk."""
+    """A rank's part of a snapshot, and the settings that the agent needs to write that part to disk."""
 
     part: Part
     neighbors: tuple[int, ...]
     """The ranks on this node, among which replicated tensors are divided."""
     job: Job
     keep: int
+    """The number of checkpoints to keep on disk."""
 
 
 class Slot:
@@ -54,9 +55,10 @@ class Slot:
         self.descriptor = os.memfd_create("procguard-snapshot") if descriptor is None else descriptor
 
     def reserve(self, size: int, spare_bytes: Callable[[], int]) -> None:
-        """Allocate memory in advance, or raise ``MemoryError``. Running out in a copy would cause SIGBUS."""
+        """Allocate memory now, or raise ``MemoryError``. A memory shortage during a copy causes SIGBUS."""
         while (present := os.fstat(self.descriptor).st_size) < size:
-            if size - present > (spare := spare_bytes()):  # other processes allocate at the same time
+            # Check in every iteration, because other processes allocate memory concurrently.
+            if size - present > (spare := spare_bytes()):
                 raise MemoryError(f"it needs {size >> 20} MiB, and {max(0, spare) >> 20} MiB are spare")
             try:
                 os.posix_fallocate(self.descriptor, present, min(GROWTH_BYTES, size - present))

@@ -1,7 +1,7 @@
 """Makes Ctrl-C during startup exit silently with status 130.
 
 By default, a SIGINT during an import prints a traceback or gets lost. The console scripts therefore import
-their command under a handler that exits immediately. A module that runs with ``python -m`` calls
+their command's module under a handler that exits immediately. A module that runs with ``python -m`` calls
 ``quiet_start`` before its other imports.
 
 Ctrl-C before the handler is installed still prints a traceback, so this module imports almost nothing.

@@ -20,7 +20,7 @@ def escape_log_messages(*prefixes: str) -> None:
     def make_escaped_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(*args, **kwargs)
         if record.name and record.name.startswith(prefixes):
-            with suppress(Exception):  # the handler reports a message that cannot be formatted
+            with suppress(Exception):  # if formatting fails, the log handler reports the error later
                 if not (message := record.getMessage()).isprintable():
                     record.msg, record.args = printable(message), ()
         return record

@@ -57,7 +57,7 @@ class Poller:
         os.register_at_fork(after_in_child=self._reset)
 
     def log_fallback(self, reason: OSError) -> None:
-        """Log that polling is in use, once per process."""
+        """Log that polling is in use. Only the first call logs."""
         if not self._logged:
             self._logged = True
             _log.warning(

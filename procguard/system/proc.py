@@ -1,7 +1,7 @@
 """Reads process information from /proc and pidfds, without blocking, using only the standard library.
 
-PIDs are reused, but ``(pid, start_ticks)`` is unique until the next boot. To signal a process that is not an
-unreaped child, use ``open_pidfd``, which verifies both the PID and the start time.
+PIDs are reused, but ``(pid, start_ticks)`` is unique until the next boot. Signaling by PID is safe only for
+an unreaped child. For other processes, use ``open_pidfd``, which verifies both the PID and the start time.
 
 Functions such as ``find_stat`` return None or an empty result for a missing process. If the caller runs out
 of descriptors or memory, they raise ``OSError`` instead, so that the shortage is not mistaken for an exit.
@@ -145,7 +145,7 @@ class ProcEntry:
         return parse_stat(os.pread(self._stat_fd, _STAT_BYTES_MAX, 0))
 
     def core_dumping(self) -> bool:
-        """Read ``status``; raises ``ProcessLookupError`` once the process has been reaped."""
+        """Whether the process is dumping core. Raises ``ProcessLookupError`` once it has been reaped."""
         return parse_core_dumping(os.pread(self._status_fd, _STATUS_BYTES_MAX, 0))
 
     def may_leave_core(self) -> bool:

@@ -117,7 +117,7 @@ class Pace:
         self._sample_s, self._sample_steps = 0.0, 0
         self._long_gaps: deque[tuple[float, float]] = deque(maxlen=LONG_GAPS_MAX)
         """The end time and the duration of each long gap. End times are values of ``observed_s``."""
-        self._regular_s = 0.0
+        self._regular_s = 0.0  # the duration of the longest recurring gap
 
     def observe(self, gap_s: float, steps: int, *, is_first: bool = False) -> None:
         """Record that ``steps`` steps were completed in ``gap_s`` seconds.
@@ -131,7 +131,7 @@ class Pace:
             if gap_s > LONG_GAP_S:
                 self._long_gaps.append((self.observed_s, gap_s))
         if steps and self._step_times and gap_s > STEP_TIMES * self._step_times[-1] * steps + SAMPLE_S:
-            self._add_sample(gap_s / steps)  # a separate sample, so that the median ignores the outlier
+            self._add_sample(gap_s / steps)  # an outlier gets its own sample, which the median ignores
             return
         self._sample_s += gap_s
         self._sample_steps += steps

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from procguard.system.after_fork import own
 
-_CALLS_MAX = 4096
+_CALLS_MAX = 4096  # how many pending ``wake`` calls one ``clear`` consumes
 
 
 class Wakeup:
@@ -18,7 +18,7 @@ class Wakeup:
     """
 
     def __init__(self) -> None:
-        self._reader, self._writer = map(own, socket.socketpair())
+        self._reader, self._writer = map(own, socket.socketpair())  # forked children close their copies
         self._reader.setblocking(False)
         self._writer.setblocking(False)
 

@@ -39,7 +39,7 @@ class OperatorFrame(NamedTuple):
 
 
 class Subscribed(NamedTuple):
-    """The first connection subscribed to this topic."""
+    """This topic has gained its first subscriber."""
 
     topic: bytes
 
@@ -177,7 +177,7 @@ class MemberTransport(Protocol):
         ...
 
     def listen(self, notice_port: int, topics: Iterable[bytes]) -> None:
-        """Subscribe to these topics at the host's ``notice_port``, replacing earlier subscriptions."""
+        """Subscribe to these topics at the lighthouse's ``notice_port``, replacing earlier subscriptions."""
         ...
 
     def reconnect(self) -> None:

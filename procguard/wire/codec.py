@@ -108,7 +108,7 @@ class Codec(Generic[M]):
             level = self._peer_level
         fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
         if kind in self._ends_with_level and not fields[-1]:
-            fields = fields[:-1]  # Level 0 is implied, and older peers decode extra fields slowly.
+            fields = fields[:-1]  # Omit a capability_level of 0: older peers decode extra fields slowly.
         frame = (self.version, self._numbers[kind], *fields)
         try:
             return _pack(frame)

@@ -17,7 +17,7 @@ PROBED_MAX = 8
 
 
 class SavedState(NamedTuple):
-    """The newest snapshot and checkpoint of a trainer with a ``checkpoint_dir``. None means there is none."""
+    """The newest snapshot and checkpoint of a trainer with a ``checkpoint_dir``. Absent ones are None."""
 
     snapshot_age_s: Seconds | None
     checkpoint_age_s: Seconds | None

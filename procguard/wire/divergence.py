@@ -33,7 +33,10 @@ class StateSum(NamedTuple):
     sums: tuple[int, ...]
     """One 64-bit checksum per rank of the group."""
     healed_at: int | None = None
-    """The step at which this replica last healed or resumed, or 0. None unless a heal is being verified."""
+    """The step at which this replica last healed or resumed, or 0 if it has done neither.
+
+    None unless a heal is being verified.
+    """
 
 
 def with_sum(text: bytes, reported: StateSum | None) -> bytes:

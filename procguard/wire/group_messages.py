@@ -41,7 +41,7 @@ class StandingId(NamedTuple):
 
 
 class RankRequest(NamedTuple):
-    """From a rank: its quorum request for ``participant.round``. ``ranks`` contains only this rank."""
+    """From a rank: its quorum request for ``participant.round``. ``participant`` lists only this rank."""
 
     group_rank: UInt63
     ttl_s: Seconds
@@ -82,6 +82,7 @@ class GroupWithdrew(NamedTuple):
 
     round: UInt63
     stops: StopScope
+    """Whether only this group stops, or the whole job."""
     reason: Text
 
 

@@ -20,7 +20,7 @@ _LEGACY_RECORDS = {
     KIND_OF[Hello]: (Hello._fields.index("process"), 4),
     KIND_OF[Snapshot]: (Snapshot._fields.index("settings"), 5),
 }
-"""By message kind: the index of a field, and the length of that record in release b3093b4."""
+"""By message kind: the index of a nested record, and how many fields that record has in release b3093b4."""
 _split = msgpack.Decoder(list[Raw]).decode
 
 

@@ -211,7 +211,7 @@ class QuorumClaim(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """A member's request to continue with its existing incarnation. It never results in a new one."""
+    """A member's request to continue with its existing incarnation. A claim never creates an incarnation."""
 
     incarnation: Incarnation
     quorum: QuorumClaim | None
@@ -246,12 +246,13 @@ class Hello(NamedTuple):
     group_rank: UInt63 = 0
     group_world_size: UInt63 = 1
     group_run: Text = ""
+    """An ID shared by the ranks that were launched together. Empty for a group with one rank."""
     claim: Claim | None = None
     topic: Topic = b""
     group_address: Text = ""
     """The address of the group server that this process runs (rank 0's session), or empty."""
     epoch: UInt63 = 0
-    """The highest lighthouse epoch that the sender has seen. A lighthouse below it increases its epoch."""
+    """The highest epoch that the sender has seen. If the lighthouse's epoch is lower, it is increased."""
     min_replicas: UInt63 = 0
     progress_timeout_s: Seconds = 0.0
     """0 disables the timeout."""
@@ -322,7 +323,7 @@ class StepReport(NamedTuple):
     accepts_probes: bool = False
     """Whether the handle of the replica's process group is a TCP address that accepts test connections."""
     quorum: UInt63 = 0
-    """Packed ID of the step's quorum. 0 before the first step, and if that quorum's ``is_trial`` is set."""
+    """Packed ID of the step's quorum. 0 if there was no step yet, or if the quorum has ``is_trial`` set."""
     failure: Failure = Failure.NONE
     error: Text = ""
     silent_peers: tuple[Name, ...] = ()
@@ -484,10 +485,10 @@ class Settings(NamedTuple):
     standing_lease_s: Seconds = 0.0
     """How long a member reuses its quorum without hearing from the lighthouse. 0 disables reuse."""
     observer_wait_s: Seconds = 0.0
-    """The base time that an observer waits for its peers to reach a step boundary and send their state.
+    """How long an observer waits for its peers to reach a step boundary and send their state.
 
-    An observer is a starting replica that fetches the job's state before it joins a quorum. 0 means that the
-    lighthouse does not support observers.
+    An observer is a starting replica that fetches the job's state before it joins a quorum. The lighthouse
+    adds a multiple of the step time to this wait. 0 means that the lighthouse does not support observers.
     """
 
 

@@ -10,7 +10,7 @@ import msgspec
 from procguard.system.progress import Signal
 
 VARIABLE, PIPE_VARIABLE = "PROCGUARD_PROGRESS", "PROCGUARD_STEPS"
-"""The paths of the supervisor's socket, and of the pipe that only ``procguard-run`` has."""
+"""Environment variables with the paths of the supervisor's socket and pipe. A guard has no pipe."""
 PREFIX = "X_PROCGUARD_PROGRESS="
 
 
@@ -20,11 +20,12 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         step: the step that has just completed.
         progress: the program has called ``report_progress()`` without a step.
-        is_healing: the pause is a state transfer, not one that the program has declared.
+        paused, waiting: 1 if the watchdog state is ``Signal.PAUSE`` or ``Signal.WAIT``, respectively.
+        is_healing: a Manager of the process is in a state transfer (``Phase.HEAL``).
         is_state: the report only updates what the process is doing, and does not count as progress.
-        manager: None unless the process has a Manager, which reports each step and each wait for peers. A
-            nonzero value is a timeout in seconds. It applies once the peers have continued without this
-            replica. If the replica then makes no progress within the timeout, it is restarted.
+        manager: the Manager's restart timeout in seconds (0 disables it), or None without a Manager. If the
+            peers have continued without this replica, it is restarted after this long without progress. A
+            process with a Manager reports each step and each wait for peers.
         is_done: the process's last Manager has shut down.
         collectives: set by the worker hook. True if the process has made progress in its collectives, and
             False if it no longer has a process group.

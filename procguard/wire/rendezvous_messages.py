@@ -65,6 +65,7 @@ class RoundId(NamedTuple):
     """
 
     epoch: UInt63
+    """Distinguishes one start of the lighthouse from the next."""
     number: UInt63
 
 
@@ -91,7 +92,7 @@ class Finish(IntEnum):
 
     NOT_YET = 0
     FOR_NOW = 1
-    """The workers have succeeded, but restart with the other nodes if the round is canceled."""
+    """The workers have succeeded, but will restart with all other workers if the round is canceled."""
     FOR_GOOD = 2
     """The workers have succeeded, and will not restart."""
 
@@ -121,8 +122,9 @@ class NodeReport(NamedTuple):
 NOTES_PREFIX = "procguard/notes/"
 """The key prefix of notes, which are values that the nodes of a run share outside of a round's store.
 
-A SET of one key with this prefix replaces the node's own note. The answer has every node's note and an
-``amount`` of 1. An older lighthouse treats the request as an ordinary SET, and its answer has ``amount`` 0.
+A SET of one key with this prefix replaces the node's own note. The answer holds all nodes' nonempty notes
+for that key. Its ``amount`` is 1 if the lighthouse supports notes. An older lighthouse performs an ordinary
+SET, and answers with ``amount`` 0.
 """
 
 

@@ -154,7 +154,7 @@ class IncidentView(NamedTuple):
     healed_s: Seconds | None
     """Time until the same replica ID had rejoined and was up to date."""
     healed_steps: UInt63 | None
-    """The number of steps that the job committed after the incident, including the step of the heal."""
+    """Steps committed from the incident up to and including the step that healed the replica."""
 
 
 @optional_fields("seconds_settled")

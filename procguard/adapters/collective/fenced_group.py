@@ -25,7 +25,7 @@ from procguard.client.step.process_group import ProcessGroup
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from procguard.wire.messages import QuorumId
 
-ABORTED_COUNT_MAX = 256  # how many IDs to remember of quorums that were aborted before ``configure``
+ABORTED_COUNT_MAX = 256  # the number of remembered quorum IDs that were aborted before ``configure``
 TASK_COUNT_MAX = 65_536  # each task copies its buffers; more tasks suggest a loop that never waits
 IDLE_COUNT_MAX = 1_000  # pooled memory that goes unused for this many collectives is freed
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
@@ -157,7 +157,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
 
     @cached_property
     def checks_steps(self) -> bool:  # type: ignore[override]
-        """Whether ``allreduce`` takes ``step``. A subclass may override that method without the argument."""
+        """Whether ``allreduce`` takes ``step``. A subclass's override may lack that parameter."""
         return "step" in inspect.signature(self.allreduce).parameters
 
     # --- subclass hooks
@@ -303,7 +303,7 @@ def _not_later(previous: GroupQuorum, place: Place) -> Exception:
 class BufferPool(Generic[M]):
     """A thread-safe pool of flat arrays for operand copies, so that steps do not allocate memory.
 
-    An abandoned collective never returns its memory, because its backend may still write to it.
+    An abandoned collective's arrays never return to the pool, because the backend may still write to them.
 
     Args:
         make: returns a new array, given its kind (dtype, device) and its number of elements.

@@ -87,7 +87,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         return f"[{self._host}]:{self._port}" if ":" in self._host else f"{self._host}:{self._port}"
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
-        """Connect to both neighbors in a new quorum, aborting the previous one.
+        """Abort the previous quorum, and connect to both ring neighbors in the new quorum.
 
         Raises:
             CollectiveAborted: this quorum was aborted or replaced.

@@ -1,8 +1,8 @@
 """Building blocks of the ring's connections: positions, socket helpers and the handshake.
 
-Every socket passes through ``own`` and ``close_link``, so that a forked or spawned process cannot keep a dead
-rank's connection open. The handshake is one fixed-size greeting in each direction: HELLO from the connecting
-side, and WELCOME or REFUSE in reply. ``rendezvous`` does all waiting and makes all decisions.
+Set up every socket with ``own()`` and close it with ``close_link()``, so that a child process cannot keep a
+dead rank's connection open. The handshake is one fixed-size greeting in each direction: HELLO from the
+connecting side, and WELCOME or REFUSE in reply. ``rendezvous`` does all waiting and makes all decisions.
 """
 
 from __future__ import annotations

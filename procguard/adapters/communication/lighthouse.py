@@ -84,7 +84,7 @@ class LighthouseAdapter(CommunicationAdapter):
             retries in the background.
         job_id: The job that the workers belong to.
         keys: A key file or key directory, if the lighthouse requires authentication.
-        replica_ids: A mapping from worker ID to replica ID, for workers whose IDs differ.
+        replica_ids: A mapping from worker ID to replica ID, for workers whose two IDs differ.
         is_living: Returns whether a local process is running. A replica whose process exited is never ready.
         connect: Factory for the connection.
     """
@@ -108,7 +108,7 @@ class LighthouseAdapter(CommunicationAdapter):
         self._connect = connect or self._open_transport
         self._changed = threading.Condition()
         self._registered: dict[str, set[str]] = {}
-        """Worker IDs by replica ID. A replica has several if each of its ranks is a worker."""
+        """Worker IDs by replica ID. A replica has several workers if each of its ranks is a worker."""
         self._job: JobView | None = None
         self._answer_count = 0
         self._waiters = 0

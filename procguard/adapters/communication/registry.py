@@ -103,7 +103,7 @@ def _setting_text(communication: CommunicationConfig) -> str:
 def _import_module(module_name: str, setting: str) -> Any:
     try:
         cwd = os.getcwd()
-    except FileNotFoundError:  # removed while the guard was running
+    except FileNotFoundError:  # the working directory was removed while the guard was running
         cwd = ""
     added = cwd not in sys.path and "" not in sys.path
     if added:

@@ -231,7 +231,10 @@ class TrainingLoops:
             self.load(state)  # undo the hooks' changes, which the peer's state already includes
 
     def call_batch_start_hooks(self, batch: Any, ahead: int) -> None:
-        """Call the ``on_train_batch_start`` hooks for the batch at index ``batch_idx - ahead``."""
+        """Call the ``on_train_batch_start`` hooks for a batch of a retried step.
+
+        ``ahead`` is the number of batches by which Lightning's ``batch_idx`` is ahead of this batch.
+        """
         arguments = "on_train_batch_start", batch, self._epoch.batch_idx - ahead
         call._call_callback_hooks(self._trainer, *arguments)
         call._call_lightning_module_hook(self._trainer, *arguments)
@@ -270,7 +273,10 @@ class TrainingLoops:
         is_taken: Callable[[Any, bool], bool],
         average: Callable[[Any, dict[str, Any], set[str]], None],
     ) -> None:
-        """Make the time limit, and the choice and names of checkpoints, the same on all replicas."""
+        """Make the time limit, and the choice and names of checkpoints, the same on all replicas.
+
+        ``is_taken(path, exists)`` returns whether a checkpoint path is already in use.
+        """
 
         def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
             # average() is a collective, so this condition must have the same value on all replicas.
@@ -316,7 +322,7 @@ class TrainingLoops:
         self._fit._data_fetcher.prefetch_batches = 0
 
     def set_last_batch(self, is_last: bool) -> None:
-        """Tell Lightning whether the batch that was just fetched is the last one of an epoch over the data.
+        """Tell Lightning whether the batch that was just fetched is the last one of a pass over the data.
 
         With ``limit_train_batches``, Lightning may end its epoch before that batch.
         """
@@ -336,7 +342,7 @@ class TrainingLoops:
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     def accumulate(self, batch: Any, ahead: int, optimizer: Any) -> None:
-        """Run ``training_step`` and ``backward`` on the batch at index ``batch_idx - ahead``."""
+        """Run ``training_step`` and ``backward`` on a batch. See ``call_batch_start_hooks`` for ``ahead``."""
         batch_idx = self._epoch.batch_idx - ahead
         arguments = self._epoch._build_kwargs({}, batch, batch_idx)
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()

@@ -68,11 +68,12 @@ class ReplicaStrategy(BaseStrategy):
             self.use_mesh(self._mesh)
 
     def _take_rank(self, replicas_ahead: int) -> None:
+        """Set the global rank as if ``replicas_ahead`` replicas of this size came before this replica."""
         self.global_rank = rank_zero_only.rank = replicas_ahead * self.world_size + self._replica.rank
 
     @property
     def is_global_zero(self) -> bool:
-        """Whether this process writes checkpoints and logs. Another replica takes over if it fails."""
+        """Whether this process writes checkpoints and logs. Another replica replaces a failed writer."""
         return self.global_rank == 0
 
     @property

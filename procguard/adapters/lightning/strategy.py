@@ -93,8 +93,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
             on which rank computes it.
         loader: Additional ``ElasticLoader`` arguments, such as ``shuffle_buffer``.
-        checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass its
-            other checkpoint arguments, such as ``checkpoint_every``, as keywords.
+        checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass the
+            other checkpoint arguments of ``prepare``, such as ``checkpoint_every``, as keywords.
         **manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
     """
 
@@ -301,7 +301,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _ends_schedule(self) -> bool:
         """Whether this is the last of the steps that ``count_steps`` estimated.
 
-        Training ends after that step even if data remains, as it does when fewer replicas took part than
+        Training ends after that step even if data remains. Data remains if fewer replicas took part than
         expected.
         """
         return bool(self._trainer.global_step + 1 == self._last_step != self._trainer.max_steps)

@@ -81,8 +81,8 @@ class BatchOrder(NamedTuple):
 @lru_cache(maxsize=ORDERS_KEPT)
 def shuffled(size: int, seed: int, epoch: int) -> Any:
     """Return the permutation of ``range(size)`` for an epoch."""
-    # NumPy's newer generators may change their output between versions, and replicas may run different
-    # versions.
+    # Use RandomState, because replicas may run different NumPy versions. The output of the newer generators
+    # may change between versions.
     return np.random.RandomState([seed, epoch]).permutation(size)
 
 

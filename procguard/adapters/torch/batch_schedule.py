@@ -86,7 +86,7 @@ class BatchSchedule:
         self.requested_epoch: int | None = None
         self.is_abandoned = False
         self._step = 0
-        """The value of ``steps_begun`` in the latest step."""
+        """The Manager's ``steps_begun()`` when the latest step's batches were assigned."""
         self._taken = 0
         self._committed_before = 0
 
@@ -99,7 +99,7 @@ class BatchSchedule:
 
     @property
     def step_ends_epoch(self) -> bool:
-        """Whether the latest step contains the last sample of an epoch. Valid once it has taken a batch."""
+        """Whether the latest step contains an epoch's last sample. Valid once the step has taken a batch."""
         shares = self.step_shares
         return self.order.epochs_before(shares.stop) > self.order.epochs_before(shares.start)
 
@@ -271,7 +271,7 @@ def batch_order(
     shuffle: bool,
     seed: int,
 ) -> BatchOrder:
-    """Return the order, with ``RANK`` and ``WORLD_SIZE`` as the defaults for the ranks."""
+    """Build a ``BatchOrder``. ``rank`` defaults to ``$RANK``, and ``ranks`` to ``$WORLD_SIZE``."""
     rank = int(os.environ.get("RANK", "0")) if rank is None else rank
     ranks = int(os.environ.get("WORLD_SIZE", "1")) if ranks is None else ranks
     return BatchOrder(size, batch_size, batches_per_step, rank, ranks, shuffle, seed)

@@ -2,8 +2,8 @@
 
 The reduction works on the gradients in place, so a step allocates nothing of their size. After a reduction is
 aborted, its backend may keep writing for a while, so the gradients move to new, zeroed memory. The old memory
-is freed when the backend releases it. If the training loop keeps a gradient from an earlier pass, it also
-keeps that memory, and the next pass allocates a new tensor.
+is freed when the backend releases it. If the training loop keeps a gradient from an earlier pass, the
+bucket leaves the flat tensor to that gradient and allocates a new flat tensor for the next pass.
 
 A bucket recognizes its gradients by memory address, because user code may replace ``parameter.grad`` or its
 data.

@@ -41,8 +41,8 @@ from procguard.errors import UsageError
 
 FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
-"""Both sizes match PyTorch's DDP. They amortize the cost of starting a reduction, and let the first one
-overlap with most of the backward pass.
+"""Both sizes match PyTorch's DDP. Large buckets amortize the cost of starting a reduction. The first bucket
+is small, so that its reduction overlaps with most of the backward pass.
 """
 BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
 """The target number of buckets, and the smallest bucket size that ``prepare`` uses to reach that number.
@@ -64,7 +64,7 @@ class WholeReplica(NamedTuple):
     """
 
     local_group: Any
-    """The ranks over which the wrapper also averages, or None if PyTorch's DDP or FSDP does that."""
+    """The process group for averaging within the replica. None if PyTorch's DDP or FSDP averages there."""
     overlaps: bool = True
     """Whether buckets may be sent before the backward pass ends."""
 
@@ -131,7 +131,7 @@ class DistributedDataParallel(nn.Module):
         self._finished: Reduction | None = None
         """The last reduction, kept until its ``conclude`` is called before the commit."""
         self._backward = NO_BACKWARD
-        """The last backward pass that produced a gradient, until the gradients are reduced."""
+        """The last backward pass that produced a gradient. Reset when its reduction ends."""
         self._arrived: set[int] = set()
         self._stale = _StaleGradients()
         self._torch_wrappers = ddp_modules(module)
@@ -255,7 +255,7 @@ class DistributedDataParallel(nn.Module):
         if self._is_accumulating():
             return
         if id(parameter) not in self._places and wrapper_of(parameter) not in (None, self):
-            return  # frozen here, and trained in another wrapper
+            return  # this wrapper treats the parameter as frozen, and another wrapper averages it
         self._arrived.add(id(parameter))
         if self._backward != current_backward():
             if self._reduction is not None and self._reduction.step != self._manager.steps_begun():

@@ -44,6 +44,7 @@ class _Mark(NamedTuple):
     schedulers: dict[str, Any]
     groups: list[dict[str, Any]]
     given_positions: list[Any]
+    """The ``last_epoch`` of each scheduler that was passed to ``DiscoveredState`` as ``given``."""
 
 
 class DiscoveredState:
@@ -87,10 +88,7 @@ class DiscoveredState:
     # --- the step -----------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """Update the state before it is sent to peers or saved.
-
-        This finds new schedulers, and calls ``undo`` and ``agree``.
-        """
+        """Bring the schedulers and scalers up to date before their state is sent to peers or saved."""
         if not self._has_stepped or self._may_have_new_scheduler():
             self._search()
         self.undo()

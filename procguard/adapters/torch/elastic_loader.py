@@ -225,8 +225,8 @@ class ElasticLoader:
                 if not (number or is_explicit):
                     self._source.begin_pass()
                 batch = self._deliver(place)
-                # ``has_asked_position`` records whether the script has read the job's step. Restore it,
-                # because the loader has just read the step too.
+                # ``has_asked_position`` records whether the script has read the job's step. The loader has
+                # just read the step itself, which must not count, so restore the flag.
                 if is_explicit and not number:
                     self._loop.has_asked_position = has_asked
                 yield batch if start is None else (start + self._index(place), batch)

@@ -45,7 +45,7 @@ class EpochPasses:
     """The iterators of one loader.
 
     Attributes:
-        is_counted: the loop uses ``epochs``.
+        is_counted: the script's epoch loop iterates over ``loader.epochs()``.
         has_looped: a ``for`` loop has taken a batch.
     """
 
@@ -150,7 +150,10 @@ class EpochPasses:
         return not self._manager.peer_has_finished(NOTICE_WAIT_S)
 
     def _admits(self, current: _Pass) -> bool:
-        """Handle a step that has just taken a batch, perhaps after a heal. Returns False to end the pass."""
+        """Return whether to yield the batch that the pass has just taken. False ends the pass.
+
+        Also handles a heal that has moved this replica to a later epoch.
+        """
         manager, epoch = self._manager, self._schedule.epoch
         current.last_commit, current.is_in_later_epoch = self._loop.commits, epoch != current.epoch
         if not self._follows_job:
@@ -175,9 +178,8 @@ class EpochPasses:
     def _follow_commit(self, current: _Pass) -> None:
         if current.abstains and self._loop.commits > current.last_commit:
             self._manager.abstains = current.abstains = False
-            if (
-                current.is_in_later_epoch
-            ):  # the script's code between epochs is about to run on this replica alone
+            if current.is_in_later_epoch:
+                # Only this replica will now run the script's end-of-epoch code, so it must heal afterward.
                 self._manager.distrust_state()
 
     def undo_peek(self, *, is_loop: bool) -> None:

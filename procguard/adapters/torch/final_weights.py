@@ -21,6 +21,7 @@ BLOCK = 1 << 18
 SAMPLE = 8
 """How many values of the first and of the last trained parameter are recorded after each optimizer step."""
 CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
+"""A change counts as a load if it exceeds this factor times the largest change in the calibration steps."""
 NONFINITE = 1e30
 """The value that replaces infinity or NaN in the comparison."""
 

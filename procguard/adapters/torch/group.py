@@ -100,6 +100,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     ``timeout`` limits each collective. It defaults to the timeout that the Manager passes to ``configure``.
     ``host`` is the name or address at which peers reach this machine (see ``advertise``). Quorum IDs must
     increase, and each is configured once. In a forked child the group is inactive.
+
+    The ranks also form a ring (a ``RingProcessGroup``), which they use to set up Gloo or NCCL and to announce
+    collectives to each other.
     """
 
     _stages_cuda = False
@@ -173,8 +176,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         use the tensors' dtype, and ``avg`` rounds integers down. Unsupported operands raise ``UsageError``;
         other errors surface in the returned work.
 
-        The tensors are written only on success. ``in_place`` avoids the copy, but a failed operation may then
-        keep writing to them.
+        By default, the operation reduces a copy and writes the tensors only on success. ``in_place`` avoids
+        that copy, but a failed operation may then keep writing to the tensors.
         """
         self._check_not_inherited()
         quorum = self._quorum
@@ -199,7 +202,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     # --- internals ----------------------------------------------------------------------------------
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
-        """Launch once the previous rank in the ring has announced the same collective.
+        """Launch ``task`` after the previous rank in the ring has announced the same collective.
 
         The all-reduce completes only if every rank launches it, and therefore only if all announcements are
         equal. The check must come first, because Gloo terminates the process if operand sizes differ.
@@ -271,7 +274,8 @@ class ProcessGroupGloo(TorchProcessGroup):
 
     Args:
         timeout: for each collective. Default: the Manager's ``timeout``.
-        host: the address at which peers reach this rank. ``GLOO_SOCKET_IFNAME`` overrides it for gradients.
+        host: the address at which peers reach this rank. If ``GLOO_SOCKET_IFNAME`` is set, Gloo sends the
+            tensors over the interfaces that it names instead.
     """
 
     _stages_cuda = True
@@ -289,7 +293,7 @@ class ProcessGroupNCCL(TorchProcessGroup):
 
     Args:
         timeout: for each collective. Default: the Manager's ``timeout``.
-        host: the address at which peers reach this rank to connect.
+        host: the address at which peers reach this rank. NCCL chooses its own network interfaces.
 
     Raises:
         UsageError: there is no CUDA device, or PyTorch lacks NCCL or cannot abort it.

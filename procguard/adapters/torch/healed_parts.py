@@ -51,7 +51,7 @@ def register_parts(
 
 
 def _model_state(model: nn.Module) -> dict[str, Any]:
-    """Return the state with copied buffers, as the forward pass may update them while a peer is reading."""
+    """Return the model's state. Buffers are copied, because a forward pass may change them during a heal."""
     buffers = {id(buffer) for buffer in model.buffers()}
     state: dict[str, Any] = {"parameters": {}, "buffers": {}}
     for name, value in model.state_dict(keep_vars=True).items():

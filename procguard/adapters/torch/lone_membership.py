@@ -26,7 +26,7 @@ class LoneMembership:
     """Stands in for ``Membership``. Every quorum forms immediately, and the ranks vote over Gloo."""
 
     incarnation = Incarnation(0, 1)
-    can_stand = can_observe = is_lighthouse_unreachable = False
+    can_stand = can_observe = is_lighthouse_unreachable = False  # see ``Membership``
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
         self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size
@@ -34,7 +34,7 @@ class LoneMembership:
         self.training_thread: int | None = None
         self._job_id, self._ranks = job_id, ranks
         self._number = 1
-        self._wanted = self._agreed = StopScope.NONE
+        self._wanted = self._agreed = StopScope.NONE  # this rank's stop request, and the widest of all ranks
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Return a quorum whose only member is this replica.

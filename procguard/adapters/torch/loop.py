@@ -23,7 +23,7 @@ class Share(NamedTuple):
     """This replica's share of a step's samples, which may differ from the shares of other replicas."""
 
     step: int
-    """The value of ``steps_begun`` in that step."""
+    """The value of ``steps_begun`` during the step that this share belongs to."""
     weight: float
     """Factor for this replica's gradients. The weights of all replicas sum to 1."""
     portion: float
@@ -80,7 +80,10 @@ def _parameters(optimizer: Any) -> set[int]:
 
 
 class WrappedModel(Protocol):
-    """The methods of ``DistributedDataParallel`` that healing and commits call."""
+    """The methods of ``DistributedDataParallel`` that healing and commits call.
+
+    ``trained`` returns the parameters' ``requires_grad`` flags, and ``train_those`` applies a peer's flags.
+    """
 
     def trained(self) -> bytes: ...
 
@@ -141,7 +144,7 @@ class Loop:
             model.step_counted()
 
     def has_updates(self) -> bool:
-        """Return whether the loop has several optimizers and one has stepped in the unfinished step."""
+        """Return whether any optimizer has stepped in the current step. False with a single optimizer."""
         return (step := self.updates()) is not None and step.has_updates
 
     def end_updates(self) -> None:

@@ -46,7 +46,8 @@ NCCL connects.
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    "TORCH_NCCL_CUDA_EVENT_CACHE": "1",  # the flight recorder points to events until a watchdog retires them
+    # Keep CUDA events alive. The flight recorder keeps pointers to them, because no watchdog retires them.
+    "TORCH_NCCL_CUDA_EVENT_CACHE": "1",
 }
 """Environment variables that select blocking-wait mode, in which torch starts no watchdog for a group.
 
@@ -80,7 +81,7 @@ class NcclBackend:
         barrier: Callable[[], object],
         waiting: Waiting,
     ) -> None:
-        # torch waits for initialization under a lock that abort needs, by default for 30 minutes.
+        # Limit torch's wait for initialization (default: 30 minutes). The wait holds a lock that abort needs.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout_s)))
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = TORCH_TIMEOUT
@@ -92,7 +93,7 @@ class NcclBackend:
         with torch.cuda.device(device), _environment(WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, place.rank, place.world_size, options)
             self._completions = torch.cuda.Stream(device)
-            self._results = torch.cuda.Stream(device, priority=-1)  # from another pool than NCCL's streams
+            self._results = torch.cuda.Stream(device, priority=-1)  # not from the pool that NCCL uses
         self._closed: Future[Any] = Future()
         self._communicator = threading.Lock()
         """Serializes collective launches, status polls and the abort.
@@ -132,7 +133,7 @@ class NcclBackend:
             launched = self._launcher.submit(partial(self._launch, payload, on_complete, stream, ready, done))
             wait([launched, self._closed], self._timeout_s, FIRST_COMPLETED)
         if not launched.done():
-            raise timeout_error(self._place, self._timeout_s)  # ignored if the quorum has already ended
+            raise timeout_error(self._place, self._timeout_s)  # an ended quorum ignores this error
         launched.result()
         return WaitHandles(
             order=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing

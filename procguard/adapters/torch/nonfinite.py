@@ -57,7 +57,7 @@ class FiniteCheck:
         self.defers = False
         """Whether this reduction waits for the end of the backward pass. The same on all ranks."""
         self.expects_exclusion = False
-        """Whether this replica expects that some replica may defer this reduction and send zeros."""
+        """Whether any replica may send zeros in this reduction, as far as this replica can predict."""
         self._step = -2
         self._sums: list[torch.Tensor] = []
         self._is_excluded = self._saw_exclusion = False

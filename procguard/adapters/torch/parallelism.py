@@ -72,10 +72,11 @@ def describe(model: nn.Module) -> str:
 
 
 def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
-    """Determine which ranks need different batches. All ranks of the replica must call this.
+    """Return this rank's data-parallel rank and size. All ranks of the replica must call this.
 
     Raises:
-        UsageError: some gradient would not be averaged over all of those ranks.
+        UsageError: the ranks' models differ, or a gradient would not be averaged over all data-parallel
+            ranks.
     """
     if ranks == 1:
         return Parallelism(0, 1)

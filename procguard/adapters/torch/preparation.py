@@ -96,13 +96,13 @@ def prepare(
             commit together.
         loader: a ``DataLoader`` over the whole dataset, or None to load data yourself. Tensor-parallel ranks
             receive the same batch.
-        scheduler: one scheduler, or one per optimizer, for ``optimizer.step()`` to advance. Omit those that
-            the loop steps itself.
+        scheduler: one scheduler, or one per optimizer, for ``optimizer.step()`` to advance. Omit a scheduler
+            if your training loop calls its ``step``.
         scheduler_interval: whether the schedulers advance after each committed step, after each epoch, or
             only when the loop calls their ``step``. A scheduler that needs a metric is always "manual".
         batches_per_step: number of batches accumulated per step. Gradients are averaged across replicas after
             the last one.
-        seed: seed of the sample order. Default: that of the loader's ``DistributedSampler`` or
+        seed: seed of the sample order. Default: the seed of the loader's ``DistributedSampler`` or
             ``generator``, or 0.
         global_batch_size: samples per step over all replicas. Each step then trains on the same samples,
             however many replicas are alive. Loop over ``loader.micro_batches()`` in each step.
@@ -115,8 +115,8 @@ def prepare(
             ``progress_timeout`` defaults to "auto".
         checkpoint_every: steps or time between checkpoints on disk. Default: 10 minutes.
         keep_checkpoints: number of checkpoints to keep. Default: 3.
-        snapshot_every: steps between snapshots in the memory of ``procguard-run``. Default: as often as is
-            possible with 3% of the training time.
+        snapshot_every: steps between snapshots in the memory of ``procguard-run``. Default: the shortest
+            interval at which snapshots take at most 3% of the training time.
         snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2, or 3 with
             ``snapshot_every``.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
@@ -350,7 +350,7 @@ def loader_for(
     seed: int | None = None,
     **options: Any,
 ) -> ElasticLoader:
-    """Wrap a loader for these ranks. ``options`` are passed to ``ElasticLoader``."""
+    """Wrap ``loader`` in an ``ElasticLoader``, which receives ``options`` as keyword arguments."""
     sampler: Any = getattr(loader, "sampler", None)
     keeps_order = False
     if type(sampler) is DistributedSampler:  # ElasticLoader divides the data instead

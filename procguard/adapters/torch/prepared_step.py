@@ -112,7 +112,8 @@ class PreparedStep:
         """
         if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
             self._mismatches += 1
-            if self._mismatches > 1:  # a peer that is comparing its final weights causes a single mismatch
+            # Tolerate one mismatch, which also occurs if a peer is already comparing its final weights.
+            if self._mismatches > 1:
                 raise UsageError(
                     f"the replicas updated different models in step {self._manager.current_step()}. Choose "
                     "the optimizers of an iteration by the index of loader.enumerate() or by "

@@ -4,8 +4,8 @@ As in ``io_thread``, exactly one thread completes a task's future: the thread th
 quorum while holding the quorum's lock. Normally, this is the thread on which the backend finished the task.
 After an abort, a timeout, a peer failure or a new ``configure`` call, it is the thread that ends the quorum.
 
-No other thread writes to the caller's tensors. The backend works on private copies, so it does no harm if it
-keeps running an aborted operation.
+Only the thread that completes the future writes to the caller's tensors. The backend works on private copies,
+so it may safely keep running an aborted operation. The exception is a ``Payload`` with ``in_place``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ StreamWait = Callable[[], None]
 class WaitHandles(NamedTuple):
     """The ways to wait for an operation in flight. A field is None if the backend does not support it."""
 
-    order: StreamWait | None = None
+    order: StreamWait | None = None  # orders the current CUDA stream after the operation
     wait_briefly: Callable[[], None] | None = None
     """Waits briefly for the operation, on the thread that needs the result."""
     is_computing: Callable[[], bool] | None = None

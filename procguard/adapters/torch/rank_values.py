@@ -15,7 +15,7 @@ def all_gather_values(value: Any) -> list[Any]:
     Use this instead of ``all_gather_object``, which unpickles what it receives. Values may contain None,
     booleans, numbers, strings, lists and dicts. Tuples arrive as lists.
     """
-    # The configuration reads "cpu:gloo,cuda:nccl". NCCL alone cannot send CPU tensors.
+    # The backend configuration has the form "cpu:gloo,cuda:nccl". NCCL cannot send CPU tensors.
     devices = [pair.partition(":")[0] for pair in dist.get_backend_config().split(",")]
     device = "cpu" if "cpu" in devices else devices[0]
     data = msgpack.encode(value)

@@ -93,6 +93,7 @@ class Reduction:
         self._has_failed = False
         self.step = manager.steps_begun()
         self.gives_frozen = False
+        """Whether frozen parameters also get gradients. True if this replica is not participating."""
         self._quorum_id = 0
         self._order = order
         self._scale = self._share() / ranks
@@ -106,6 +107,7 @@ class Reduction:
         self._defers = self._check is not None and self._check.defers
         self._can_be_late = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         self._judges_late = self._can_be_late and not self._defers
+        """Whether the result of ``check`` is read with the summed notes, after all buckets were sent."""
         self._unread: Readback | None = None
         if not self._defers:
             self._reduce_statistics()
@@ -115,7 +117,7 @@ class Reduction:
         return index in self._missing[bucket]
 
     def ready(self, bucket: int, index: int) -> None:
-        """Take a gradient, and start reducing the buckets that are complete."""
+        """Copy a gradient into its bucket, and start reducing the buckets that are complete."""
         self._take(bucket, index)
         if self._exchange is not None:
             self._exchange.poll()
@@ -202,7 +204,7 @@ class Reduction:
                 stream.wait_stream(self._stream)
             self._stream = stream
         if self._check is not None and (gradient := bucket.parameters[index].grad) is not None:
-            # Check first: the copy below then finds the gradient in the cache.
+            # Check the gradient before copying it, so that the copy finds it in the cache.
             self._check.add(local(gradient).detach())
         bucket.take(index, self._scale, gives_frozen=self.gives_frozen)
 
@@ -210,6 +212,7 @@ class Reduction:
         return check.are_finite(bool(self._scale) and not self.gives_frozen)
 
     def _judge(self) -> None:
+        """Check for non-finite gradients. This may fail the step, or replace the gradients with zeros."""
         if self._check is None:
             return
         are_finite = self._are_finite(self._check)
@@ -232,7 +235,7 @@ class Reduction:
         notes = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
         if self._started == len(self._sequence):
             if not (self._defers or self._judges_late):
-                self._judge()  # no replica can commit without the last bucket
+                self._judge()  # still in time: no replica can commit before the last bucket is sent
             if self._check is not None and self._check.excludes:
                 notes |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
         bucket = self._buckets[number]

@@ -71,7 +71,7 @@ class ResumedState:
         self._groups = self._resumed_groups if self._is_in_epoch else []
 
     def loop_replays(self) -> None:
-        """Call when a loop restarts at epoch 0. After a mid-epoch resume, this calls ``epoch_replayed``."""
+        """Call when the resumed script is found to count its epochs from 0, not from the saved epoch."""
         if self._is_in_epoch:
             self.epoch_replayed()
 
@@ -138,7 +138,7 @@ def _first_bytes(tensor: torch.Tensor) -> bytes:
 
 
 def _host_copy(path: str, value: Any) -> Any:
-    """Copy a value. Plain tensors are copied to the CPU, where healing would also deliver them."""
+    """Copy a value. Tensors other than DTensors are copied to the CPU, as they are in a heal."""
     if isinstance(value, torch.Tensor):
         return value.detach().clone() if is_dtensor(value) else value.detach().to("cpu", copy=True)
     return value.copy() if hasattr(value, "__array_interface__") else value

@@ -40,7 +40,7 @@ def seed_all(seed: int) -> None:
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Call ``seed_host``, and restore the generators afterward."""
+    """Call ``seed_host`` on entering the context, and restore the generators' previous states on exit."""
     python, numpy, cpu = random.getstate(), np.random.get_state(), torch.get_rng_state()
     seed_host(seed)
     try:

@@ -54,7 +54,7 @@ class Shards:
         self.count = int(self._ends[-1])
 
     def index(self, epoch: int, shard: int) -> int:
-        """Convert an index into an epoch's shard order to the shard's index in the dataset."""
+        """Return the dataset's index of the shard at position ``shard`` in this epoch's order."""
         if not self.shuffles:
             return shard
         return int(shuffled(self.count, self.seed, epoch)[shard])

@@ -27,7 +27,7 @@ class Difference(NamedTuple):
     """Essential values that are NaN or infinite on the peer only."""
 
     def likely_cause(self) -> str:
-        """Explain ``errors``."""
+        """Return the likely reason why the keys in ``errors`` differ, and a suggested fix."""
         if any("param_groups" in key or "sched" in key for key in self.errors):
             return (
                 "the loop sets the learning rate or steps a scheduler by a counter or metric of its own. "
@@ -58,7 +58,7 @@ def listed(keys: Sequence[str]) -> str:
 def compare(
     own: Any, peers: Any, essential: Sequence[str], compares: Callable[[str], bool], steps: int
 ) -> Difference:
-    """Compare two states that were equal ``steps`` updates ago. Scalars come first in the result.
+    """Compare two states that were equal ``steps`` updates ago. The keys of tensors are listed last.
 
     Args:
         essential: dotted paths, from the root of the state, under which a difference can be an error.

@@ -1,7 +1,7 @@
 """Rendezvous for PyTorch's backends: ProcGuard's ring copies each rank's store entries to all ranks.
 
-PyTorch connects ranks through a store, in which Gloo looks up the peers' addresses and NCCL the unique ID of
-rank 0. Here each process has its own ``HashStore``. A ``TCPStore`` would do a reverse DNS lookup for each
+PyTorch connects ranks through a store. Gloo reads the peers' addresses from it, and NCCL reads rank 0's
+unique ID. Here each process has its own ``HashStore``. A ``TCPStore`` would do a reverse DNS lookup for each
 peer during every recovery, which takes seconds if a DNS server does not respond.
 
 PyTorch waits for peers in C++, where the wait cannot be interrupted if a peer has failed. The ranks therefore

@@ -34,7 +34,7 @@ class Position(NamedTuple):
     opened: int = 0
     """The number of shards of this epoch that are open or finished."""
     cursors: tuple[Cursor, ...] = ()
-    """The open shards. If there are more shards than lanes, the extra shards wait for a free lane."""
+    """The open shards. If more shards are open than there are lanes, the extra ones wait for a lane."""
 
 
 class Report(NamedTuple):

@@ -1,4 +1,7 @@
-"""Reads the batches of an ``IterableDataset``, and commits the shard positions with the step."""
+"""Reads the batches of an ``IterableDataset``, and commits the shard positions with the step.
+
+``stream_plan`` defines the terms *lane* and *round*.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ class StreamSchedule(BatchSchedule):
     """A schedule whose epochs follow the committed position of a stream."""
 
     _committed: tuple[int | None, Position] = (0, Position())
-    """A step number and the stream position at which that step starts. None stands for the next step."""
+    """A step number and the stream position at which that step starts. The number None matches any step."""
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
@@ -105,7 +108,7 @@ class StreamSource:
         self._readers = ShardReaders(self._shards, loader)
         self._samples: dict[int, tuple[int, Any]] = {}
         """This rank's samples with their identifiers, by their number in the step."""
-        self._filled_in = self._epoch = 0
+        self._filled_in = self._epoch = 0  # _filled_in is the value of steps_begun() at the last read
         loop = loop_of(manager)
         loop.streams += 1
         manager.register_state_dict_fn(f"stream {loop.streams}", self.load_state_dict, self.state_dict)
@@ -120,7 +123,7 @@ class StreamSource:
                 self._fill()
         samples = [sample for _, sample in self._assigned(place)]
         order = self.sampler.order
-        if len(samples) < order.batch_size:  # these gradients will not count
+        if len(samples) < order.batch_size:  # the step has failed, or this replica does not contribute
             spare = self._placeholders
             samples = [spare[(step + i) % len(spare)] for i in range(order.batch_size)]
         # Some collate functions remove keys, and a retry needs the samples again.
@@ -243,7 +246,7 @@ class StreamSource:
         return StepPlan(position, self._shards.count, lanes, size)
 
     def _read_round(self, plan: StepPlan, own: set[int], used: set[Key]) -> dict[int, Update]:
-        """Read the lanes that supply samples to this rank.
+        """Read the lanes that supply this rank's samples, whose numbers are in ``own``.
 
         Several ranks may read one lane. Only the rank that receives the lane's first sample returns the
         lane's update.
@@ -290,8 +293,9 @@ class Update(NamedTuple):
 def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> dict[int, Update] | None:
     """Share one round's updates among all ranks of all replicas. Returns None if the step has failed.
 
-    The number and sizes of the collectives follow from the exchanged values alone, so a rank that has not
-    healed yet can take part. The ranks of a replica always agree on whether the step has failed.
+    ``own`` holds this rank's updates, by lane. A rank that has not healed yet can take part, because it does
+    not need the stream position to know the number and sizes of the collectives. The ranks of a replica
+    always agree on whether the step has failed.
     """
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in own.items():

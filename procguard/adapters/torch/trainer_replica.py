@@ -91,7 +91,7 @@ class TrainerReplica:
         manager.start_checkpoints(self._saved)
 
     def undo_epoch_hooks(self, manager: TrainingManager, rest: StateFns) -> None:
-        """If the job resumed in the middle of an epoch, undo state changes between now and the first step.
+        """After a mid-epoch resume, arrange to undo changes made between this call and the first step.
 
         The framework is about to begin that epoch again, and the checkpoint already includes the effects of
         the hooks that run at the start of the epoch.

@@ -85,7 +85,7 @@ class TrainingManager(VerifyingManager):
         self._saved: ManagerState | None = None
         self._is_current = True
         """False between healing and the next commit. Meanwhile, the ranks may be at different steps."""
-        self._leads = True
+        self._leads = True  # whether this replica had participating rank 0 at its last commit
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
         self.resumed: ResumedState | None = None
@@ -164,7 +164,7 @@ class TrainingManager(VerifyingManager):
         return self._loop.is_counted and self._peer_finished_at == self._committed_step()
 
     def loop_must_end(self) -> bool:
-        """Return whether the loop must end even if it has iterations left. May exit after a stop."""
+        """Call ``exit_if_stopped``, then return whether the loop must end even if it has iterations left."""
         self.exit_if_stopped()
         if self.ends_with_peer and not self._has_reported_end:
             self._has_reported_end = True
@@ -289,7 +289,7 @@ class TrainingManager(VerifyingManager):
             self._watch_lighthouse(was_unreachable=False)
 
     def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
-        """Save if the lighthouse becomes unreachable, even while the training loop waits for a quorum."""
+        """Request a checkpoint if the lighthouse becomes unreachable, even during a wait for a quorum."""
         if self._snapshots is not None and self._saved is not None:
             is_unreachable = self._membership.is_lighthouse_unreachable
             if is_unreachable and not was_unreachable and self._leads:
@@ -308,7 +308,10 @@ class TrainingManager(VerifyingManager):
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
-        """Register additional state for healing and checkpoints. After a resume, it is loaded immediately."""
+        """Register additional state for healing and checkpoints.
+
+        If the job has resumed from a checkpoint, the state saved under ``key`` is loaded immediately.
+        """
         self._state.register(key, load_state_dict, state_dict)
         if self._saved is not None:
             self._saved.load_registered(key)
@@ -428,7 +431,7 @@ class TrainingManager(VerifyingManager):
             self._was_main = (self._round is None or self._round.formed.done()) and self.is_main_process
 
     def finish_checkpoints(self) -> None:
-        """Write the final checkpoint before ``shutdown``, for example to load other weights in between."""
+        """Write the final checkpoint now, so that the caller can load other weights before ``shutdown``."""
         self.exit_if_stopped()
         self._finish(has_failed=False, waits=True)
 

@@ -59,7 +59,7 @@ class VerifyingManager(Manager):
             self._heal_check.state_loaded()
 
     def gather_between_steps(self, values: Sequence[float]) -> list[list[float]] | None:
-        """Return the values of all replicas of the last step, in the same order on each of them.
+        """Gather ``values`` from every replica that took part in the last step, ordered by replica rank.
 
         Each rank exchanges values with the same rank of the other replicas. Returns None if the last step did
         not commit, if there was none, or if a peer fails. See ``reduce_between_steps``.
@@ -75,7 +75,7 @@ class VerifyingManager(Manager):
     def verify_final_weights(self, timeout: timedelta | None = None) -> None:
         """Compare the trained parameters of all replicas, once per step at most.
 
-        ``loader.epochs``, ``steps`` and ``shutdown`` call this at their end.
+        ``loader.epochs``, ``steps`` and ``shutdown`` call this method when they finish.
 
         Raises:
             ReplicasDiverged: the parameters differ by more than rounding errors. Raised on all replicas.

@@ -4,8 +4,8 @@ torchrun finds ``entry`` through the ``torchrun.handlers`` entry point. ``parame
 ``backend`` is the rendezvous handler, and ``store`` is the agents' shared store. ``stop_signals`` notifies
 the other nodes of a stop signal.
 
-torch calls ``entry`` on every import and treats any error as a missing backend, so this module defers its
-imports until the backend is used.
+torch calls ``entry`` whenever its rendezvous package is imported, and treats any error as a missing backend.
+This module therefore defers its own imports until the backend is used.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ REMAINING = "_remaining_restarts"
 
 
 def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
-    """Register this node with the run, and return its handler. See ``create``."""
+    """Register this node with the run, and return its handler. This package's ``create`` lists the errors."""
     default = str(Variable(LIGHTHOUSE, str).read(os.environ) or "")
     found = parse_parameters(params.endpoint, params.min_nodes, params.max_nodes, params.config, default)
     try:
@@ -96,7 +96,7 @@ class LighthouseBackend(RendezvousHandler):
         except RendezvousClosed as error:
             if error.succeeded:
                 _log.warning("Nothing left to do: %s", error)
-                raise SystemExit(0) from None  # torch's error for this case would end with exit code 1
+                raise SystemExit(0) from None  # RendezvousClosedError would make torchrun exit with code 1
             raise RendezvousClosedError(str(error)) from None
         except RendezvousTimeout as error:
             raise RendezvousTimeoutError(str(error)) from None

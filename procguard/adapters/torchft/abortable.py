@@ -177,7 +177,8 @@ class NativeGroup:
     """Wraps a native PyTorch group, whose methods cannot be patched. A failure aborts the whole group.
 
     Attributes:
-        begun: always 0, because collectives cannot be counted. Each step therefore requests a new quorum.
+        begun: always 0, because all-reduces cannot be counted. A quorum of several replicas is reused only
+            after a counted all-reduce, so each step requests a new quorum.
     """
 
     begun = 0
@@ -249,7 +250,7 @@ def create_store_client(original: Callable[..., Any], *arguments: Any, **kwargs:
 
 
 def _innermost(pg: Any) -> Any:
-    """Return the innermost torchft group inside any of torchft's wrappers."""
+    """Remove torchft's wrappers from ``pg``, and return the innermost torchft group."""
     for _ in range(WRAPPERS_MAX):
         inner = getattr(pg, "_pg", None)
         if not hasattr(inner, "set_rank_info"):

@@ -5,7 +5,7 @@ them. torchft's Manager is wrapped for two reasons. The wrapper registers the ra
 the main thread. It also lets a peer's failure abort the Manager's process group. ``create_store_client`` is
 made abortable too.
 
-Call ``install()`` first: a script that has already imported torchft's classes by name keeps the originals.
+Call ``install()`` before the script imports torchft's classes by name, or the script keeps the originals.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ As in torchft, it is created with only an address, and the caller passes its ran
 for a rank registers that rank with the lighthouse. ``take_seat`` registers it earlier, from the main thread,
 so that a crash is detected sooner.
 
-If the server's group was in a recent quorum, its checkpoint address is read from that quorum instead of
-requested from the server. This saves a connection when healing, and works even if authentication prevents
-connecting to another group's server.
+If the server's group was in a recent quorum, the client reads the group's checkpoint addresses from that
+quorum and does not contact the server. This saves a connection when healing, and works even if authentication
+prevents connecting to another group's server.
 """
 
 from __future__ import annotations

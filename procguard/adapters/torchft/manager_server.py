@@ -1,8 +1,8 @@
 """``ManagerServer``: joins the lighthouse as rank 0, and describes the group to the other ranks.
 
-In torchft, all of a group's coordination goes through this server. Here each rank is its own member (see
-``rank_member``), so the server only answers read-only queries for the group's description and for a rank's
-checkpoint address. No query can disrupt training.
+In torchft, all of a group's coordination goes through this server. Here each rank joins the lighthouse
+itself (see ``rank_member``), so the server only answers read-only queries for the group's description and for
+a rank's checkpoint address. No query can disrupt training.
 
 It listens on ``bind`` without authentication, as in torchft, or with the replica's key if ``PROCGUARD_KEYS``
 is set.

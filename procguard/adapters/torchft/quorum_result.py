@@ -4,8 +4,8 @@ The rules differ from ``client.step.heal_plan``. Before the first commit, torchf
 to date, even though all but one replica load state from a peer. This module does the same, because training
 scripts scale their learning rate by the number of up-to-date replicas.
 
-Otherwise, as in ``heal_plan``, the replicas with the greatest ``(step, committed_in)`` are up to date. The
-step alone is not enough, because two replicas at the same step may have different weights.
+After the first commit, the replicas with the greatest ``(step, committed_in)`` are up to date, as in
+``heal_plan``. The step alone is not enough, because replicas at the same step may have different weights.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool)
         init_sync: if True, then before the first commit all replicas load one replica's state.
 
     Raises:
-        ProtocolError: a member has no such rank, so no collective could be formed with it.
+        ProtocolError: a member lacks rank ``group_rank``, so no collective could be formed with it.
     """
     members = quorum.participants
     newest = max(state_of(member) for member in members)

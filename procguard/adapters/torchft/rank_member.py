@@ -151,7 +151,7 @@ class RankMember:
             return result
 
     def _form(self, current_round: Round, request: QuorumRequest) -> Quorum:
-        """Request a quorum. If a member fails before the quorum is used, another one may be requested."""
+        """Request a quorum. If a member fails before the quorum is used, this may request a new quorum."""
         deadline = self._clock() + current_round.timeout.total_seconds()
         self._abort.begin_round()
         self._member().update_status(step=request.step, phase=Phase.QUORUM)
@@ -266,8 +266,8 @@ class StateOrigin:
     """Tracks the quorum that committed this rank's state, which torchft's callers do not report.
 
     When a step commits, the current quorum is recorded. State that was fetched from a peer keeps the quorum
-    in which the peer committed it. That quorum is recorded once this rank votes to commit or requests a
-    quorum at the peer's step. State from elsewhere, such as a checkpoint on disk, has no quorum.
+    in which the peer committed it. The fetched state counts as loaded once this rank votes to commit, or
+    requests a quorum at the peer's step. State from elsewhere, such as a checkpoint on disk, has no quorum.
     """
 
     def __init__(self) -> None:

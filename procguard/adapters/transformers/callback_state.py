@@ -25,7 +25,7 @@ class CallbackState:
 
     def __init__(self, trainer: Any) -> None:
         callbacks = trainer.callback_handler.callbacks
-        self._shared = {id(each) for each in trainer.model.parameters()}
+        self._shared = {id(each) for each in trainer.model.parameters()}  # a callback may refer to these
         self._saved = [each for each in callbacks if _has_state_dict(each)]
         self._watched = [
             each
@@ -36,7 +36,7 @@ class CallbackState:
         ]
         self._initial: dict[int, dict[str, Any]] = {}
         self._has_trained, self._began_at = False, time.time()
-        self._boards = [each for each in callbacks if _has_timestamped_log_dir(each)]
+        self._boards = [each for each in callbacks if _has_timestamped_log_dir(each)]  # TensorBoard callbacks
         for each in self._boards:
             each.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())
 

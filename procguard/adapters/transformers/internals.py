@@ -56,7 +56,7 @@ class BaseTrainer(Trainer):
         return int(tokens)
 
     def count_work(self, inputs: Any) -> None:
-        """Add the floating-point operations and tokens of an extra batch to this replica's totals."""
+        """Add the floating-point operations and tokens of one batch to this replica's totals."""
         self.state.num_input_tokens_seen += self.count_tokens(inputs)
         operations = float(self.floating_point_ops(inputs))
         if self._manager is None:
@@ -153,7 +153,7 @@ class BaseTrainer(Trainer):
         if self._manager is not None:
             self._manager.finish_checkpoints()  # must run before Trainer loads the best model's weights
         loss, steps = self.own_losses()
-        # Trainer divides this sum by the steps that this process ran, so scale the job's mean loss to match.
+        # Trainer divides its total loss by this process's steps. Make that yield the job's mean loss.
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:

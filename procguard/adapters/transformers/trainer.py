@@ -225,7 +225,7 @@ class ProcGuardTrainer(BaseTrainer):
         self._has_caught_up = self.manager.catch_up()
 
     def on_epoch_resumed(self) -> None:
-        """Called before ``on_epoch_begin`` is repeated for an epoch that the job has begun."""
+        """Called when training resumes mid-epoch, before the callbacks' ``on_epoch_begin`` runs again."""
         if not (self._has_caught_up or self.manager.steps_begun()):
             rest = StateFns(self._resume, partial(self._healing_state, TRAINED))
             self._replica.undo_epoch_hooks(self.manager, rest)
@@ -343,7 +343,7 @@ class ProcGuardTrainer(BaseTrainer):
         step = self.state.global_step
         self._load(state)
         if self._epochs.healed(state[EPOCHS], step):
-            self._load(state)  # reload, because the peer's state already includes the callbacks' changes
+            self._load(state)  # undo on_epoch_begin, whose changes the peer's state already includes
         self._writer.healed()
 
     def _load(self, state: dict[str, Any]) -> None:

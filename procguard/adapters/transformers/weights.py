@@ -1,4 +1,4 @@
-"""The weights that a healing replica loads: all except quantized ones, as in QLoRA.
+"""The weights that a healing replica loads. Quantized weights, such as QLoRA's base model, are left out.
 
 Quantized weights are frozen and identical on all replicas. bitsandbytes also adds ``state_dict`` entries for
 them that ``load_state_dict`` rejects.

@@ -84,7 +84,7 @@ def variables(
     now: float,
     run_command: RunCommand = run_command,
 ) -> dict[str, str]:
-    """Return the environment variables for the workers that are not set already.
+    """Return the environment variables to add for the workers. Those already set are left out.
 
     Args:
         now: Unix time in seconds.

@@ -133,7 +133,7 @@ class Collector:
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
         # The progress timeout does not point to a particular rank. If no rank was blamed, describe where the
-        # ranks are stalled. This is not needed after a worker's own timer or exit, which identifies the rank.
+        # ranks are stalled. An expired worker timer or a worker's exit already identifies the rank.
         has_timed_out = self._is_late and (self._is_stalled or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found

@@ -1,4 +1,4 @@
-"""The data types that describe a rank's state, and their encoding for transfer to other nodes. Pure."""
+"""The data types that describe a rank's state, and their encoding for transfer to other nodes. No I/O."""
 
 from __future__ import annotations
 
@@ -101,7 +101,8 @@ class Caught(msgspec.Struct, frozen=True):
 
     Attributes:
         when: ``now`` if the rank is handling the exception, or exited while handling it. ``recently`` if the
-            rank logged the exception and has not trained since.
+            rank logged the exception and has not trained since. ``earlier`` if the rank has completed a
+            collective since, or the exception is too old.
         thread: The name of the thread that the exception terminated, if any.
     """
 
@@ -126,7 +127,7 @@ class RankState(msgspec.Struct, frozen=True):
         exit_call: Where it called an exit function.
         is_exiting: Its script has finished, and the interpreter is shutting down or has exited.
         has_left: It has destroyed its process groups.
-        by_watchdog: Another thread exited the process while its collectives made no progress.
+        by_watchdog: A non-main thread exited the process while the rank's collectives made no progress.
     """
 
     rank: int

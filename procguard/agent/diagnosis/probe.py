@@ -50,6 +50,7 @@ def live_state(
 
     Args:
         root: The PID of the worker's first process.
+        blank: A state with only the rank and host set. It is returned if no process is found.
         may_signal: Whether every process may be signaled to dump its stack. A dump can crash an interpreter
             that is executing Python code, so pass True only if the worker is about to be terminated. If
             False, only blocked processes are signaled.

@@ -180,8 +180,8 @@ def _mismatch(states: States) -> Diagnosis | None:
             culprits = sorted(rank for text in others for rank in variants[text])
             summary = f"mismatched collectives: {shortened([called[t] for t in others])}, but {called[usual]}"
             return _explained(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # The flight recorder has no entry for an aborted rank's call, so that call cannot be compared. Blame
-        # the remaining rank if its call differs from its own earlier calls.
+        # The flight recorder has no entry for an aborted rank's call, so that call cannot be compared.
+        # If only one rank's call was recorded, blame that rank if the call differs from its earlier calls.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS_IN_GLOO and call.is_unusual
@@ -227,7 +227,7 @@ def _is_unknown(state: RankState) -> bool:
 
 
 def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
-    """Blame the ranks that are busy while others wait, when it is unknown which peer the others wait for."""
+    """Blame the ranks that are still busy while other ranks have finished or wait for an unknown peer."""
     idle = [state for state in states.values() if not state.is_waiting]
     running = [state for state in idle if not state.has_succeeded]
     if len(idle) == len(states):

@@ -82,7 +82,7 @@ class Tee:
 
     def __init__(self) -> None:
         self._requests: SimpleQueue[_Source | threading.Event] = SimpleQueue()
-        """Files to follow. A queued ``Event`` makes the thread flush and close all files so far."""
+        """Files to follow. A queued ``Event`` makes the thread flush and close all followed files."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
 

@@ -45,8 +45,8 @@ class ImportLog:
             self._changes.append({**differences(self._initial, current), SEARCH_PATH: path})
             if self._is_seeded:
                 self._changes[-1][SEEDED] = "1"
-        # If the name is already recorded, that lookup did not import the module. Record it again at the end
-        # of the import order.
+        # If the name is already recorded, the earlier lookup did not import the module. Move the name to the
+        # end of the import order.
         self._names.pop(name, None)
         self._names[name] = len(self._changes) - 1
 

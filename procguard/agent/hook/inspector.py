@@ -38,9 +38,9 @@ else:
 LOCK_TIMEOUT_S = 5.0
 THREADS_MAX = 16
 STALLED_S = 1.0
-"""The minimum time without progress in collectives for a watchdog exit.
+"""How long collectives must have been stalled before an exit is attributed to a watchdog.
 
-If a thread other than the main thread exits the process after such a stall, it is assumed to be a watchdog.
+Only an exit by a thread other than the main thread is attributed to a watchdog.
 """
 ERROR_MARKER = "writtenByHook"
 _REGISTER = """\
@@ -128,7 +128,7 @@ class Inspector:
         if self._uncaught is not None:
             return self._failed_state(self._uncaught)
         state: dict[str, Any] = {"is_exiting": bool(getattr(threading, "_SHUTTING_DOWN", False))}
-        with suppress(Exception):  # it reads the script's objects; partial evidence is still useful
+        with suppress(Exception):  # reading the script's objects can raise; partial evidence is useful
             self._add_threads(state)
         with suppress(Exception):  # Python 3.9 lacks this function, and before 3.12 it returns tuples
             handled: Any = sys._current_exceptions().get(self._main_thread)
@@ -138,8 +138,8 @@ class Inspector:
 
     def _add_threads(self, state: dict[str, Any]) -> None:
         frames = {ident: list(stacks.walk(frame)) for ident, frame in sys._current_frames().items()}
-        # This thread's entry refers to the current frame. That reference cycle would keep the frames of all
-        # threads alive.
+        # ``frames`` contains this function's own frame, which refers back to ``frames``. Break that cycle,
+        # or it would keep the frames of all threads alive.
         del frames[threading.get_ident()]
         main = frames.pop(self._main_thread, [])
         state["stack"] = stacks.stack_of(main)
@@ -187,7 +187,7 @@ class Inspector:
 
     def _failed_state(self, error: BaseException | None) -> dict[str, Any]:
         state = self._collectives(with_stacks=True)
-        with suppress(Exception):  # it reads the script's objects
+        with suppress(Exception):  # reading the script's objects can raise
             state["exception"] = self._exceptions.describe(error, "uncaught")
         return state
 

@@ -90,7 +90,7 @@ class Monitor:
                     finally:
                         listener.detach()
                 if not os.path.exists(f"{self._path}.sock"):
-                    # This fails, and is retried, until the agent has recreated the deleted directory.
+                    # If the socket's directory was deleted too, _listen fails until the agent recreates it.
                     with suppress(OSError):
                         fd, old = self._listen(), fd
                         os.close(old)

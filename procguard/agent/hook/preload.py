@@ -63,10 +63,11 @@ class Preloader:
         self._importers: dict[str, set[str]] = {}
         self._unsafe: dict[str, str] = {}
         self._own: set[str] = set()
+        """The modules that the workers reported as the user's code."""
         self._creators = dict.fromkeys(_resources(), "")
         self._copier: tuple[int, int] | None = None
         """The frame and instruction that last listed the environment, as ``dict(os.environ)`` does."""
-        self._is_active = self._may_draw = False
+        self._is_active = self._may_draw = False  # _may_draw: imports may use random's global generator
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the planned modules. Returns the unsafe ones, each with a reason."""

@@ -1,4 +1,4 @@
-"""Counts restarts against a limit. Pure."""
+"""Counts restarts against a limit."""
 
 from __future__ import annotations
 

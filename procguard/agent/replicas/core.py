@@ -1,4 +1,4 @@
-"""Decides which replica groups run on this node, and the node's exit code. Pure.
+"""Decides which replica groups run on this node, and the node's exit code. Performs no I/O.
 
 The lighthouse keeps a job record (``lighthouse.outcome``) that determines whether the job has ended. This
 state machine reports the states of this node's groups to the lighthouse, and acts on the job status that the

@@ -13,9 +13,9 @@ from procguard.wire.messages import LeaveReason
 
 VARIABLE = "PROCGUARD_REPLICA_STATUS"
 BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
-"""The environment variable that limits consecutive restarts without a step, replacing ``--max-restarts``."""
+"""Environment variable that limits consecutive restarts that commit no step. Replaces ``--max-restarts``."""
 FINISHED = "finished"
-"""The name of a marker file next to the status files. It exists while the job is considered to have ended."""
+"""A marker file beside the status files. While it exists, the job counts as ended: no worker restarts."""
 
 
 class SupervisorLink:
@@ -74,7 +74,7 @@ class SupervisorLink:
             self._path.unlink(missing_ok=True)
 
     def read(self) -> tuple[int, int | None, bool]:
-        """Return what the agent last published."""
+        """Return the ``attempt``, ``step`` and ``has_result`` that the agent last passed to ``report``."""
         with suppress(OSError, ValueError):
             if self._path is not None:
                 attempt, step, has_result = json.loads(self._path.read_bytes())

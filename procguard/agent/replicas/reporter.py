@@ -17,7 +17,7 @@ ANSWER_WAIT_S = 0.05
 RECONNECT_S = 2.5
 RECEIVE_MAX = 100
 PROBES_UNTIL_OLDER = 3
-"""The number of answered probes after which a lighthouse that answers no reports is considered outdated.
+"""A lighthouse that has answered this many probes but no report is considered to be an older release.
 
 Older releases answer probes, but keep no job records and ignore reports.
 """

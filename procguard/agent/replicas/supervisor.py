@@ -191,7 +191,7 @@ class Supervisor:
         elif effect.force:
             self._manager.begin_stop(effect.group, Stop(StopReason.SHUTDOWN, "the job has ended"), force=True)
         else:
-            self._manager.kill_worker(effect.group, signal.SIGHUP)  # SIGTERM may request a checkpoint
+            self._manager.kill_worker(effect.group, signal.SIGHUP)  # SIGTERM could trigger a checkpoint
 
     def _publish(self) -> None:
         """Create or remove the marker file that keeps the agents from restarting workers."""

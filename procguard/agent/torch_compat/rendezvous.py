@@ -20,7 +20,7 @@ from procguard.system.servers import HeldPort
 POLL_S = 0.1
 KEEP_ALIVE_S = 15.0
 LINGER_S = 5.0
-"""How long this process waits for the other nodes to read the result, because it may host the store."""
+"""How long ``close`` waits for the other nodes to read the result. This process may be the store's host."""
 
 
 class TorchRendezvous:
@@ -48,7 +48,7 @@ class TorchRendezvous:
         if self._store is not None and self._store.add("closed", 0):
             raise RendezvousClosed(f"run {self.run_id!r} failed: {self._reason}")
         formed = self._handler.next_rendezvous()
-        # The static backend returns the same store for every round.
+        # The static backend returns the same store for every round, so each round gets its own key prefix.
         generation = (formed.store.add("procguard/joined", 1) - 1) // formed.world_size
         self._store = PrefixStore(f"procguard/{generation}", formed.store)
         self._port = HeldPort()

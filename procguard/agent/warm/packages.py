@@ -1,8 +1,8 @@
-"""The packages that a standby may preload by default, by their top-level import names. Pure.
+"""The packages that a standby may preload by default, by their top-level import names.
 
 A package belongs here if importing it creates no state that is unsafe to share after a fork. Also list the
-optional dependencies that the package imports. If one of them is installed but not listed, the package cannot
-be preloaded.
+optional dependencies that the package imports. If such a dependency is installed but not listed, the package
+cannot be preloaded.
 """
 
 from __future__ import annotations

@@ -33,7 +33,9 @@ class Plan:
         self._packages = [*SAFE_PACKAGES, *packages]
         self._modules: dict[str, tuple[str, Changes]] = {}
         self._own: set[str] = set()
+        """The user's own packages and modules, which are never preloaded."""
         self._volatile = set(PER_ATTEMPT)
+        """The environment variables that differ between workers or between restarts."""
         for option, value in pairwise(command[1:]):
             if option == "-m" and not value.startswith("procguard."):
                 self._own.add(value.partition(".")[0])

@@ -40,7 +40,7 @@ READ_BYTES = 1 << 16
 
 
 class Hang(NamedTuple):
-    """A process that has exceeded a timeout. An empty ``why`` means that the timeout is about to expire."""
+    """A process whose timeout has expired or, if ``why`` is empty, is about to expire."""
 
     pid: int
     why: str
@@ -113,8 +113,8 @@ class Liveness:
     def silent_s(self) -> float:
         """Return the seconds without progress that the health check evaluates.
 
-        If the progress timeout has expired and no worker timer is set, this is the workers' time without
-        progress. Otherwise, it is the time since the agent last called ``check``.
+        Normally, the result is the time since the agent last called ``check``. It is the workers' time
+        without progress instead if their progress timeout has expired and they have no timer set.
         """
         return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._responsive_at
 

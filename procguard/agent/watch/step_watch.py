@@ -161,7 +161,7 @@ class StepWatch:
             self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
 
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
-        """Cancel the timeout pauses and peer waits of processes that are suspended or have exited.
+        """Stop counting suspended or exited processes as pausing the timeout or as waiting for peers.
 
         Args:
             state_of: returns a process's state letter: ``T`` if it is suspended, or ``X`` if it has exited.
@@ -266,6 +266,7 @@ class StepWatch:
             self._retry_s = 0.0
 
     def _leave_groups(self, pid: int, why: str) -> None:
+        """Record that a process runs no more collectives. Disarm if no other source of progress is left."""
         if self._in_groups == {pid} and not self._expects_reports:
             self._disarm(why)
         self._in_groups.discard(pid)

@@ -8,7 +8,7 @@ request before its source is ready. With the query ``?manifest`` the response is
 - 400: the request is malformed.
 - 403: the token is unknown.
 - 409: the source serves another step.
-- 425: the state is announced but has not arrived, so retry.
+- 425: the source is itself still fetching the state that it has announced, so retry.
 - 503: nothing was published in time, or the source aborted or is busy.
 
 A transfer reads the trainer's live arrays, so ``withdraw`` waits until no transfer is running. It disconnects
@@ -293,8 +293,8 @@ class _RequestHandler(PromptRequests):
         # system call. Each call must reacquire the GIL, which costs 5 ms while the trainer holds it. While
         # another thread is busy, the blocking socket raises the throughput from 0.2 to 0.5 GB/s.
         self.connection.settimeout(None)
-        # Use half the timeout, because a stall can span two ``send`` calls. The first call times out but
-        # succeeds, because it has sent some bytes. The second call then waits for the timeout again.
+        # Use half the timeout, because a stall can span two ``send`` calls. The first call sends some
+        # bytes, waits for the timeout, and returns their count. The second call waits again and raises.
         stall_us = int(stall_timeout_s / 2 * 1e6)
         self.connection.setsockopt(
             socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(*divmod(stall_us, 10**6))

@@ -1,7 +1,7 @@
 """DTensors in a state dict. Each rank sends its local shard and the layout; nothing is gathered.
 
 A device mesh holds process groups and cannot be sent, so the receiver rebuilds each DTensor on the matching
-mesh of its own state. PyTorch is never imported here: a DTensor can only exist once its module is loaded.
+mesh of its own state. PyTorch is never imported here: if a DTensor exists, PyTorch is already loaded.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def local(value: Any) -> Any:
         return value
     with sys.modules["torch"].no_grad():
         shard = value.to_local()
-    return shard.wait() if hasattr(shard, "wait") else shard  # the result of an asynchronous collective
+    return shard.wait() if hasattr(shard, "wait") else shard  # an async collective may still be filling it
 
 
 def distributed_like(example: Any, shard: Any) -> Any:

@@ -88,6 +88,7 @@ _ALLOWED = (
 ReadInto = Callable[[memoryview], None]
 """Fills the whole view from the stream, or raises."""
 Prepare = Callable[[memoryview], None]
+"""Receives memory that is about to be filled, for example to prefault its pages."""
 Checksum = Callable[[memoryview, int], int]
 """Updates a running checksum with a chunk. All but a buffer's last chunk must be whole pages."""
 
@@ -134,7 +135,7 @@ class Encoded:
         return in_stream(self._cuda_stream)
 
     def without(self, omitted: Collection[int]) -> Encoded:
-        """Return the stream in which these buffers are empty."""
+        """Return a copy of this stream in which the buffers with the ``omitted`` indices are empty."""
         buffers = [_EMPTY if index in omitted else each for index, each in enumerate(self._buffers)]
         return _framed(self._structure, buffers, self._cuda_stream)
 

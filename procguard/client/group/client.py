@@ -77,7 +77,7 @@ class VoteWait(NamedTuple):
     """Determines how long a rank waits for the other ranks' votes."""
 
     limit_s: float = 0.0
-    """A lower bound on the timeout. It applies only while this replica could not heal after a restart."""
+    """A lower bound on the timeout. It applies only while no other replica has a newer state to heal from."""
     error: str = ""
     """The error that this rank's training loop has reported in the step."""
     step_s: float = 0.0
@@ -291,7 +291,7 @@ class GroupClient:
         return verdict.commits
 
     def evicted(self, incarnation: Incarnation, cause: Cause) -> None:
-        """Record that the lighthouse suspects this replica. The next call rejoins. Thread-safe."""
+        """Record that this replica was evicted as a suspect. The next call rejoins. Thread-safe."""
         self._eviction = _Eviction(incarnation, cause)
 
     def left(self, error: Exception) -> None:

@@ -18,7 +18,7 @@ same decision on the step in progress. Each rank then rejoins the lighthouse, an
 once all ranks have rejoined.
 
 A stopping group waits only a few seconds for a quorum. The server then withdraws the request and notifies all
-ranks that the round is their last.
+ranks that no further round follows.
 
 Ranks can be at different steps if one failed to load a fetched state. The group then reports the lowest step
 and heals as a whole.

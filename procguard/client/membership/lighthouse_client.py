@@ -61,7 +61,7 @@ PROBE_TIMEOUT_S = 1.0
 HELLO_ROUNDS_MAX = 2
 """The value at which ``Hello.rounds`` stops counting. The lighthouse does not distinguish higher values."""
 WAIT_LOG_AFTER_S = 10.0
-"""How long a quorum request waits before the reason is logged. It is logged again as the wait doubles."""
+"""How long a quorum request waits before logging why. The message repeats whenever the wait has doubled."""
 
 
 class LighthouseClient:
@@ -166,7 +166,7 @@ class LighthouseClient:
         Raises:
             QuorumTimeout: no quorum formed in time. The message names what was missing.
             QuorumForgone: this replica is stopping, and a quorum may not form in time.
-            LighthouseRejected: this process may no longer be a member.
+            LighthouseRejected: the lighthouse no longer accepts this process as a member.
             UsageError: ``leave`` was called before or during the wait.
         """
         requests = self._requests

@@ -1,4 +1,4 @@
-"""The listener process. Only its trainer starts it, through ``listener_hosts.ListenerProcess``.
+"""The listener process, which monitors one trainer. The trainer starts it with ``ListenerProcess``.
 
 It is independent of the trainer's GIL and must outlive the trainer to report its exit. It therefore runs in
 its own session, ignores SIGINT, SIGTERM and SIGHUP, and holds none of the trainer's standard streams. Its
@@ -49,8 +49,8 @@ _PHASES = {int(phase): phase for phase in Phase}
 PROGRAM = "from procguard.client.membership.listener import run; run()"
 """The program for ``ListenerProcess``.
 
-Its arguments are the lighthouse's host and port, and the IP version that worked for the trainer: "4", "6", or
-empty if unknown.
+The caller passes the lighthouse's host and port, and the IP version that worked for the trainer: "4", "6", or
+empty if unknown. ``ListenerProcess`` adds the other arguments.
 """
 
 

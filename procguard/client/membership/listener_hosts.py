@@ -58,7 +58,7 @@ class Listener(Protocol):
 
 
 class ListenerProcess:
-    """A listener in a separate process, which monitors this one through the descriptors of ``watched``.
+    """A listener in a separate process. It monitors the trainer through the descriptors of ``watched``.
 
     Args:
         program, arguments: Python source and its ``sys.argv[2:]``, to which a topic is appended. The new
@@ -183,7 +183,7 @@ class ThreadWatch:
 
 
 def new_topic() -> bytes:
-    """Return a random topic for one listener."""
+    """Return a random subscription topic that is private to one listener."""
     return listener_topic(secrets.token_bytes(NONCE_BYTES))
 
 

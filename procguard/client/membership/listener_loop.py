@@ -37,7 +37,7 @@ from procguard.wire.protocol import Message
 _log = logging.getLogger(__name__)
 
 FRAMES_MAX = 1
-"""How many frames to read from a connection at a time. Polling for more delays a notification by 0.05 ms."""
+"""Frames per read of a connection. Polling for a second frame would delay a notification by 0.05 ms."""
 YIELD_CPU_S = 0.005
 """How long to sleep after reporting the trainer's exit, so that surviving trainers get the CPU to react."""
 EXIT_CONFIRMATION_TIMEOUT_S = 0.2
@@ -60,7 +60,7 @@ class ListenerLoop:
     """Runs one session until it is done.
 
     Args:
-        watch: None if only the closing of the link can reveal the trainer's exit.
+        watch: provides the trainer's state. If None, a closed link counts as the trainer's exit.
         group_service: serves the trainer's replica group if the trainer is rank 0 of several.
         pause: sleeps for a number of seconds.
     """

@@ -2,11 +2,12 @@
 
 With proactive recovery the listener is a process. Starting that process takes 30 ms on an idle machine and
 300 ms on a loaded one. That can be longer than the lighthouse waits for a disconnected member. Whenever the
-process is not ready, a second listener therefore runs in a thread of the trainer, with the same token.
+process is not ready, a second listener therefore runs in a thread of the trainer. Both listeners identify
+themselves to the lighthouse with the trainer's token.
 
 Starting and stopping listeners can block, so the failure thread queues these operations for a worker thread.
-The failure thread waits only on its selector. It detects a listener's exit by the pidfd as well as the link,
-because a forked child can keep the link open.
+The failure thread waits only on its selector. It watches each listener's link (its connection to the
+trainer). It also watches the pidfd, because a forked child can keep the link open after the listener exits.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ RESPAWN_FIRST_S = 0.0
 RESPAWN_NEXT_S = 1.0
 RESPAWN_LAST_S = 30.0
 STABLE_S = 60.0
-"""How long a listener must have run before its exit for the restart to happen without a delay."""
+"""A listener that exits after running for this long is restarted without a delay."""
 CLOSE_TIMEOUT_S = 5.0
 """How long to wait for the failure thread, which a user callback may block."""
 
@@ -67,7 +68,7 @@ class FailureObserver(Protocol):
 
 
 class ListenerSlot:
-    """The listener of one kind (process or thread), and when the next may be started."""
+    """Holds the current listener of one kind (process or thread) and its restart backoff."""
 
     def __init__(self, description: str, start: Callable[[], Listener]) -> None:
         self.description = description
@@ -107,6 +108,7 @@ class WatchedFd(NamedTuple):
 
 
 def _exits_last(ready: tuple[selectors.SelectorKey, int]) -> bool:
+    """A sort key that puts pidfds last, so that a listener's link is read before its exit is handled."""
     return ready[0].data is not None and ready[0].data.is_end
 
 

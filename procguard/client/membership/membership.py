@@ -1,4 +1,4 @@
-"""One trainer's membership: its connection, listeners and shared status, all under one token.
+"""One trainer's membership: its lighthouse connection, listeners and shared status.
 
 The Manager requests quorums and receives failure notifications here, without knowing which processes and
 threads are involved.
@@ -96,7 +96,7 @@ class Membership:
         run_promptly: called by the failure thread at startup to reduce its scheduling latency.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: joining failed within ``connect_timeout_s``.
+        LighthouseUnreachable, LighthouseRejected: joining was rejected or exceeded ``connect_timeout_s``.
     """
 
     def __init__(
@@ -194,7 +194,7 @@ class Membership:
         self._supervisor.await_listener(timeout_s)
 
     def quorum(self, participant: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
-        """Join the next quorum with all ranks of the group, or reuse the last one if all of them can.
+        """Join the next quorum with all ranks of the group, or reuse the last quorum if every rank can.
 
         The call first waits for the listener process to start. Crashes are most likely early in a run, and
         without that process they would be reported late and without their cause.

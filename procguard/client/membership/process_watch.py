@@ -1,4 +1,4 @@
-"""Detects in the listener that its trainer is exiting, before the kernel frees the trainer's memory.
+"""Lets the listener detect that its trainer is exiting, before the kernel frees the trainer's memory.
 
 The trainer creates a ``WatchedProcess`` and passes its descriptors to the listener, which builds a
 ``ProcessWatcher`` from them. A pidfd, a pipe's EOF and a TCP FIN all signal an exit only after the memory is
@@ -12,14 +12,15 @@ then checks /proc to confirm the exit.
 ============================  ==============================  ============================
 Observation                   Meaning                         Detected by
 ============================  ==============================  ============================
-main thread exiting, Z or X   exiting or exited               mutex, or the next heartbeat
+the main thread is exiting,   exiting or exited               mutex, or the next heartbeat
+or its state is Z or X
 ``CoreDumping: 1``            crashed; the mutex stays held   the next heartbeat
                               until the dump is written
 the /proc entry is gone       exited and reaped               pidfd
-alive, but the main thread's  exec replaced the trainer       mutex
-mutex was released
-alive, but another thread's   only that thread exited         mutex; a later exit by pidfd
-mutex was released                                            or the next heartbeat
+alive, but the mutex was      exec replaced the trainer       mutex
+released by the main thread
+alive, but the mutex was      only that thread exited         mutex; a later exit by pidfd
+released by another thread                                    or the next heartbeat
 ============================  ==============================  ============================
 
 The page also holds the *status*: a few numbers that the trainer writes without a system call and the listener
@@ -107,7 +108,7 @@ class ProcessState:
 
 
 class Status(NamedTuple):
-    """What the trainer last wrote. ``phase`` and ``stops`` are enum values, and ``progress`` is a counter."""
+    """What the trainer last wrote. ``stops`` is the requested ``StopScope``. ``progress`` is a counter."""
 
     phase: int
     progress: int

@@ -49,7 +49,7 @@ SILENCE_FIRST_S = 2.0
 A pending request normally gets a reply or a status message twice per second.
 """
 SILENCE_LAST_S = 10.0
-"""The upper limit on the time between reconnects, which doubles after each one."""
+"""The maximum interval between reconnects. The interval doubles after each reconnect."""
 WITHDRAWAL_TIMEOUT_S = 0.5
 
 
@@ -74,7 +74,7 @@ class NewIncarnation(Struct, frozen=True):
 
 
 class HeartbeatsLost(Struct, frozen=True):
-    """The heartbeats timed out at the lighthouse, and the listener has not reported that."""
+    """The lighthouse ended the incarnation for missed heartbeats, and the listener did not report it."""
 
 
 Effect = ToLighthouse | NewIncarnation | HeartbeatsLost | Reconnect
@@ -84,7 +84,7 @@ class Requests:
     """One trainer's requests, one at a time.
 
     Args:
-        hello: the trainer's identity, without a claim.
+        hello: the trainer's identity. Leave ``claim`` unset; this class fills in the current incarnation.
     """
 
     def __init__(self, hello: Hello) -> None:
@@ -95,8 +95,8 @@ class Requests:
         self.epoch = 0
         """The highest epoch seen.
 
-        Replies with a lower epoch are ignored. A Hello that carries this epoch makes the lighthouse raise its
-        epoch.
+        Replies with a lower epoch are ignored. Each Hello carries this epoch, so that a lighthouse with a
+        lower epoch raises its own.
         """
         self.quorum: Quorum | None = None
         self._last_quorum: Quorum | None = None
@@ -226,8 +226,8 @@ class Requests:
     def incarnation_ended(self, incarnation: Incarnation, epoch: int) -> tuple[Effect, ...]:
         """Stop using an incarnation, because the listener has reported that it ended in ``epoch``.
 
-        A restarted lighthouse may have accepted the same incarnation again, in a later epoch (see ``fence``).
-        In that case the incarnation stays valid, and the listener must resume its heartbeats.
+        A restarted lighthouse may have accepted the same incarnation again in a later epoch. The incarnation
+        then stays valid, and the listener must resume its heartbeats. See ``client.step.fence``.
         """
         welcome = self.welcome
         if welcome is not None and welcome.incarnation == incarnation:

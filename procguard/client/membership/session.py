@@ -111,10 +111,13 @@ class TrainerStatus(NamedTuple):
     progress: int = 0
     step: int = 0
     stopped: bool = False
+    """The process is suspended, as by SIGSTOP."""
     stops: StopScope = StopScope.NONE
+    """The scope of the graceful stop that the trainer has requested."""
     compute_us: int = 0
     nonfinite_steps: int = 0
     saved: tuple[float | None, float | None, int | None, bool] | None = None
+    """The fields of ``SavedState``."""
 
 
 class ToLighthouse(Struct, frozen=True):
@@ -276,7 +279,7 @@ class NoticeTracker:
     def resync(self, hello: Hello | None, lease_s: float, now: float) -> Effects:
         """Request missed notifications. The reply also renews the quorum's lease.
 
-        Without ``hello``, the request is only postponed.
+        ``hello`` is None while the session is not active. Nothing is sent then, and the resync is postponed.
         """
         self.resync_at = max(self.resync_at, now + BEACON_TIMEOUT_S)
         if hello is not None:
@@ -318,7 +321,7 @@ class Session:
         """Whether the peers continued without this stalled replica, and it has not rejoined yet."""
         self._topic, self._pass_notices = topic, pass_notices
         self._hello: Hello | None = None
-        """The trainer's Hello. The claim and the epoch are filled in when it is sent."""
+        """The trainer's Hello. The ``Claim`` to its incarnation and the epoch are added before sending."""
         self._claim = Claim(UNKNOWN_INCARNATION, None)
         self._heartbeats = HeartbeatSender(threaded)
         self._connection = ConnectionMonitor()
@@ -534,7 +537,7 @@ class Session:
 
 
 def _exit_report(hello: Hello, claim: Claim, cause: Cause, step: int, uncaught: str) -> Obituary | Leave:
-    """Return the message for a trainer's exit: a departure or a failure. ``uncaught`` is its exception."""
+    """Return a departure or failure message. ``uncaught`` describes the trainer's uncaught exception."""
     if cause.exit_code == 0 and cause.kind is CauseKind.PROCESS_EXIT:
         if claim.incarnation == UNKNOWN_INCARNATION:  # a Leave needs the incarnation
             return Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))

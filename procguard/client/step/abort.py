@@ -35,8 +35,8 @@ class FencedAbort:
     Args:
         own_step: returns the number of steps that this replica has committed.
         call_later: schedules a call on the failure thread after a delay in seconds.
-        request_replacement: requests another quorum for the current step without discarding it. Returns False
-            unless the step began in a standing quorum and has not used that quorum yet.
+        request_replacement: requests another quorum for the current step without discarding the step. Returns
+            True only if the step began in a standing quorum and has not used that quorum yet.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class FencedAbort:
             return self._aborted_id == quorum_id
 
     def end(self, quorum_id: QuorumId, reason: str, *, keep_transfers: bool = False) -> None:
-        """Abort that quorum's collectives and transfers, if it is still the one in use."""
+        """Abort the collectives and transfers of ``quorum_id``, if it is still the current quorum."""
         with self._lock:
             current = self._fence.current
             if current is None or current.quorum_id != quorum_id:

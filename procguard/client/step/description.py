@@ -23,7 +23,7 @@ class Description(NamedTuple):
     """The decoded text."""
 
     lines: Sequence[str]
-    """The descriptions passed to ``require_alike``."""
+    """The strings passed to ``require_alike``, such as a model's shapes. All replicas must agree on them."""
     checks_steps: bool = False
     nonce: str = ""
     """This replica's contribution to the quorum's secret. Only sent over an encrypted connection."""

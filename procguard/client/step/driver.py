@@ -3,7 +3,7 @@
 The training loop owns ``StepDriver``. A round is one attempt at a step. If a round needs a new quorum, the
 driver passes the round to the quorum thread (``formation``) and waits on a future. The failure thread
 (``abort``) and the process group's threads can change a round in only two ways: they can mark it as failed,
-or request a replacement for a quorum that it has not used yet.
+or request a replacement for a quorum that the round has not used yet.
 """
 
 from __future__ import annotations
@@ -98,11 +98,11 @@ class StepDriver:
         """Whether to withhold this replica's gradients. Ignored if too few contributors would remain."""
         self._heal_check: HealCheck | None = None
         self._observed: Quorum | None = None
-        """The transfer quorum of ``catch_up``, until the first step."""
+        """The quorum that ``catch_up`` received for fetching the state. Cleared by the first real step."""
         self._rehearses_for: Quorum | None = None
         """The quorum whose members the next step reports as contributors. Set only before a rehearsal."""
         self._commit_checks: list[Callable[[], None]] = []
-        self._alike: list[str] = []
+        self._alike: list[str] = []  # the descriptions passed to require_alike
         self._closed = self._has_voted = False
         pg.advertise(pg.given_host or host)
         transport.advertise(host)
@@ -174,9 +174,11 @@ class StepDriver:
         """Start a step, reusing the previous quorum if it is still valid.
 
         With ``use_async_quorum`` this normally returns immediately, and the first collective waits for the
-        quorum. Otherwise it returns once the quorum has formed and this replica has healed. It also waits if
-        the training loop assigns to its state during a step, because healing later in the step would
-        overwrite the assigned values. A previous step that never reached ``should_commit`` is discarded.
+        quorum. Otherwise it returns once the quorum has formed and this replica has healed. If the training
+        loop is known to assign to the registered state during steps, this method waits for a new quorum even
+        with ``use_async_quorum``. Healing later in the step would overwrite the assigned values.
+
+        A previous step that never reached ``should_commit`` is discarded.
 
         Args:
             allow_heal: transfer state to replicas that are behind.
@@ -204,6 +206,7 @@ class StepDriver:
         self._phases.progressed()
 
     def _begin(self, terms: Terms, limit: timedelta, *, holds: bool = False) -> None:
+        """Begin a round. With ``holds``, heal now and keep the round for the next ``start_quorum`` call."""
         self._observed = None
         self._reload(None)
         machine, step, allow_heal = self._machine, self._committed_step(), terms.allow_heal
@@ -409,7 +412,7 @@ class StepDriver:
         return current.plan
 
     def _expects_healing(self, current: Round) -> bool:
-        """Return whether healing is likely in this step, so that the state must be read before the step.
+        """Return whether healing is likely in this step. If so, ``_begin`` snapshots the state for peers.
 
         Healing that was not expected is deferred to the next step.
         """

@@ -1,10 +1,10 @@
 """Decides which failure aborts which quorum. No I/O.
 
 A failure notification and the quorum it affects arrive on different connections, in either order. The fence
-therefore stores both: the last ended incarnation of each replica, and ``current``, the quorum in use (None
-from the start of a round until its quorum is installed). A notification about a member of ``current`` aborts
-that quorum, and a quorum with a member that has already failed or left is not installed. Late notifications
-have no other effect.
+therefore stores each replica's last ended incarnation, as well as ``current``, the quorum in use. ``current``
+is None from ``begin_round`` until ``install`` accepts a quorum. A notification about a member of ``current``
+aborts that quorum. ``install`` rejects a quorum with a member that has already failed or left. Late
+notifications have no other effect.
 
 A standing quorum is reused for many steps. The reuse ends when one of its members fails or leaves. The
 lighthouse can also end the reuse from a given step onward, with a ``Regroup`` message.
@@ -53,7 +53,7 @@ class Fence:
         self._regroup: Regroup | None = None
         """The most recent invalidation of a standing quorum."""
         self._reformed: tuple[int, int] | None = None
-        """The last standing quorum that was invalidated without a failure, for example by a new replica."""
+        """The last standing quorum that was invalidated without a failure, as when a new replica joins."""
         self._ends: dict[str, EndedIncarnation] = {}
         self._told: dict[tuple[str, Incarnation], None] = {}
         """The incarnations whose end was already received, to detect repeated notifications."""
@@ -81,7 +81,7 @@ class Fence:
     def regroup(self, regroup: Regroup, own_step: int) -> Quorum | None:
         """Record the invalidation of a standing quorum.
 
-        Return the current quorum if its other members will not join the step after ``own_step``.
+        Return the current quorum if its other members have abandoned it for step ``own_step + 1``, else None.
         """
         known = self._regroup
         if not regroup.is_over:

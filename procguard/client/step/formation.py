@@ -134,7 +134,7 @@ class Formation:
                 return
         self._machine.adopt(current, quorum, plan)
         self._diverged(plan.divergence)
-        # The error was reported before there was a quorum to abort, or came from _configure.
+        # An error at this point came from _configure, or was reported before there was a quorum to abort.
         if current.error is not None:
             self._abort.end(quorum.quorum_id, str(current.error))
         elif current.terms.allow_heal:
@@ -148,7 +148,7 @@ class Formation:
             current.snapshot = None  # free any copies of tensors that it holds
 
     def observe(self, current: Round) -> None:
-        """Fetch the job's state into ``current`` without joining a quorum. A stop request cuts it short."""
+        """Fetch the job's state into ``current`` without joining a quorum. A stop may cancel the fetch."""
         request = self._participant(current)
         request = request._replace(report=self._recorder.report._replace(observes=True))
         try:
@@ -211,7 +211,7 @@ class Formation:
     def _forgo(self, current: Round, error: QuorumForgone) -> None:
         _log.info("%s", error)
         current.fail(error)
-        # Record the stop. This rank may not know about the stop yet, if an operator requested it.
+        # The error carries a stop request. If an operator made the request, it may be new to this rank.
         self._machine.stop.request(StopScope(error.stops), error.reason)
         knows_peers = error.all_wait and self._membership.can_stand
         self._machine.forgo(

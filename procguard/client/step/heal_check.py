@@ -19,7 +19,7 @@ STEPS = 2
 
 
 class Comparison(NamedTuple):
-    """The flags that a replica sends with its digest when a comparison is due. See ``StateSum``."""
+    """The ``StateSum`` fields that a replica sends with its checksum when a comparison is due."""
 
     heals: bool
     healed_at: int

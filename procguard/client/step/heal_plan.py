@@ -11,14 +11,14 @@ differ, that replica is not up to date, whatever its step.
 Healing replicas are spread over the sources. A replica whose steps keep failing rotates to the next source,
 because the network path to the previous one may be broken.
 
-One source cannot serve a thousand replicas within a step. Single-rank replicas need no limit: some transfers
-succeed, and those replicas become sources in the next step. A multi-rank group heals only if the transfers of
-all its ranks succeed, which is unlikely when the source is overloaded. Each failed step therefore lowers the
-number of groups that may heal at a time, and the other groups wait.
+One source cannot serve a thousand replicas within a step. Single-rank replicas may still all try at once:
+some transfers succeed, and those replicas become sources in the next step. A multi-rank group heals only if
+the transfers of all its ranks succeed, which is unlikely when the source is overloaded. Each failed step
+therefore lowers the number of groups that may heal at a time, and the other groups wait.
 
-With an asynchronous quorum, a rank can send or load a state only if it has read its own state before the
-step. A rank reads its state in advance only when it expects healing. Otherwise its quorum request is marked
-``DEFERRED``, and healing waits for the next step.
+With an asynchronous quorum, a rank can take part in healing only if it has read its own state dict before the
+step begins. A rank does so only when it expects healing. A rank that has not read its state dict marks its
+quorum request as ``DEFERRED``, and healing waits for the next step.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum
 SHARING_RANKS_MAX = 16
 """The maximum number of ranks that fetch together. Each of them connects to all the others."""
 SEPARATE_EVERY = 3
-"""How often the ranks fetch separately while healing keeps failing: in every third attempt.
+"""While healing keeps failing, the ranks fetch separately in every third attempt.
 
 The cause of the failures may be that the ranks cannot reach one another.
 """

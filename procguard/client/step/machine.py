@@ -28,9 +28,9 @@ from procguard.wire.divergence import StateSum
 from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum, QuorumId, StopScope
 
 MISMATCHES_MAX = 3
-"""The number of steps with mismatched collectives, since the last commit, that raises ``UsageError``."""
+"""``UsageError`` is raised once this many steps since the last commit have had mismatched collectives."""
 LOADS_MAX = 3
-"""The number of consecutive failures of the user's ``load_state_dict`` at which its error is raised."""
+"""Once the user's ``load_state_dict`` has failed this many times in a row, its error is raised."""
 
 _FORMED: Future[None] = Future()
 _FORMED.set_result(None)
@@ -123,7 +123,7 @@ class Round:
 
     # Written by the training loop, including its backward pass.
     is_known: bool = False
-    """The quorum has formed and is in use."""
+    """The quorum has formed, and the training loop no longer needs to wait for it."""
     contributors: tuple[int, ...] | None = None
     pending: list[AwaitedFuture] = field(default_factory=list)
     has_reduced: bool = False
@@ -147,7 +147,7 @@ class Round:
 
     @property
     def defers_healing(self) -> bool:
-        """The state was not read before this step and cannot be read during it."""
+        """Whether healing must wait, because the state has no snapshot and cannot be read in this step."""
         return self.terms.allow_heal and self.snapshot is None and not self.may_read_state
 
     @property

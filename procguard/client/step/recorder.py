@@ -73,8 +73,8 @@ class StepRecorder:
         """Record an error of the current step. Thread-safe.
 
         Only one error per step is kept. A new error replaces it if the new ``Failure`` value is higher, which
-        means more specific. A ``Failure.HEAL`` error is never replaced, because later errors result from the
-        missing state.
+        means more specific. A ``Failure.HEAL`` error (a peer's state could not be fetched) is never replaced,
+        because it causes the later errors.
         """
         with self._lock:
             if failure > self._failure and self._failure is not Failure.HEAL:

@@ -84,7 +84,7 @@ class Replica(StepDriver):
                 many if count is None else [*many, count], "sum" if op == "avg" else op, **extra
             )
         except UsageError as error:
-            # Otherwise the step would commit with unreduced buffers.
+            # Fail the step, so that it cannot commit with unreduced buffers if the caller catches the error.
             self._fail(current, UsageError(str(error)))
             raise
         except Exception as error:  # noqa: BLE001 - a backend error, or buffers that cannot be written

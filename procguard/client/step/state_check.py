@@ -93,8 +93,8 @@ class StateCheck:
         is_known = (
             self._reported and self._reported[-1].odd == divergence.odd and not self.is_due(divergence.step)
         )
-        # After a heal, states are compared again in several steps. If those extra checks find the same
-        # replicas diverged, do not repeat the warning.
+        # A heal is followed by extra checks outside the regular interval. Do not repeat the warning if an
+        # extra check finds that the same replicas have diverged.
         level = logging.INFO if is_known else logging.WARNING
         _log.log(level, "Replicas have diverged: %s%s", divergence, "" if self._reported else HINT)
         self._reported.append(divergence)

@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 DEFAULT_PART = "default"
 Snapshot = dict[str, Any] | Exception
-"""The parts of a state with references to its arrays, or the error that reading them raised."""
+"""The state's parts by key, or the error that reading them raised. Arrays are referenced, not copied."""
 
 
 class StateFns(NamedTuple):

@@ -237,7 +237,7 @@ class ManagedWork(AwaitedFuture):
         if error is None and self._finish is not None:
             try:
                 self._finish()
-            except Exception as raised:  # noqa: BLE001  # buffers that cannot be divided
+            except Exception as raised:  # noqa: BLE001  # dividing the buffers for an average can fail
                 error = without_frames(raised)
         if error is not None:
             self._fail(error)

@@ -135,6 +135,7 @@ class GuardCommands:
         return _reported_exit(report) if report else None
 
     def _left_out(self, record: WorkerRecord) -> list[str]:
+        """Return the reason, if any, why the worker stays stopped until an operator starts it."""
         if record.exhausted:
             return [f"gave up: {record.left_out}"]
         return [record.left_out] if record.left_out else []

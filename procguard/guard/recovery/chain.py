@@ -120,7 +120,7 @@ class Chain:
         return True
 
     def _begin_follow_up(self) -> bool:
-        """Continue the recovery of a deferred worker that has left the start queue, if there is one."""
+        """Begin a follow-up recovery for a deferred worker that no longer waits to start. False if none."""
         for worker_id in [w for w in self._deferred if w not in self._desired.start_queue]:
             journal, view = self._deferred.pop(worker_id), self._workers.views().get(worker_id)
             if view is not None and view.to_run:
@@ -293,7 +293,7 @@ class Chain:
             _log.warning("Worker %s will not be restarted: %s", worker_id, why)
 
     def _complete_restart_step(self, errors: Mapping[str, str]) -> None:
-        """Complete the restart step. Workers that failed to start in the last attempt are left out."""
+        """Complete the restart step. Workers that failed to start in the final attempt are left out."""
         now = self._clock.now()
 
         def change(document: Document) -> Document:

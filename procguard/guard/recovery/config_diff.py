@@ -49,7 +49,7 @@ def change_between(
 def keys_that_differ(
     before: Mapping[str, object], after: Mapping[str, object], above: str = ""
 ) -> Iterator[str]:
-    """Yield the paths of the keys whose values differ, such as ``monitoring.interval``."""
+    """Yield the path of each changed key, such as ``monitoring.interval``, prefixed with ``above``."""
     for key in dict.fromkeys([*before, *after]):
         old, new = before.get(key), after.get(key)
         if isinstance(old, Mapping) and isinstance(new, Mapping):

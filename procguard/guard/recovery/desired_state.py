@@ -5,10 +5,10 @@ executed, so the next guard completes it after a crash. The request takes effect
 recovery checks the desired state before each start, and no worker starts while a request is being saved. A
 stop request therefore does not have to wait for a recovery to finish.
 
-A worker's initial tasks come from its configuration. Existing tasks are never recreated, even if they have
-moved. A task is *orphaned* if a recovery found no worker for it, or if its worker was removed from the
-configuration. Orphaned tasks go to the next worker that starts. For a removed worker's task, a worker whose
-configuration now lists the task has priority.
+A worker's initial tasks come from its configuration. An existing task is never recreated, even if it has
+moved to another worker. A task is *orphaned* if a recovery found no worker for it, or if its worker was
+removed from the configuration. Orphaned tasks go to the next worker that starts. For a removed worker's task,
+a worker whose configuration now lists the task has priority.
 """
 
 from __future__ import annotations
@@ -279,7 +279,7 @@ class DesiredState:
             [w for w, view in views.items() if view.living and view.wanted is False], StopReason.OPERATOR
         )
         back = [w for w, view in views.items() if view.living and view.wanted is not False]
-        self.create_tasks([w for w in back if views[w].wanted is None])  # the state file is lost
+        self.create_tasks([w for w in back if views[w].wanted is None])  # in case the state file was lost
         self._change(back, lambda record: replace(record, left_out="", exhausted=False, start_due=None))
         # Remote workers do not stop with the guard, so they may have finished while no guard was running.
         self.clear_start_due([w for w, view in views.items() if view.state is WorkerState.FINISHED])

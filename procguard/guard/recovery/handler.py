@@ -304,7 +304,7 @@ class FailureHandler:
 
         with self._locked():
             first(self._desired)
-            self._desired.finish_end()  # unless ``first`` already did
+            self._desired.finish_end()  # does nothing if ``first`` has already called it
             if self.gave_up is not None:
                 _log.warning(
                     "Recovery failed under the previous guard: %s; resetting restart counts",

@@ -212,7 +212,7 @@ def with_failures(
 def back_to_stop(
     journal: Journal, failed: Collection[str], views: Mapping[str, WorkerView], table: TaskTable
 ) -> Journal:
-    """Return the journal rewound to the stop step, for failures after the restart decision."""
+    """Return the journal rewound to the stop step, when workers fail after the restarts were decided."""
     counted = tuple([worker_id for worker_id in journal.failed if worker_id not in failed])
     back = replace(journal, at=journal.steps.index(Step.STOP), counted=counted)
     return with_failures(back, failed, views, table)

@@ -94,7 +94,7 @@ class Reload:
         self._adapter = adapter
 
     def apply(self, before: GuardConfig, after: GuardConfig) -> ReloadResult:
-        """Make the running workers match ``after``. Stopped workers stay stopped unless they changed.
+        """Make the running workers match ``after``. A stopped worker starts only if its settings changed.
 
         Call ``finish`` afterward. Skip that call if the guard is shutting down, so that the next guard
         continues the reload.

@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 OWN_FIELDS = frozenset({"wanted", "left_out", "exhausted", "start_due", "restarts", "tasks", "worker_id"})
 """Reserved fields that ``get_worker_state`` returns in addition to the custom ones."""
 NESTING = 16
-"""An upper bound on how deeply the state file nests a custom value inside its own JSON objects."""
+"""An upper bound on the number of JSON levels that enclose a custom value in the state file."""
 
 
 class StateManager:

@@ -1,7 +1,7 @@
 """The state file: the guard's persistent state as one JSON document, replaced atomically by each write.
 
-Workers, tasks, the queue and the journal share one file, so that a single rename both moves tasks and
-completes the journal's step. The content is always synced before the rename. The rename is synced only on
+Workers, tasks, the queue and the recovery journal share one file, so that one rename both reassigns tasks and
+marks that recovery step done. The content is always synced before the rename. The rename is synced only on
 request, because syncing it makes a write twenty times as slow. Task assignments are synced, because they must
 survive a power failure. A recovery's progress is not synced, because a power failure also kills the workers.
 
@@ -138,7 +138,7 @@ class StateFile:
                 f"{self.path}: in use by another guard (pid {error.pid}); stop that guard, or use a "
                 "different state.state_file"
             ) from None
-        own(self)  # otherwise, a forked child would keep the lock after this process exits
+        own(self)  # makes forked children close the lock file, or the lock could outlive this process
 
     @property
     def lock_exists(self) -> bool:

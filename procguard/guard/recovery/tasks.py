@@ -63,7 +63,7 @@ def task_counts(table: TaskTable) -> Counter[str]:
 
 
 def check(table: TaskTable) -> None:
-    """Raise ``ValueError`` unless each task is exactly one of assigned, queued (once) and completed."""
+    """Raise ``ValueError`` unless each task has exactly one state: assigned, queued once, or completed."""
     queued = Counter(table.queue)
     for task_id, task in table.tasks.items():
         places = queued.pop(task_id, 0) + (task.worker_id is not None) + task.completed

@@ -46,7 +46,7 @@ _NOT_READY = (
 )
 """The health statuses of a worker that is running but not ready yet.
 
-For a running worker, any of them other than ``STARTING`` means that the monitor has not seen the start yet.
+A running worker can be ``UNKNOWN``, ``STOPPED``, ``DEAD`` or ``ZOMBIE`` until the monitor has seen it start.
 """
 
 

@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 WORKERS_COUNT_MAX = 10_000
 HEARTBEATS_PER_TIMEOUT = 4
 STALL_S = 1.0
-"""The delay of the heartbeat check above which the guard assumes that its own process stalled.
+"""If the heartbeat check runs more than this many seconds late, the guard assumes that it has stalled.
 
 The guard then resets all heartbeat deadlines.
 """
@@ -60,7 +60,7 @@ class Launchers:
         recovers: whether this guard restarts failed workers.
         is_local: returns whether a local worker has this ID.
         has_local: returns whether any local worker is running.
-        on_effect: receives every effect except command results, on the launchers' thread.
+        on_effect: receives every effect except command results. Runs on this object's event loop thread.
     """
 
     def __init__(
@@ -268,6 +268,7 @@ class Launchers:
         )
 
     def _end_isolation(self) -> None:
+        """Give launchers that were lost while the guard could reach no worker time to reconnect."""
         now = self._clock()
         for session in self._sessions.values():
             session.isolation_ended(now)
@@ -303,7 +304,7 @@ class Launchers:
         if self._loop is not None:
             self._loop.call_soon(call)
 
-    # --- on the launchers' thread
+    # --- on the event loop thread
 
     def _perform_one(self, effect: Effect) -> None:
         if not isinstance(effect, CommandDone):

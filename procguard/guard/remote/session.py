@@ -150,7 +150,7 @@ class RemoteSession:
         """Handle a new registration by the same launcher or by its replacement.
 
         Raises:
-            Conflict: another connected launcher has this worker.
+            Conflict: another connected launcher has registered this worker ID.
         """
         known = self.registration
         if registration.launcher_id != known.launcher_id:
@@ -322,7 +322,7 @@ class RemoteSession:
 
     @property
     def _is_down(self) -> bool:
-        """Whether the worker is down, starts only on command, and has no pending start."""
+        """Whether the worker is down and will stay down: it needs a start command, and none is queued."""
         starts = any(command.verb is CommandVerb.START for command in self._commands.values())
         return self.worker.state in _INACTIVE and self.worker.stays_down and not starts
 

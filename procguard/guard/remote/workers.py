@@ -42,6 +42,8 @@ HealthCallback = Callable[[str, HealthStatus, "tuple[str, ...]"], object]
 class RemoteWorkers:
     """All remote workers, each controlled through its launcher (``procguard-worker``). Thread-safe.
 
+    "The launchers' thread" is the event loop thread of ``Launchers``, in the guard's process.
+
     Args:
         directory, heartbeat_timeout_s, recovers, is_local, has_local: passed to ``Launchers``.
         reports: stores the failure reports that launchers send.

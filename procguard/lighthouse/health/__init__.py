@@ -1,4 +1,4 @@
-"""Gray failures: replicas that send heartbeats but stop or slow down their job. Pure.
+"""Gray failures: replicas that send heartbeats but stop or slow down their job. This package does no I/O.
 
 Start with ``monitor``, which connects this package to the core. ``progress`` tracks committed steps, and
 ``assessment`` derives the job's health state from them. ``attribution`` finds the replicas that caused a

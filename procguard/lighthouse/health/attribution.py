@@ -72,8 +72,8 @@ def attribute(
         replicas: all members of the step's quorum. If several sets explain the evidence equally well,
             replicas later in this list are blamed.
         failed_probes: links on which a probe failed.
-        up_to_date: replicas that hold the current state. At least one of them is left unblamed for failed
-            links.
+        up_to_date: replicas that hold the current state. Failed links are never blamed on all of these
+            replicas at once.
     """
     errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
     if errors:
@@ -142,8 +142,8 @@ def smallest_cover(
 ) -> tuple[str, ...]:
     """Return the smallest allowed set of replicas that contains one end of every link.
 
-    Ties favor replicas that come later in ``order``. A collective needs both directions of a link, so the
-    direction does not matter.
+    In a tie, replicas that come later in ``order`` are chosen. A collective needs both directions of a link,
+    so the direction does not matter.
     """
     edges = {frozenset(link) for link in links}
     involved = {name for edge in edges for name in edge}

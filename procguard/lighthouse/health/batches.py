@@ -48,7 +48,7 @@ class Batches:
         self._trials: dict[int, _Trial] = {}
 
     def committed(self) -> set[str]:
-        """Start a new step. Returns the replicas that had failed on a batch which has now been committed."""
+        """Reset after a commit. Returns the replicas that failed in that step on a batch not marked bad."""
         trials = [trial for batch, trial in self._trials.items() if batch not in self.bad]
         self.shift, self.bad, self._trials = 0, {}, {}
         return {name for trial in trials for name in trial.failed_on}

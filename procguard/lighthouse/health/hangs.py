@@ -51,7 +51,7 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         first = member.slots[0]
         is_awaited = any(peer.watchdog.is_waiting for peer in live)
         if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
-            # The member can restore its state from a snapshot.
+            # The member can restore its state from a snapshot, so evict it even if no peer is up to date.
             waited_s, limit_s = first.progress_timeout_s, 0.0
         if member.has_auto_timeout and waited_s >= limit_s:
             # Allow more time after each eviction, or slow first steps might never complete.

@@ -210,8 +210,8 @@ class HealthMonitor:
     def extends_join_timeout(self, job: Job, now: float) -> bool:
         """Return whether to restart the join timeout for members that have not requested the next quorum.
 
-        The timeout restarts if a member is healing. It also restarts if the missing members are blocked in a
-        failed step, and this call aborts that step.
+        The timeout restarts if a member is healing. Otherwise, if the missing members are blocked in a step
+        that failed on another member, this method aborts that step and the timeout restarts once.
         """
         members = quorum_members(job)
         if healing(job, members, now):

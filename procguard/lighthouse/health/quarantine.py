@@ -11,8 +11,8 @@ data path. Each failed probe doubles the wait for the next one. If the last allo
 is told to exit.
 
 A training loop may report errors to skip batches. A replica quarantined for errors therefore needs only one
-trial step without an error. If it fails all probes of one quarantine period, it first heals from a peer. It
-must exit only if it then fails again.
+trial step without an error. If that replica fails its last allowed probe, it heals from a peer instead of
+exiting. It must exit only if it fails again after healing.
 """
 
 from __future__ import annotations
@@ -176,8 +176,8 @@ class Quarantines:
     def release(self, job: Job, member: Member, why: str, now: float) -> None:
         """Readmit a member.
 
-        The member is quarantined again after only one or two more faults. This stricter limit does not apply
-        if it was quarantined for errors that it reported.
+        Unless the member was quarantined for errors that it reported, its fault score stays just below the
+        limit. One or two further faults then quarantine it again.
         """
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
@@ -242,8 +242,8 @@ class Quarantines:
         Trial steps use the member's own state, so a corrupt state makes all of them fail. To heal, the member
         must be readmitted to a quorum.
 
-        A member quarantined for non-finite gradients heals at every probe. Readmitting it is harmless,
-        because such gradients are excluded from the average.
+        A member quarantined for non-finite gradients heals at every probe, unless it has too many strikes.
+        Readmitting it is harmless, because such gradients are excluded from the average.
 
         A member quarantined for errors heals only once, because each error makes the whole quorum lose a
         step. It heals at its last probe, or at its first probe if its gradients are also non-finite.
@@ -300,8 +300,8 @@ def _is_final(member: Member) -> bool:
 def _has_finished_without(job: Job, member: Member) -> bool:
     """Return whether the job has finished without ``member``.
 
-    That is the case if no member outside quarantine is live, and one of them left gracefully at a later step
-    than ``member``.
+    That is the case if all members outside quarantine have failed or left, and at least one of them left
+    gracefully at a later step than ``member``.
     """
     others = [other for other in job.members.values() if other.health.quarantine is None]
     is_over = not any(other.live for other in others)

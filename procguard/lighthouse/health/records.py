@@ -53,7 +53,7 @@ class HealthIncident:
 
 @dataclass(eq=False)
 class Quarantine:
-    """One quarantine period."""
+    """One quarantine period. The ``quarantine`` module explains trial steps and probes."""
 
     blame: Blame
     incident: HealthIncident
@@ -88,7 +88,7 @@ class MemberHealth:
     Also True if it is one step behind because only some of its peers committed the last step.
     """
     score: float = 0.0
-    """The member's blame score, which leads to a quarantine when it reaches the limit.
+    """The member's blame score, which leads to a quarantine when it reaches ``quarantine_after``.
 
     The score rises when the member causes a step to fail without reporting an error. It falls with each
     commit.
@@ -96,11 +96,11 @@ class MemberHealth:
     errors: int = 0
     """The number of errors that the member has reported since its last commit."""
     extra_errors: int = 0
-    """How many errors above the usual limit are tolerated, because the member has recovered before."""
+    """How many errors above ``quarantine_after`` are tolerated, because the member has recovered before."""
     is_at_fault: bool = False
     """Whether the member itself, rather than its training data, is known to cause its errors."""
     missed: tuple[int, StepReport] | None = None
-    """The packed ID of a quorum whose step the member missed, and the report of a peer that timed out."""
+    """The quorum whose step the member missed (``QuorumId.packed``), and a timed-out peer's report."""
     strikes: int = 0
     has_error_strikes: bool = False
     """Whether the member's last quarantine was for reported errors. If so, a commit resets ``strikes``."""

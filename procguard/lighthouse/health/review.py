@@ -51,7 +51,7 @@ class Review:
         self._outbox = outbox
 
     def run(self, job: Job, members: list[Member], now: float) -> None:
-        """Quarantine those of the next quorum's members that keep failing. Call it once per quorum."""
+        """Quarantine members that keep failing. Call once per quorum, with the next quorum's ``members``."""
         health, last = job.health, job.health.quorum
         assert last is not None
         returned = [member for member in members if member.answer is last]
@@ -126,12 +126,15 @@ class Review:
     def _failed_step(
         self, job: Job, returned: Sequence[Member], reports: Mapping[str, StepReport], now: float
     ) -> dict[str, Blame]:
-        """Score one failed step. Returns the members whose score has reached the limit."""
+        """Score one failed step, and return the members that have reached the limit for quarantine.
+
+        ``returned`` lists the members of the last quorum that are also in the next quorum.
+        """
         last = job.health.quorum
         assert last is not None
         excused = self._review_batches(job, reports, can_rotate=len(reports) == len(returned), now=now)
         blamed = explain(job, returned, reports)
-        # A missing member explains why the step failed on its peers. Blame only those that had a local error.
+        # If a member is missing, its absence explains the failure. Blame only members that had a local error.
         if len(returned) < len(last.participants):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
@@ -178,7 +181,7 @@ class Review:
     def _describe(
         self, job: Job, reports: Mapping[str, StepReport], blamed: Mapping[str, Blame], now: float
     ) -> None:
-        """Record why the step failed, for the job's health reason."""
+        """Record why the step failed in ``job.health.failure``."""
         health = job.health
         worst = max(reports.values(), key=lambda report: report.failure, default=None)
         is_shared = bool(reports) and all(report.failure is Failure.LOCAL for report in reports.values())

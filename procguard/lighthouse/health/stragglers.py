@@ -12,6 +12,7 @@ FACTOR_TO_RECOVER = 1.15
 EXCESS_S_MIN = 0.002
 """The minimum time by which a straggler exceeds the median. Smaller differences are scheduling noise."""
 COST_MIN = 0.02
+"""The minimum time by which a straggler exceeds the median, as a fraction of the step time."""
 SPEEDUP_MIN = 1.1
 
 

@@ -93,8 +93,8 @@ class Incident:
 class IncidentLog:
     """The incidents of one job since the lighthouse started.
 
-    It must receive failures, departures, steps, requests and quorums in order. The ``answer`` arguments are
-    the last quorum that a member received. Only steps reported by members of the job's last quorum count.
+    It must receive failures, departures, steps, requests and quorums in order. ``answer`` is the last quorum
+    that the reporting member received. A report is ignored unless ``answer`` is the job's last quorum.
     """
 
     def __init__(self) -> None:

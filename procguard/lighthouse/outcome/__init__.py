@@ -1,7 +1,8 @@
 """The authoritative record of a job's progress and outcome.
 
-``record`` turns departures into an outcome, ``launch`` also tracks which replicas hold the state,
-``launches`` assigns members and quorums to launches, and ``launchers`` answers ``procguard-run --replicas``.
+A *launch* is one run of a job. ``record`` derives the outcome from the replicas' departures. ``launch`` holds
+one launch's record and tracks which replicas have the newest training state. ``launches`` assigns members and
+quorums to launches. ``launchers`` answers the queries of ``procguard-run --replicas``.
 """
 
 from __future__ import annotations

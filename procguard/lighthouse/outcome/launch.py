@@ -1,4 +1,4 @@
-"""One launch of a job: its record, and which replicas hold its newest state. Pure."""
+"""One launch of a job: its record, and which replicas hold its newest state. Does no I/O."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Launch:
         synced_at_finish: the value of ``synced`` when a replica finished. These holders may still repeat the
             finished replica's last steps.
         nodes: the last report of each launcher, by node rank.
-        informed: the (node rank, group) pairs whose launcher learned that the job has ended before it exited.
+        informed: the (node rank, group) pairs whose launcher was notified of the job's end before exiting.
         has_trained: whether this lighthouse has formed a quorum for the launch.
         previous_step: the step at which the previous launch finished. Reset to 0 when this launch forms a
             quorum.
@@ -70,7 +70,7 @@ class Launch:
         return self.record
 
     def has_finished_previous_phase(self, group: str, attempt: str) -> bool:
-        """Return whether these processes also finished the previous phase of their script."""
+        """Return whether this ``attempt`` of ``group`` finished the script's previous training phase."""
         last = self.previous_phase.departures.get(group) if self.previous_phase else None
         return last is not None and last.reason is LeaveReason.FINISHED and last.attempt == attempt
 

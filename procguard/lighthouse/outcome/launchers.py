@@ -36,7 +36,7 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            # A departure without an exit code may refer to the script's previous training phase.
+            # If the script trains in phases, a running group's departure may be from the previous phase.
             is_outdated = launch.previous_phase and group.exit_code is None
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
@@ -62,8 +62,8 @@ class Launchers:
     def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
         """Return the launch that a launcher belongs to.
 
-        Return None if that is not clear yet. The launcher could be a late part of a finished launch, or the
-        first part of a new launch.
+        Return None while it is unclear whether the launcher started late and belongs to a launch that has
+        ended, or is the first launcher of a new launch.
         """
         launches, latest = self._launches, self._launches.latest.get(report.job_id)
         named = launches.find(report.job_id, report.launch_id)
@@ -100,7 +100,8 @@ class Launchers:
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            # The job rolled back after evicting a replica, but that replica then finished training.
+            # The last quorum rolled back after another replica was evicted. The evicted replica then
+            # finished training, so the job no longer needs this group.
             return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 
@@ -133,8 +134,8 @@ def _has_left(record: JobRecord, group: GroupReport) -> bool:
 def _exits_informed(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
     """Return whether a launcher is about to exit and knows that the job has ended.
 
-    If so, the next launcher on its node may start a new launch. If not, the next launcher is treated as a
-    late part of the old launch.
+    If so, the next launcher on its node may start a new launch. If not, the next launcher is assumed to
+    have started late and to belong to the old launch.
     """
     is_settled = not others_run or any(each.exit_code == DONE for each in view.departures)
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)

@@ -269,8 +269,8 @@ def _is_phase_behind(launch: Launch, last: Departure) -> bool:
     """Return whether a restarted script is behind its peers by a training phase.
 
     A script with several training phases restarts in its first phase, but may heal from peers that are in a
-    later phase. The job has then already finished the script's next phase, so that phase must not begin a new
-    launch. Only a replica that also finished the previous phase may begin a new launch.
+    later phase. When the restarted script enters its own next phase, the job has already finished that phase,
+    so a new launch would be wrong. Only a replica that also finished the previous phase may begin a launch.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [

@@ -149,7 +149,7 @@ class JobRecord:
         return self.replicas > 0 and self._is_stopped
 
     def awaits_exit_of(self, group: str) -> bool:
-        """Return whether this group has finished training, and no such group has exited with code 0 yet."""
+        """Return whether this group is a finisher that has not exited, and no finisher has exited with 0."""
         exit_codes = {each.group: each.exit_code for each in self.finishers}
         return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()
 

@@ -44,7 +44,7 @@ class _Request(NamedTuple):
 class _Record:
     waiting: dict[Member, _Request] = field(default_factory=dict)
     answers: dict[Member, tuple[int, Quorum]] = field(default_factory=dict)
-    """The round and the last transfer quorum of each member, kept to resend the quorum if it gets lost."""
+    """Each member's last (request round, transfer quorum), kept to resend the quorum if it gets lost."""
 
 
 class Observers:

@@ -137,8 +137,8 @@ class QuorumRequests:
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
         """Drop a withdrawn quorum request, and acknowledge the withdrawal so that the sender can leave."""
         participant = request.participant
-        # An operator may have requested a stop of the whole job, so a request to stop only this member must
-        # not replace it.
+        # Keep the wider stop: a member's request to stop only itself must not replace an operator's request
+        # to stop the whole job.
         if participant.stops:
             stops, reason = max(
                 (member.stops, member.stop_reason), (participant.stops, participant.stop_reason)

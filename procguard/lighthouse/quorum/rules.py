@@ -37,7 +37,7 @@ class Conditions(Struct, frozen=True):
 
     min_replicas: int
     settling: bool
-    """The lighthouse has just restarted, so members of a quorum from before the restart may reconnect."""
+    """The lighthouse has just restarted, and members of an earlier quorum might not have reconnected yet."""
     claimed: bool
     """The lighthouse has restarted, and knows the previous quorum only from what members reported."""
     join_timeout_expired: bool

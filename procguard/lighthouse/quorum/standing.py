@@ -2,8 +2,9 @@
 
 A step's collectives need all members of the quorum, so no step can complete once a member requests another
 quorum or has definitely exited. Until one of these two events is reported, the lighthouse assumes that all
-members are training, even if they send no heartbeats. It then forms no other quorum until the quorum's lease
-expires. A member stops using the quorum after one lease period without contact with the lighthouse.
+members are training, even if they send no heartbeats. The assumption also ends when the quorum's lease
+expires. While it holds, no other quorum forms. A member stops using the quorum after one lease period without
+contact with the lighthouse.
 
 A new replica joins at a step far enough ahead that all members are notified before they reach it.
 """
@@ -110,7 +111,7 @@ class StandingQuorum:
     # --- invalidation
 
     def on_member_request(self, step: int, now: float) -> Regroup | None:
-        """Record that a member has requested a new quorum at ``step``, so that step cannot complete.
+        """Record that a member has requested a new quorum at ``step``. That step can no longer complete.
 
         Return the ``Regroup`` to publish. Return None if the member has just reached the step that an earlier
         ``Regroup`` announced, since the other members are about to send their requests too.

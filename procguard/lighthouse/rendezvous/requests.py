@@ -130,7 +130,7 @@ class RendezvousRequests:
         self._members.changed(run.job_id)
 
     def confirm_failure(self, run: Run) -> None:
-        """Record that a worker failure was not caused by a lost node, since none was detected in time."""
+        """Attribute a worker failure to the worker itself, because no lost node was detected in time."""
         run.is_failure_confirmed = True
         self._members.changed(run.job_id)
 
@@ -251,7 +251,7 @@ class RendezvousRequests:
             self._outbox.log(text, run.job_id)
 
     def _answer_reports(self, run: Run) -> None:
-        """Answer new node reports. Wait if it is not yet known whether a worker failure ends the run."""
+        """Answer new node reports, but not while a worker failure may still end the run."""
         if run.exceeds_restart_limit:
             return
         for name, serial in run.unanswered.items():
@@ -283,7 +283,7 @@ def _change_messages(run: Run, before: RunStatus) -> list[str]:
 
 
 def _ended(job: Job, present: RoundAssignment | None) -> dict[str, Cause]:
-    """Return why each node of a round has failed or left, for the nodes whose cause is known."""
+    """Return the cause for each node of the round ``present`` that is known to have failed or left."""
     return {
         node.name: job.cause_of_end(node.name, node.incarnation)
         for node in (present.nodes if present else ())

@@ -1,4 +1,4 @@
-"""The rendezvous state of one run: its nodes, its current round, and why that round was canceled. Pure.
+"""The rendezvous state of one run: its nodes, its current round, and why that round was canceled. No I/O.
 
 A round continues until one of its nodes is lost, a worker fails, or a new node can join the next round. It is
 then canceled, and its nodes are told why. They stop their workers and request to join the next round, which
@@ -55,7 +55,7 @@ class Node:
         self.can_restart = True
         """False once torchrun's agent has entered its exit barrier."""
         self.offer: NodeOffer | None = None
-        """Its request to join the next round."""
+        """The node's request to join the next round."""
 
 
 class Run:

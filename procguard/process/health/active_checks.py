@@ -63,7 +63,10 @@ class IdleCheck:
 
 
 class UrlCheck:
-    """Schedules health URL requests one at a time, and counts consecutive failures, including timeouts."""
+    """Schedules health URL requests one at a time, and counts consecutive failures, including timeouts.
+
+    With ``counts=False``, a failure is not added to ``failures``. This is for workers that are starting.
+    """
 
     def __init__(self, rule: UrlCheckRule, now: float, number: int = 0) -> None:
         self.rule = rule
@@ -115,7 +118,7 @@ class UrlCheck:
         return self._count(event.ok, event.text, counts=counts) if counted else None
 
     def time_out(self, *, counts: bool) -> bool:
-        """Count a timed-out request as failed. No new request starts until its thread returns."""
+        """Fail the timed-out request and return False. No request starts until the stuck thread returns."""
         self._deadline, self.stuck = None, True
         return self._count(False, f"no response within {self.rule.timeout_s:g} s", counts=counts)
 

@@ -101,7 +101,8 @@ class ProcessMonitor:
         worker_configs: ``WorkerConfig`` objects or mappings of settings, as a list or keyed by worker ID.
         monitoring_interval: Seconds between CPU and memory samples. The effective interval is at least a
             quarter of ``heartbeat_timeout``.
-        heartbeat_timeout: Seconds without a heartbeat before a worker fails, once it has sent one.
+        heartbeat_timeout: Seconds without a heartbeat before a worker fails. Applies only after the worker's
+            first heartbeat.
         zombie_detection: Fail a worker that is idle for ``heartbeat_timeout``: below both thresholds, with
             no heartbeat, output, or successful health check.
         cpu_threshold: Idle threshold for the worker's process tree, in percent of one core.
@@ -169,7 +170,7 @@ class ProcessMonitor:
     def register_worker(self, worker_id: str, config: WorkerConfig | Mapping[str, Any] | None = None) -> None:
         """Start monitoring a worker, or update its settings.
 
-        A mapping may include ``pid`` to monitor a running process. Raises ``UsageError`` if it is invalid.
+        A mapping may include ``pid`` to monitor a running process. An invalid config raises ``UsageError``.
         """
         given, pid = config, None
         if isinstance(config, Mapping):

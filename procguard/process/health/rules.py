@@ -13,8 +13,9 @@ Heartbeats stopped                      UNRESPONSIVE after ``heartbeat_timeout_s
 ``WATCHDOG=trigger``                    UNRESPONSIVE immediately
 Consecutive health URL failures         UNHEALTHY; in the start period, failures count only after
                                         the first success
-Low CPU and memory, and no heartbeat,   UNRESPONSIVE after ``heartbeat_timeout_s``; only with
-output, or successful health check      ``idle_fails``, and never in the start period
+Idle: low CPU and memory use, and no    UNRESPONSIVE after ``heartbeat_timeout_s``; only with
+heartbeat, output, or successful        ``idle_fails``, and never in the start period
+health check
 Not ready when the start period ends    UNRESPONSIVE, if the worker must send ``READY=1``
 Still running after ``STOPPING=1``      UNRESPONSIVE after ``stop_timeout_s``
 ======================================  ============================================================
@@ -60,7 +61,7 @@ from procguard.system.deadlines import Deadlines
 from procguard.system.progress import Signal, Watchdog
 
 SAMPLES_PER_TIMEOUT = 4
-"""The maximum number of samples per idle timeout. More would cost CPU without detecting more."""
+"""The maximum number of samples per idle timeout. More samples would only cost CPU time."""
 
 _STATUS = {
     Cause.DIED: HealthStatus.DEAD,

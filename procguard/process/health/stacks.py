@@ -27,7 +27,7 @@ STACKS_BYTES_MAX = 64 << 10
 PY_SPY_TIMEOUT_S, SIGNAL_TIMEOUT_S = 5.0, 2.0
 POLL_S = 0.005
 PROCESSES_MAX = 3
-"""How many processes of a worker are examined. One is not enough, because the first may be a shell."""
+"""How many processes of a worker are examined. The worker's root process may be only a shell."""
 THREADS_COUNT_MAX = 64
 _COMMAND_LINE = re.compile(r"\A(Process [^:\n]*):(?:.*?\n(?=Python v)|[^\n]*\n)", re.DOTALL)
 """The start of py-spy's output, which may contain secrets."""

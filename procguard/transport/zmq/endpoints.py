@@ -2,7 +2,7 @@
 
 This module sends single-part messages with copying, waits with a plain poller, and reads a bounded number of
 messages without blocking. That is faster than asyncio or multipart messages. Payloads are received as
-``zmq.Frame`` objects and then copied, because reading ``more`` from the frame costs half as much as querying
+``zmq.Frame`` objects and then copied, because reading the ``Frame.more`` flag costs half as much as querying
 the socket.
 
 A peer can misbehave in three ways. First, it can choose its own routing ID. libzmq rejects a duplicate
@@ -11,7 +11,7 @@ zero.
 
 Second, a peer can send a multipart message. The parts are dropped, and each counts toward the ``count_max``
 of ``drain``. libzmq buffers an unfinished message without a limit, so a peer could exhaust the memory. With
-authentication, that requires a listed key, because libzmq buffers nothing before the handshake completes.
+authentication, only a peer with a listed key can do so: libzmq buffers nothing until the handshake completes.
 
 Third, a peer can end another peer's subscription by unsubscribing from the same topic. To do so, it must know
 the topic, and each listener keeps its own topic private.
@@ -133,7 +133,7 @@ class ZmqLighthouseTransport:
         self._handshakes = Handshakes(self._port, self._notice_port, with_keys=keys is not None)
         self._shared: tuple[bytes, zmq.Frame] = b"", zmq.Frame()
         """The last large frame, and libzmq's copy of it."""
-        self._in_parts = False
+        self._in_parts = False  # True while the rest of a multipart message is being dropped
         self._notices_fd = self._notices.fileno()
         self._sources: deque[tuple[Socket | int, Callable[[list[Inbound], int], None]]] = deque(
             [

@@ -62,7 +62,7 @@ class Handshakes:
         self._port = port
         self._notice_port = notice_port
         self._with_keys = with_keys
-        self._fresh: set[int] = set()
+        self._fresh: set[int] = set()  # open descriptors accepted since the last successful handshake
         self._explained = False
 
     def failure(self, event: bytes) -> str | None:

@@ -1,8 +1,8 @@
 """``NoticeSockets``: the lighthouse's publishers, several XPUB sockets that share one port.
 
 libzmq scans all topics of an XPUB whenever one of its connections closes, and each listener has its own
-topic. With a single XPUB, the end of a 3,000-trainer job blocks the lighthouse, and so all other jobs, for 9
-s. The kernel distributes connections among the sockets on a port, so each socket has few topics.
+topic. With a single XPUB, the end of a 3,000-trainer job blocks the lighthouse, and so all other jobs, for
+9 s. The kernel distributes connections among the sockets on a port, so each socket has few topics.
 
 Polling the sockets individually would take longer than the rest of the lighthouse's loop, so one epoll
 descriptor watches them all. That descriptor is edge-triggered: wait on it only after ``has_input`` has
@@ -77,8 +77,8 @@ class NoticeSockets:
         """Yield up to ``count_max`` frames from listeners, and whether each is part of a multipart message.
 
         Subscription frames are skipped, except for a topic's first subscription and last unsubscription.
-        Reading stops early if too many frames are skipped (see ``SILENT_SHARE_MAX``). Otherwise, yielding
-        fewer than ``count_max`` frames means that no input is left.
+        Reading stops early if too many frames are skipped (see ``SILENT_SHARE_MAX``). Unless that happens,
+        a result of fewer than ``count_max`` frames means that no input is left.
         """
         for fd, _ in self._epoll.poll(0):
             self._unread[fd] = self._by_fd[fd]

@@ -2,7 +2,7 @@
 
 - A bearer token in a header is accepted from any address.
 - Browsers send the token in a cookie, and local processes need no token. A page from another site could abuse
-  both rules. If such a request has an ``Origin`` header, that header must therefore match ``Host``.
+  both rules. In a cookie-authenticated or local request, any ``Origin`` header must therefore match ``Host``.
 - A local request with an unrecognized ``Host`` needs the token, which prevents DNS rebinding.
 - A request forwarded by a local proxy counts as remote.
 

@@ -69,7 +69,11 @@ class Buffer:
 
 
 class Copy:
-    """Copies of tensors as they are when this object is created. Any thread can run them."""
+    """Pending copies of ``(target, source)`` tensor pairs. Any thread can call ``run`` to perform them.
+
+    A CUDA copy waits for the work that was queued on the current stream when this object was created. The
+    sources must not change until ``run`` returns.
+    """
 
     def __init__(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
         self._pairs = pairs

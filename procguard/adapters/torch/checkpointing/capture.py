@@ -28,12 +28,12 @@ class Form(NamedTuple):
 
     key: str
     group: int
-    """The lowest of the ranks that share the tensor."""
+    """The lowest rank that has any part of the tensor. For a DTensor, the lowest rank of its mesh."""
     dtype: torch.dtype
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]
     holders: tuple[int, ...]
-    """The ranks that have the same values."""
+    """The ranks that have a copy of this same part."""
     same_as: str | None
     """The key of an earlier tensor that shares this tensor's memory, as with tied weights."""
 

@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 
 
 class ManagerState:
-    """The keys ``progress`` and ``state`` of a checkpoint.
+    """Saves and loads a checkpoint's ``progress`` (the counters) and ``state`` (the parts).
 
     Args:
         sampler: the schedule that divides the training data, or None if the script loads its own data.
@@ -48,6 +48,7 @@ class ManagerState:
         self._resumed: Resumed | None = None
         """The resumed checkpoint, kept until the first step ends because parts may still be registered."""
         self._unclaimed: set[str] = set()
+        """The names of the parts in the resumed checkpoint that have not been registered yet."""
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
         self._state, self._replica, self._may_differ = state, replica, may_differ
@@ -108,9 +109,7 @@ class ManagerState:
             parts[name].load(self._read_part(self._resumed.reader, name, parts[name]))
 
     def training_begins(self) -> None:
-        """Restore the random number generators. Doing so earlier would let the script's setup advance
-        them.
-        """
+        """Restore the random number generators only now, so that the script's setup cannot advance them."""
         if self._resumed is not None:
             restore_generators(self._resumed.state["rng"], self._resumed.reader.part.step)
 

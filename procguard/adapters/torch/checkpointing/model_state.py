@@ -17,11 +17,11 @@ from procguard.snapshots.format import KeyPath, TensorNode
 WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
 """The attributes in which ``torch.compile`` and activation checkpointing keep a module."""
 ADDED = "optimizer_added"
-"""The key of the parameters that ``add_param_group`` added, each with its ``requires_grad``."""
+"""The checkpoint key that lists ``(name, requires_grad)`` for each parameter added by ``add_param_group``."""
 
 
 class ModelState:
-    """The keys ``model`` and ``optimizer`` of a checkpoint, which do not depend on wrappers or sharding.
+    """A checkpoint's ``model`` and ``optimizer`` entries, in a form independent of wrappers and sharding.
 
     Args:
         shared_by: the ranks that hold identical copies of the unsharded (non-DTensor) parameters.

@@ -174,7 +174,7 @@ def _target(node: TensorNode, example: Any, parameter: Any) -> torch.Tensor:
         if is_dtensor(like) or parameter is not None:  # also keeps the strides, which fused optimizers need
             return torch.empty_like(like, dtype=dtype, requires_grad=False)
     elif is_dtensor(like) and node.sharding is not None:
-        from torch.distributed.tensor import Replicate, Shard, empty  # loaded, since a DTensor exists
+        from torch.distributed.tensor import Replicate, Shard, empty  # already loaded: a DTensor exists
 
         mesh = like.device_mesh
         sharding = node.sharding if len(node.sharding) == mesh.ndim else [None] * mesh.ndim

@@ -93,7 +93,7 @@ class Snapshotter:
 
     Args:
         read: returns the state other than the model, the optimizer and the random number generators.
-        job: None if this replica is the whole job.
+        job: identifies the job that this replica belongs to. None if the job has no other replicas.
         exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this if the process
             handles SIGTERM as a stop request. The SIGTERM that ``procguard-run`` sends for a restart does not
             terminate such a process.
@@ -299,6 +299,7 @@ class Snapshotter:
             step: the step number, or None if the step did not commit. Ranks run the same collective in both
                 cases, so it is safe if only some of them pass None.
             leads: whether this replica is the one that writes checkpoints.
+            stops: whether this rank votes to stop training.
         """
         self._rounds += 1
         if step is None:
@@ -463,7 +464,7 @@ class Snapshotter:
         # Remove the files of earlier checkpoints that stayed incomplete because another rank's write failed.
         self.directory.remove_staged(part.step, self._session)
         write.write(part, read)
-        if not write.is_published:  # so that ``status`` reports the checkpoint once it is published
+        if not write.is_published:  # ``status`` must still report the checkpoint if it is published later
             self._disk.expect(part.step)
 
     def _is_writing(self) -> bool:
@@ -495,7 +496,8 @@ class Snapshotter:
         """Write the final checkpoint. This starts no collective, so it also works in an exit handler.
 
         Args:
-            step: None if the live state may be inconsistent. The newest snapshot is written instead.
+            step: the step to save. Pass None if the live state may be inconsistent, to write the newest
+                snapshot instead.
             has_failed: an exception ends the training, perhaps on this rank only.
             waits: return only when the other ranks have written their parts too.
             leads: False if another replica is expected to write the same step.

@@ -108,7 +108,7 @@ class DiskStatus:
     """Tracks one rank's writes, the newest checkpoint and the last error. Reading it never touches the disk.
 
     Args:
-        stall_s: the time without progress after which a write is reported.
+        stall_s: the time without progress after which a write is reported as stalled.
 
     Attributes:
         newest: the step and Unix time of the newest checkpoint that was found or written.
@@ -151,7 +151,7 @@ class DiskStatus:
         self.error = problem
 
     def _await_publication(self, step: int) -> None:
-        watch = Write(self._directory, step, keep=1)  # it writes and deletes nothing
+        watch = Write(self._directory, step, keep=1)  # only waits; ``keep`` is unused
         with suppress(OSError):
             watch.await_others(self._stall_s)
         if watch.is_published:
