@@ -227,7 +227,7 @@ RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
 
 
 def guard_folders(environ: Mapping[str, str] = os.environ, uid: int | None = None) -> tuple[Path, ...]:
-    """Return this user's registry directories. A guard registers in the first usable one.
+    """Return the directories that list this user's running guards. A guard uses the first usable one.
 
     Clients search all of these directories, because a guard that runs as a system service has no
     ``XDG_RUNTIME_DIR`` but its clients often do.

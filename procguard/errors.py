@@ -143,7 +143,7 @@ class CollectiveError(ProcGuardError):
     """A collective operation failed.
 
     Attributes:
-        quorum_id: The packed ID of the quorum in which the operation ran.
+        quorum_id: The ID of the quorum in which the operation ran, packed into one integer.
     """
 
     def __init__(self, message: str, quorum_id: int) -> None:

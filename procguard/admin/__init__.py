@@ -1,6 +1,6 @@
 """The lighthouse admin client, shared by the command line and the HTTP API.
 
-``query`` locates a lighthouse and reads its snapshot. ``commands`` evicts and drains replicas.
+``query`` locates a lighthouse and reads the status of its jobs. ``commands`` evicts and drains replicas.
 """
 
 from __future__ import annotations

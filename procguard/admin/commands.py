@@ -62,7 +62,10 @@ def look_up(
     timeout_s: float,
     pause: Callable[[float], None] = time.sleep,
 ) -> tuple[Snapshot, str, MemberView]:
-    """Fetch a snapshot and ``choose`` a member, letting replicas reconnect to a restarted lighthouse."""
+    """Fetch the lighthouse's status, and find the live member named ``replica_id`` in it.
+
+    If the lighthouse has just restarted, this gives the replicas time to reconnect.
+    """
     while True:
         snapshot = ask(target, job_id, timeout_s)
         all_reconnected = idle_s(snapshot) > RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s

@@ -2,8 +2,8 @@
 
 ``command_line`` implements the ``procguard-run`` command. ``core`` makes decisions without I/O, and ``agent``
 carries them out: ``worker_runner`` starts and stops the workers, ``worker_monitor`` detects hangs, and
-``round_calls`` forms rounds with other nodes. Names and semantics follow torchrun and torch's elastic agent.
-The agent does not require torch.
+``round_calls`` runs the rendezvous with other nodes. Names and semantics follow torchrun and torch's elastic
+agent. The agent does not require torch.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@
 The calling thread takes events from a queue, passes them to ``core``, and performs the resulting effects.
 Other threads only enqueue worker exits, membership changes and signals. Calls that may wait for other nodes
 run on a separate thread.
+
+A *round* is one attempt to run the workers, from a rendezvous until the workers exit or are stopped.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ _log = logging.getLogger(__name__)
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 WAIT_LOG_DELAY_S, WAIT_LOG_INTERVAL_S = 3.0, 60.0
 _STATES = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
-"""The event state for each kind of worker exit. Any other kind is FAILED."""
+"""The state that a worker's status event reports, by kind of exit. Any other kind is FAILED."""
 
 
 class HealthCheckServer(Protocol):

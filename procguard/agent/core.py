@@ -1,5 +1,7 @@
 """The agent's state machine: decides when this node's workers start and stop, and how the run ends. Pure.
 
+A *round* is one rendezvous of the nodes, together with the run of the workers that follows it.
+
 - ``JOINING``: the agent waits until a round forms, the rendezvous times out, or a signal arrives.
 - ``RUNNING``: some workers are running, until all succeed, one fails, the round is canceled, or a signal
   arrives.

@@ -1,4 +1,4 @@
-"""Connects this node to its job: finds or starts the lighthouse that ``endpoints`` selects."""
+"""Connects this node to its job: finds or starts the lighthouse that the rendezvous options select."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def joined(
             connect_timeout_s=found.connect_timeout_s,
             keep_alive_s=found.keep_alive_s,
             is_shared=is_shared,
-            environ=environment if is_shared else {},  # an embedded lighthouse has no keys
+            environ=environment if is_shared else {},  # an embedded lighthouse has no authentication keys
         )
         stack.callback(rendezvous.leave)
         try:
@@ -222,7 +222,7 @@ def _can_bind(host: str, port: int = 0) -> bool:
 
 
 def _is_lighthouse(host: str, port: int) -> bool:
-    """Detect a lighthouse by its ZeroMQ greeting, which it sends with or without keys.
+    """Detect a lighthouse by its ZeroMQ greeting, which it sends even if it requires authentication.
 
     Nothing is sent, because the port may belong to a TCPStore.
     """

@@ -1,4 +1,7 @@
-"""``Preparation``: builds the files, command and environment for each worker of a round."""
+"""``Preparation``: builds the files, command and environment for each worker of a round.
+
+A round is one start of the worker group. Each restart begins a new round.
+"""
 
 from __future__ import annotations
 

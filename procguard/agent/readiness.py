@@ -1,4 +1,4 @@
-"""``Readiness``: before each round, waits for free GPU memory and runs the user's node check."""
+"""``Readiness``: before each start of workers, waits for free GPU memory and runs the user's node check."""
 
 from __future__ import annotations
 

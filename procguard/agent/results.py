@@ -1,4 +1,7 @@
-"""``RoundState``: tracks the ranks, PIDs and exits of the current round's workers, and derives the result."""
+"""``RoundState``: tracks the ranks, PIDs and exits of the current round's workers, and derives the result.
+
+A round is one rendezvous, and the run of the workers that follows it.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ class _ExitRecord:
     hung: str = ""
     """A description of the timeout that made the agent terminate the worker, or an empty string."""
     has_own_signal: bool = False
-    """Whether the worker was sent the signal that it specified when it set its timer."""
+    """Whether the worker's watchdog timer expired, and the worker was sent the signal that it had chosen."""
     exit: Exit | None = None
     at: float = inf
 

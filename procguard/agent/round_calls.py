@@ -1,6 +1,7 @@
 """``RoundCalls``: runs the agent's rendezvous calls on a separate thread, because they may block.
 
-The results are posted as ``core`` events.
+The results are posted as events to the agent's state machine (``core``). A round is one rendezvous and the
+run of the workers that follows it.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from procguard.system.servers import HeldPort
 
 
 class StandaloneRendezvous:
-    """Forms each round immediately, with a new free port for rank 0."""
+    """Forms each round (one attempt to run the workers) immediately, with a new free port for rank 0."""
 
     def __init__(
         self,

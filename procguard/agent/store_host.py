@@ -51,7 +51,7 @@ class StoreHost:
         self._thread.start()
 
     def end_round(self) -> None:
-        """Close the store. Call it before any node can start the next round's workers."""
+        """Close the store. Call it before any node can restart its workers."""
         while not self._lock.acquire(timeout=BUSY_TIMEOUT_S):
             self._kill()
         try:
@@ -101,8 +101,8 @@ class StoreHost:
         return self._call({key: request[key] for key in ("path", "port", "use_libuv")}, OPEN_TIMEOUT_S)
 
     def _start(self, python: str, environment: dict[str, str]) -> None:
-        # Give the store process the agent's process tag instead of the worker's. Otherwise, the store would
-        # be terminated along with the worker.
+        # This environment variable marks the processes that are terminated along with a worker. Give the
+        # store process the agent's value instead of the worker's, so that the store outlives the worker.
         environment[START_VARIABLE] = str(Variable(START_VARIABLE, str).read(os.environ) or "")
         self._control, theirs = socket.socketpair()
         with theirs, fork_lock:

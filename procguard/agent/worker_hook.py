@@ -1,4 +1,7 @@
-"""The agent's side of the worker hook: enables it through the environment, and queries it."""
+"""Enables the worker hook through environment variables, and queries it.
+
+The *hook* is code that ``procguard-run`` loads into each Python worker before the script starts.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +30,9 @@ class WorkerHook:
 
     Args:
         diagnose: Whether workers report collectives, stacks and exceptions.
-        log_imports: Whether workers record their imports for a standby.
-        hosts_store: Whether this process serves torch's default store in place of rank 0. Needs the hook.
+        log_imports: Whether workers record their imports, which a standby process preloads to restart faster.
+        hosts_store: Whether this process serves torch's default store in place of rank 0. Ignored unless
+            ``diagnose`` or ``log_imports`` is set.
         interval_s: How often workers check their collectives for progress.
     """
 

@@ -1,4 +1,7 @@
-"""``WorkerMonitor``: detects hung workers, and collects the evidence for a diagnosis."""
+"""``WorkerMonitor``: detects hung workers, and collects the evidence for a diagnosis.
+
+A *round* is one run of the workers on all nodes. Each restart of the workers begins a new round.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 NOTE = struct.Struct(">Qd?")
-"""The round number, the node's idle time, and whether the node requests the other nodes' idle times."""
+"""A node's message to the others: the round number, its idle time, and whether it requests theirs."""
 INTERVALS = 2
 """The time between exchanges with the other nodes, in multiples of ``StepWatch.interval_s``."""
 
@@ -83,7 +86,7 @@ class WorkerMonitor:
     def on_hang(self, hang: Hang, workers: Workers) -> core.WorkerHangs | None:
         """Log one worker's timeout, and return an event if the round must fail.
 
-        If the timeout comes from a timer, also send the worker the signal that the timer specifies.
+        If a timer set with torch's ``FileTimerClient`` has expired, also send the worker that timer's signal.
         """
         rank = owner_of(hang.pid, {pid: rank for rank, pid in self._state.pids.items()})
         if hang.timer is not None:

@@ -1,4 +1,4 @@
-"""``WorkerRunner``: starts, adopts and stops the workers of each round, and shows their output."""
+"""``WorkerRunner``: starts, adopts and stops the workers of each rendezvous round, and shows their output."""
 
 from __future__ import annotations
 
@@ -62,8 +62,9 @@ class WorkerRunner:
         """When the stopping workers get SIGKILL, in monotonic seconds."""
 
     def adopt(self, record: RunRecord) -> frozenset[int]:
-        """Adopt the workers of a crashed agent if the job's settings allow it, or else terminate them.
+        """Adopt the workers of a crashed agent.
 
+        They are terminated instead if the local world size has changed or the spec has a ``rdzv_handler``.
         Return the local ranks that have not succeeded yet, or an empty set if nothing was adopted.
         """
         spec, round_ = self._state.group.spec, record.round

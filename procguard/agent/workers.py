@@ -1,7 +1,7 @@
 """``Workers``: one node's worker processes by local rank, built on ``ProcessManager``.
 
 Each worker has its own session, its exit is detected immediately, and its descendants do not outlive it. This
-module knows nothing about global ranks, rounds, or the reasons for restarts.
+module knows nothing about global ranks, rendezvous rounds, or the reasons for restarts.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Workers:
         self._configs: dict[str, WorkerConfig] = {}
 
     def start(self, starts: Iterable[WorkerStart], forker: Forker | None = None) -> None:
-        """Start all workers. Those of the previous round must have exited.
+        """Start all workers. Any workers that were started earlier must have exited.
 
         Raises:
             UsageError: a worker cannot be started. Others may already be running.

@@ -1,4 +1,4 @@
-"""Finds the guard that a subcommand should connect to.
+"""Finds the guard (the process supervisor) that a subcommand should connect to.
 
 ``--socket PATH`` or ``--config FILE`` takes precedence over ``PROCGUARD_GUARD_SOCKET``. Without any of them,
 the registry of running guards (``guard.control.registry``) is used. If several guards are running, the error

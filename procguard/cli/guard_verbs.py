@@ -1,4 +1,4 @@
-"""The subcommands that control a running guard.
+"""The subcommands that control a running guard (ProcGuard's process supervisor).
 
 These are ``start``, ``stop``, ``restart``, ``reload``, ``logs``, ``tasks``, ``events``, and the guard
 variants of ``status`` and ``kill``. Each sends a request over the guard's socket and prints text or JSON.
@@ -103,7 +103,7 @@ def _report(
 
 
 def _change(verb: str, done: str, not_done: str, options: dict[str, Any], **how: object) -> None:
-    """Send a command and print the results. ``options`` holds the options from ``_changes_workers``."""
+    """Send a command and print the results. ``options`` selects the workers, guard and output format."""
     ids = _selected_workers(verb, options["names"], options["all_workers"])
     with _client(find_guard(options["config"], options["socket"]), options["timeout"]) as client:
         asked_at = time.time()

@@ -30,7 +30,7 @@ INTERVAL_S = 0.5
 
 
 class Screen(Protocol):
-    """Where snapshots are shown."""
+    """Displays snapshots of the guard's status."""
 
     def show(self, snapshot: Any, now: float) -> None:
         """Show a new snapshot. ``now`` is in Unix seconds."""

@@ -32,7 +32,7 @@ def notable_incidents(incidents: Sequence[IncidentView]) -> list[IncidentView]:
 
 
 def row(incident: IncidentView, now: float) -> tuple[str, ...]:
-    """Return an incident's table cells. ``now`` is the time of the snapshot, in Unix seconds."""
+    """Return an incident's table cells. ``now`` is when the lighthouse reported it, in Unix seconds."""
     return (
         clock(now - incident.age_s),
         printable(incident.replica_id),

@@ -130,7 +130,8 @@ def wait_for_drain(
     """Wait until all replicas have left or failed.
 
     Args:
-        draining: For each incarnation, the epoch of the lighthouse that received the drain request.
+        draining: For each incarnation, the epoch of the lighthouse that received the drain request. The
+            epoch changes whenever the lighthouse restarts.
 
     Raises:
         LighthouseError: A replica failed while draining.

@@ -1,4 +1,4 @@
-"""``procguard kill`` for a lighthouse: evicts a replica's current incarnation.
+"""``procguard kill`` for a lighthouse: evicts a replica from its job.
 
 The replica group is notified and must rejoin. See ``lighthouse_drain`` for a graceful stop.
 """

@@ -1,4 +1,4 @@
-"""``procguard status`` for a lighthouse: prints its snapshot as text or JSON.
+"""``procguard status`` for a lighthouse: prints the status of its jobs (a ``Snapshot``) as text or JSON.
 
 The command is an observer that makes one request on its own connection and never becomes a member. Names and
 failure causes are untrusted, so they are escaped for the terminal.

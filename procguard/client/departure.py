@@ -52,7 +52,8 @@ class DepartureFile:
     """The file in which one trainer records why it left. Does nothing without a path.
 
     Attributes:
-        provenance: the given provenance, with ``exited_attempt`` set if an earlier attempt exited normally.
+        provenance: the details that the launcher gave this trainer, such as its group and attempt.
+            ``exited_attempt`` is filled in if an earlier attempt exited normally.
     """
 
     def __init__(self, path: Path | None, provenance: Provenance | None) -> None:
@@ -73,7 +74,7 @@ class DepartureFile:
 
         A script cannot tell whether a signal came from its agent or from a scheduler. The agent therefore
         records why it sent a signal. The agent's reason is used if it is ``FAILED``, or if ``reason`` is
-        ``FINISHED``. It is ignored if the previous call recorded a stop.
+        ``FINISHED``. The agent's reason is never used if the previous call of this method recorded a stop.
         """
         if self._path is None or self.provenance is None:
             return reason

@@ -12,7 +12,7 @@
     manager.shutdown()
 
 The constructor accepts torchft's arguments. ``replica`` implements the step; this module connects it to the
-lighthouse, the listener process and the checkpoint transport.
+lighthouse, the listener (the trainer's monitor process) and the checkpoint transport.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ MINUTE = timedelta(seconds=60)
 class Manager(Replica):
     """Coordinates one rank of a replica with the rest of the job.
 
-    The constructor joins the lighthouse. Call it from the main thread, so that a crash of this process is
-    detected before the kernel has freed its memory. Afterward, an uncaught ProcGuard error exits the process
-    with a code from ``procguard.exit_codes``.
+    The constructor joins the lighthouse. Call it from the main thread: if the calling thread exits before the
+    process does, a crash is detected more slowly. Once the Manager exists, an uncaught ProcGuard error exits
+    the process with a code from ``procguard.exit_codes``.
 
     Args:
         pg: the process group that reduces across replicas. It is reconfigured for each quorum.

@@ -62,7 +62,7 @@ class ManagerOptions:
     keys: MemberKeys | None
     """This replica's keys, or None if the lighthouse does not require any."""
     check_state_every: int = 0
-    """0 disables the check."""
+    """The number of steps between checks that the replicas' states are identical. 0 disables the check."""
     stop_at: int | None = None
     """The Unix time at which to request a stop, if any."""
     on_nonfinite: OnNonfinite = "ignore"
@@ -147,7 +147,7 @@ class ManagerOptions:
 
 
 def provenance_of(settings: TrainerSettings) -> Provenance:
-    """Return the launch, replica group and attempt of this trainer, from the launcher's environment."""
+    """Return how this trainer was started, from the environment variables that its launcher set."""
     attempt = (
         f"{settings.run_id}#{settings.restart_count or 0} {settings.master_port}" if settings.run_id else ""
     )
@@ -189,7 +189,7 @@ def _group(rank: int | None, world_size: int | None, settings: TrainerSettings) 
 
 
 def _group_run(settings: TrainerSettings) -> str:
-    """Return an ID that all ranks of this run share and that, where possible, differs for later runs."""
+    """Return an ID that all ranks of the replica group share. Where possible, a restart changes it."""
     parts = []
     if settings.run_id is not None:
         parts.append(f"{settings.run_id}#{settings.restart_count or 0}")

@@ -1,9 +1,13 @@
 """Reports this process's progress to the lighthouse and to its local supervisor.
 
-A local supervisor is ``procguard-run`` or a guard, and each has its own hang timeout. ``report_step`` starts
-only the timeout of ``procguard-run``, because steps may be too far apart for the guard's timeout. ``beat``
-starts only the guard's timeout. ``report_progress`` starts the timeout of ``procguard-run`` if the process
-runs under it, and otherwise the guard's. Once a timeout is running, all three functions reset it.
+A local supervisor is ``procguard-run`` (the agent) or a guard (ProcGuard's general process supervisor). Each
+has its own hang timeout. ``report_step`` starts only the timeout of ``procguard-run``, because steps may be
+too far apart for the guard's timeout. ``beat`` starts only the guard's timeout. ``report_progress`` starts
+the timeout of ``procguard-run`` if the process runs under it, and otherwise the guard's. Once a timeout is
+running, all three functions reset it.
+
+A Manager's *phase* is its current activity, such as computing or healing. The process's *state* is running,
+waiting for peers, or paused.
 """
 
 from __future__ import annotations
@@ -154,7 +158,7 @@ class Reporter:
             return
         self._sent_at[kind] = now
         self.watch_compiler()
-        while self.channel.is_present and state is not self._state():  # another thread may change it
+        while self.channel.is_present and state is not self._state():  # another thread may change the state
             state = self.sent = self._state()
             manager = max((each.restart_after_s for each in self._managers()), default=None)
             paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)

@@ -16,8 +16,8 @@ __all__ = ["STACK_SIGNAL", "write_stacks_when_asked"]
 def write_stacks_when_asked(signal_number: int = STACK_SIGNAL) -> bool:
     """Dump all thread stacks to stderr when the signal arrives.
 
-    A guard signals only the processes that have sent it their signal number through this function. Returns
-    whether the number was sent. Without a guard, the function does nothing.
+    This also sends ``signal_number`` to the guard, which requests stacks only from processes that have done
+    so. Returns whether the number was sent. Without a guard (``NOTIFY_SOCKET``), the function does nothing.
     """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):

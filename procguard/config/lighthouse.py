@@ -222,7 +222,7 @@ def _from_file(path: Path | None) -> dict[str, _Setting]:
 
 
 def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[str, str]) -> Iterator[str]:
-    """Expand the file's paths in place, by the same rules as in a guard's file, and yield any errors."""
+    """Expand the path settings in place, resolving relative paths against ``directory``. Yield any errors."""
     for key in ("keys", "state_dir"):
         setting = file.get(key)
         if setting is None or not isinstance(setting.value, str) or not setting.value:

@@ -245,7 +245,7 @@ class ConfigLoader:
         return worker
 
     def _expanded(self, entry: object, index: int) -> object:
-        """Return a worker entry with its paths and variables expanded. Invalid values pass through."""
+        """Return a worker entry with its paths and variables expanded. Wrongly typed values are kept."""
         if not isinstance(entry, dict):
             return entry
         entry = dict(entry)

@@ -19,7 +19,7 @@ class Stepped(NamedTuple):
     committed: bool
     """False if the step must be repeated."""
     quorum: int
-    """The packed ID of the quorum in which ``step`` was committed."""
+    """The ID of the quorum in which ``step`` was committed, packed into one integer."""
 
 
 class Notified(NamedTuple):

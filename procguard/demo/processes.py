@@ -46,7 +46,7 @@ CLEARED_PREFIXES = (
 
 
 class ReplicaProcess:
-    """One process of a replica, with its log and journal."""
+    """One process of a replica, with its log and its journal (a file of training events as JSON lines)."""
 
     def __init__(
         self,
@@ -191,7 +191,7 @@ class Processes:
         )
 
     def unexpected_exit(self) -> str:
-        """Describe an unexpected exit, or return an empty string. Replicas may exit with code 0."""
+        """Describe an unexpected exit, or return an empty string. A replica's exit with 0 is expected."""
         if self._lighthouse is not None and (code := self._lighthouse.poll()) is not None:
             return _exit_report("the lighthouse", code, self._lighthouse_log)
         for rank_process in self.replica_processes:

@@ -1,4 +1,4 @@
-"""Runs the demo scenario on real processes, following their journals to decide when to proceed."""
+"""Runs the demo scenario on real processes, and reads their event logs (journals) to time each action."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The demo scenario: the sequence of faults, and the conditions to wait for between them.
 
 ``scenario`` yields actions and performs no I/O. The runner performs each action, and waits at each
-``Until``. Conditions depend only on the replicas' journals, so a slow machine changes the duration but not
-the sequence.
+``Until``. Conditions depend only on the events that the replicas have logged, so a slow machine changes the
+duration but not the sequence.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Builds a run's timeline from the injected faults and the replicas' journals, without I/O.
 
-Journal entries from different replicas may be read out of order, so the timeline relies on their timestamps.
+A journal is the file in which a training process logs its steps and other events. Entries from different
+replicas may be read out of order, so the timeline relies on their timestamps.
+
 An incident is one fault and its effects. Faults do not overlap, so at most one incident is in progress.
 """
 
@@ -41,7 +43,7 @@ class Incident:
     lost: Counter[str] = field(default_factory=Counter)
     """Steps that did not commit because of the fault."""
     returned_at: float | None = None
-    """When the replica was restarted or resumed."""
+    """When the targeted replica was restarted, or received SIGCONT."""
     return_step: int = 0
     """The highest step that a survivor had committed at ``returned_at``."""
     healed: set[str] = field(default_factory=set)
@@ -108,7 +110,7 @@ class Outage:
 
 class Stage(Enum):
     TRAINING = auto()
-    """All replicas train together for the first time."""
+    """All replicas have begun to train together."""
     FAULT_INJECTED = auto()
     NOTIFIED = auto()
     RESUMED = auto()
@@ -194,7 +196,7 @@ class RunHistory:
         self._note(at, Stage.FAULT_INJECTED, incident)
 
     def restore_replica(self, at: float) -> None:
-        """Record that the victim was restarted or resumed."""
+        """Record that the victim was restarted, or received SIGCONT."""
         incident = self.incidents[-1]
         incident.returned_at = at
         incident.return_step = max(self.steps[s] for s in incident.survivors)

@@ -233,7 +233,7 @@ class ProcGuard:
         Raises:
             StateError: Another guard is using the control socket.
             GuardError: The web server cannot start.
-            UsageError: The adapter cannot be initialized, or the ``web`` extra is not installed.
+            UsageError: The communication adapter cannot be initialized, or the ``web`` extra is missing.
         """
         self.initialize_components()
         if self._started:
@@ -266,7 +266,7 @@ class ProcGuard:
                 raise ConfigError(one_line_each(problems))
             result = self._reload.apply(self._loaded(), after)
             self.config = self._loaded().model_copy(update={"workers": after.workers})
-            if not self._stop_requested.is_set():  # after a stop, the reload resumes at the next startup
+            if not self._stop_requested.is_set():  # otherwise, the next guard finishes the reload
                 self._reload.finish()
         self.event_log.add("reload", f"configuration reloaded: {result}")
         result.log()
@@ -417,7 +417,8 @@ class ProcGuard:
                 )
         if adopted:
             _log.info("Adopted from an earlier guard: %s", ", ".join(adopted))
-        # Finish a killed guard's shutdown first, because opening the adapter may block on a lighthouse.
+        # If the previous guard was killed while stopping its workers, stop the remaining ones. Do this before
+        # opening the communication adapter, which may block while it waits for a lighthouse.
         desired.finish_end()
         self._events.open_adapter(self._loaded().communication.adapter_type, self._worker_configs)
         # Report the guard as ready without waiting for all workers to start, because a recovery may take a

@@ -1,10 +1,10 @@
 """The launcher's state machine: tracks commands, events and results, and decides on local restarts.
 
-While the guard is reachable and has recovery enabled, only the guard handles failures, because it may have to
-stop other workers or move tasks first. If the guard has not responded within the heartbeat timeout, or has
-recovery disabled, the launcher restarts the worker itself, with the same restart policy. The worker therefore
-restarts even if the guard dies before it sends the start command. The guard and the launcher never both
-decide on a restart.
+The launcher runs one worker on behalf of a remote supervisor, the guard. While the guard is reachable and has
+recovery enabled, only the guard handles failures, because it may have to stop other workers or move tasks
+first. If the guard has not responded within the heartbeat timeout, or has recovery disabled, the launcher
+restarts the worker itself, with the same restart policy. A failed worker therefore restarts even if the guard
+dies before sending the command to start it. The guard and the launcher never both decide on a restart.
 
 Commands must not be lost or repeated. The launcher therefore saves each command before acknowledging it, and
 keeps the result until the guard confirms receipt. A ``Save`` effect comes before the effects that rely on the

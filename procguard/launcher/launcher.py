@@ -1,9 +1,9 @@
 """``Launcher``: runs one worker and communicates with the guard.
 
 Three threads each have their own connection: one long-polls for commands, one reports events immediately, and
-one uploads the worker's output. No thread can block the other threads or the worker. ``core`` processes one
-event at a time, and its effects run on the thread that delivered the event. Starts and stops do not block;
-their results arrive as later events.
+one uploads the worker's output. No thread can block the other threads or the worker. The state machine in
+``core`` processes one event at a time and returns effects, such as starting the worker. The thread that
+delivered the event performs them. Starts and stops do not block; their results arrive as later events.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Stores the launcher's record, with a lock that prevents a second launcher for the same worker."""
+"""Stores the launcher's record: the state that the launcher keeps across its own restarts.
+
+A lock prevents a second launcher for the same worker.
+"""
 
 from __future__ import annotations
 

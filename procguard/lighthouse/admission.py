@@ -1,4 +1,7 @@
-"""Admission rules: decide the result of a Hello from its sender and the current holder of its ID. Pure.
+"""Admission rules: decide the result of a Hello from its sender and the current holder of its ID. No I/O.
+
+An *incarnation* lasts from when a replica joins until it fails or leaves. A member is *suspect* if the
+lighthouse has lost contact with it but has not declared it failed yet.
 
 A Hello may carry a *claim*, which names the incarnation that the sender already has. A Hello without a claim
 is a request to join, and may get a new incarnation. A Hello with a claim never gets a new one. A listener

@@ -63,7 +63,7 @@ def _with_hyphens(name: str) -> str:
 
 
 def _setting(key: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Build the option for a configuration key from the model's type and default. None means not given."""
+    """Build the click option for a ``LighthouseConfig`` field. An omitted option has the value None."""
     field = LighthouseConfig.model_fields[key]
     default = field.default
     kind = type(default) if isinstance(default, int) else str

@@ -223,7 +223,7 @@ class Core:
         self._outbox.log(text, level=logging.WARNING)
 
     def _end_turn(self, now: float) -> None:
-        """Handle expired timers, then finish the last batch."""
+        """Handle expired timers, then finish the turn's last batch of messages."""
         beacon_due = False
         for timer, subject in self.timers.expired(now):
             if timer is Timer.BEACON:

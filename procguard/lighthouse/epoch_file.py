@@ -1,5 +1,8 @@
 """The lighthouse's state directory, which stores the epoch so that it increases with every start.
 
+The *epoch* is the lighthouse's generation number, and is unrelated to training epochs. It is part of each
+*incarnation*, the ID that a replica gets when it joins.
+
 ``epoch = max(stored + 1, wall clock in ms)``. The stored value keeps the epoch increasing if the clock is set
 back. The clock keeps it increasing if the file is lost. The epoch is on disk before the ports are bound, so
 no message carries an epoch that a crash could lose.

@@ -58,7 +58,10 @@ class BatchEnded(Struct, frozen=True):
 
 
 class TurnEnded(Struct, frozen=True):
-    """The inbox was read, so the core checks deadlines, publishes notifications and decides quorums."""
+    """The event loop has read all queued messages, or has reached its time limit for reading.
+
+    The core checks deadlines, publishes notifications and decides quorums.
+    """
 
 
 class LoopStalled(Struct, frozen=True):
@@ -85,7 +88,7 @@ class Publish(Struct, frozen=True):
 
 
 class PersistEpoch(Struct, frozen=True):
-    """Write the epoch to disk before any later effect is performed."""
+    """Write the epoch (the lighthouse's generation number) to disk before any later effect is performed."""
 
     epoch: int
 
@@ -119,7 +122,7 @@ class Outbox:
             self.effects.append(SendMessage((peer,), message))
 
     def acknowledge(self, peer: bytes, message: Message) -> None:
-        """Send a message after this batch's failure notifications, which are more urgent."""
+        """Queue a message to be sent after any pending failure notifications, which are more urgent."""
         self._acks.append(SendMessage((peer,), message))
 
     def log(self, text: str, job_id: str = "", replica_id: str = "", level: int = logging.INFO) -> None:

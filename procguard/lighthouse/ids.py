@@ -1,6 +1,8 @@
 """Generates incarnations and quorum IDs, which are unique ``(epoch, number)`` pairs.
 
-The epoch increases each time the lighthouse starts. Within each epoch, the numbers start at 1.
+An incarnation identifies one membership of a replica, so a replica that rejoins gets a new one. The epoch is
+a counter that increases each time the lighthouse starts. The numbers restart at 1 when the lighthouse starts
+or runs out of numbers.
 """
 
 from __future__ import annotations

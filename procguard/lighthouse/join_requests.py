@@ -1,9 +1,11 @@
 """Handles the Hello with which a process joins, resumes, or reconnects after a lighthouse restart.
 
-This module applies the rules in ``admission`` to the member list.
+This module applies the rules in ``admission`` to the member list. A listener is the monitor process that runs
+next to a trainer.
 
-A restarted lighthouse knows no members. Each member claims its incarnation and its last quorum, and the
-lighthouse adopts both. The other members of that quorum are marked as failed unless they reconnect in time.
+A restarted lighthouse knows no members. Each member reports ("claims") its incarnation and its last quorum,
+and the lighthouse adopts both. The other members of that quorum are suspect until they reconnect, and are
+marked as failed unless they do so in time.
 """
 
 from __future__ import annotations

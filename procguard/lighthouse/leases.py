@@ -1,8 +1,11 @@
 """Leases: a rank counts as alive until a deadline that each of its heartbeats extends.
 
 A rank that loses its connection becomes *suspect*, and fails unless it reconnects within
-``disconnect_grace``. Heartbeats may also report that the process is stopped or makes no progress. Each of
-these conditions has its own timeout.
+``disconnect_grace``. Heartbeats may also report that the process is *stopped* (as by SIGSTOP) or *stalled*
+(making no progress). Each of these conditions has its own timeout.
+
+A *standing quorum* is reused across steps. It has a separate lease, during which its members can train
+without the lighthouse.
 """
 
 from __future__ import annotations
@@ -228,7 +231,7 @@ class Leases:
         member.transition(trigger, now)
 
     def _progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
-        """Update the member's watchdog. With a fixed progress timeout, also time the rank's compute phase."""
+        """Record the rank's progress. With a fixed progress timeout, also time its compute phase."""
         if heartbeat.phase is not slot.phase:
             slot.member.watchdog.step(PHASE_SIGNALS[heartbeat.phase], now, slot.group_rank)
         elif heartbeat.phase is Phase.HEAL:

@@ -1,5 +1,9 @@
 """Stores the members of all jobs, records their failures and departures, and eventually forgets them.
 
+A *member* is a replica, and an *incarnation* lasts from when it joins until it fails or leaves. Each rank
+registers with a ``Hello`` message, and is identified by a *token*, the unique ID of its process. A rank's
+*listener* is its monitor process, which subscribes to a ZeroMQ *topic* of its own.
+
 Every exit from membership goes through ``end``, so an incarnation ends exactly once, with one notification.
 This module handles the messages that end an incarnation: ``Leave`` from the member, ``Obituary`` (an exit
 report) from a process that saw the exit, and ``Kill`` from an operator. ``leases`` detects silent failures.
@@ -92,11 +96,11 @@ class MemberList:
         self.by_topic[topic] = slot
 
     def changed(self, job_id: str) -> None:
-        """Schedule a job's notifications and quorum decision for the end of the batch."""
+        """Schedule a job's notifications and quorum decision for after the current batch of messages."""
         self.changed_jobs[job_id] = None
 
     def send_rejoin(self, peer: bytes, slot: Slot, claimed: Incarnation) -> None:
-        """Notify a process that its claimed incarnation has ended."""
+        """Notify a process that it must rejoin, because the incarnation that it still uses has ended."""
         cause = self.jobs[slot.member.job_id].cause_of_end(slot.member.replica_id, claimed)
         self._outbox.send(peer, Rejoin(slot.token, claimed, cause))
 
@@ -124,7 +128,7 @@ class MemberList:
         self._outbox.acknowledge(peer, Ack(KIND_OF[Leave], leave.token))
 
     def blocked(self, peer: bytes, blocked: Blocked, now: float) -> None:
-        """Handle ``Blocked``: evict the sender's replica, unless it is the job's only live member."""
+        """Evict a replica whose ranks are stuck in a failed step, unless it is the job's only live member."""
         slot = self.by_token.get(blocked.token)
         if slot is None or not slot.member.live or slot.member.incarnation != blocked.incarnation:
             return

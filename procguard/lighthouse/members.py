@@ -102,7 +102,7 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
 
 
 class ListenerInfo(NamedTuple):
-    """A listener that represents a rank, as described by its Hello."""
+    """A rank's listener (the process or thread that sends its heartbeats), as described by its Hello."""
 
     topic: bytes
     peer: bytes
@@ -232,7 +232,7 @@ class Member:
         self.state = state
         self.state_since = now
         self.slots: dict[int, Slot] = {}
-        """Ranks by group rank. Empty if the member is known only from a peer's ``QuorumClaim``."""
+        """Ranks by group rank. Empty if the member is known only from a quorum that a peer reported."""
         self.group_run = ""
         self.group_world_size = 1
         self.group_address = ""
@@ -287,7 +287,7 @@ class Member:
 
     @property
     def group(self) -> str:
-        """The member's name in the job's record, which stays the same across restarts."""
+        """The launcher's name for this replica group, which survives restarts, or else the replica ID."""
         return (self.provenance and self.provenance.group) or self.replica_id
 
     @property
@@ -368,7 +368,7 @@ class Job:
         self.previous: QuorumClaim | None = None
         """The last quorum."""
         self.claimed = False
-        """Whether ``previous`` was learned from members' claims after a lighthouse restart."""
+        """Whether ``previous`` was reported by a member after a lighthouse restart, not formed here."""
         self.claim_invalidated = False
         """Whether the members of ``previous`` without a pending request were told that this quorum is
         invalid.
@@ -387,9 +387,9 @@ class Job:
         self.waiting: Waiting | None = None
         """What the next quorum waits for, as last decided."""
         self.requests_missing = 0
-        """The number of further requests that must arrive before the quorum is decided again.
+        """The number of further requests that must arrive before the quorum rules are evaluated again.
 
-        This avoids evaluating the quorum rules once per request in a large job.
+        This avoids evaluating them once per request in a large job.
         """
         self.join_timeout_expired = False
         """Whether ``join_timeout`` has just expired. Applies to the next decision only."""

@@ -1,5 +1,7 @@
 """The log of a job's failure notifications, from which a listener can recover those that it missed.
 
+A listener is a trainer's monitor process. A batch is a group of notifications published as one message.
+
 PUB sockets can drop messages, so each batch has a sequence number, and the log can replay the batches after a
 given number. If the log no longer has all the batches that a listener missed, the listener gets the last
 notification of every replica ID instead. Duplicates are harmless, because a listener applies each
@@ -40,7 +42,10 @@ class NoticeLog:
             del self._last[next(iter(self._last))]
 
     def regroup(self, regroup: Regroup) -> None:
-        """Add a ``Regroup``, which ends a standing quorum, to the next batch. An outdated one is ignored."""
+        """Add a ``Regroup`` to the next batch, unless it is older than the previous ``Regroup``.
+
+        A ``Regroup`` makes the members stop reusing their cached quorum and request a new quorum.
+        """
         if self._regroup is None or regroup.order >= self._regroup.order:
             self._regroup, self._regroup_seq = regroup, 0
 

@@ -1,4 +1,7 @@
-"""Tracks the capability levels that the lighthouse's peers announce (see ``wire.capabilities``)."""
+"""Tracks the capability levels that the lighthouse's peers announce.
+
+A peer's level determines which enum values its release can decode. See ``wire.capabilities``.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The lighthouse's event loop: reads messages, tracks time and performs the core's effects.
 
-The loop knows nothing about members, leases or quorums. Each iteration is called a turn. Its timing rules
-are:
+The core is the state machine that tracks members, their heartbeat timeouts (leases) and quorums. The loop
+knows nothing about these. It passes events to the core, which returns effects: I/O to perform, such as
+sending a message. Each iteration of the loop is called a turn. The timing rules are:
 
 - *Messages come before deadlines.* The loop first handles all received messages. It then compares the
   deadlines with the time of the last read. A member whose heartbeat is queued therefore never times out.
@@ -100,7 +101,8 @@ class Service:
     Args:
         core: must have been created with a ``now`` from ``clock``.
         transport: already bound. The caller closes it.
-        persist_epoch: stores an epoch durably. A ``StateError`` is logged, and the lighthouse continues.
+        persist_epoch: durably stores the epoch, the lighthouse's generation number. If it raises
+            ``StateError``, the error is logged and the lighthouse continues.
         clock: returns monotonic seconds.
         pause: sleeps for the given number of seconds.
         alert: receives each incident for the webhook. It must not block.

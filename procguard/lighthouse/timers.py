@@ -1,4 +1,4 @@
-"""The core's timers: the leases of ranks, and all other timeouts.
+"""The lighthouse's timers: each rank's lease (its heartbeat timeout), and all other timeouts.
 
 Every heartbeat renews a lease, so leases are stored separately, where renewal is cheap.
 """
@@ -31,7 +31,7 @@ class Timer(IntEnum):
     LEASE = auto()
     """A rank sends no heartbeat."""
     GRACE = auto()
-    """A rank's listener has lost its connection."""
+    """A rank's monitor process (listener) has lost its connection."""
     STOPPED = auto()
     """A rank's process is stopped (SIGSTOP)."""
     STALLED = auto()
@@ -45,7 +45,7 @@ class Timer(IntEnum):
     CLAIMED_QUORUM = auto()
     """After a lighthouse restart, some members of the last quorum have requested a new one, but not all."""
     NODES_AWAITED = auto()
-    """A run has enough nodes for a round and waits for more."""
+    """An elastic run has enough nodes for a rendezvous round and waits for more nodes."""
     RESTART_LIMIT = auto()
     """A worker failure would exceed the restart limit. The run waits in case a lost node caused it."""
     NODES_RETURN = auto()

@@ -1,4 +1,5 @@
-"""Starts, watches, stops and adopts processes, for the guard, both agents and the Slurm runner.
+"""Starts, watches, stops and adopts processes for the guard, ``procguard-run``, ``procguard-worker`` and the
+Slurm runner.
 
 ``manager`` is the entry point and runs all workers on one event loop. ``lifecycle`` decides the next action
 for a worker without I/O, ``worker`` performs it, ``spawn`` starts and signals the main process, and

@@ -9,7 +9,7 @@ stage       what is running                            what ends the stage
 IDLE        nothing                                    a start
 WAITING     nothing; a start is scheduled              the end of the delay; a start; a stop (cancels it)
 RUNNING     the main process                           its exit; a stop
-STOPPING    the main process, signaled                 its exit; surviving SIGKILL
+STOPPING    the main process, after a stop request     its exit; the main process surviving SIGKILL
 CLEANUP     orphans of the main process, if any        the last orphan's exit; an orphan surviving SIGKILL
 UNKILLABLE  a process that survived SIGKILL            its exit
 ==========  =========================================  ====================================================

@@ -26,7 +26,7 @@ class Stage(str, Enum):
 
     IDLE = "idle"
     MARKING = "marking"
-    """The rotation mark (see ``log_file``) may already have been written."""
+    """The file's first bytes may already have been overwritten with a unique mark (see ``log_file``)."""
     MARKED = "marked"
     """The mark was written. If the file still starts with it, the cut has not happened."""
     MOVING = "moving"

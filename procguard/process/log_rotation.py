@@ -79,7 +79,13 @@ class LogFiles:
         descriptor: int | None = None,
         writer: tuple[int, int] | None = None,
     ) -> None:
-        """Start rotating a file. See ``LogFile.begin_run`` for ``descriptor`` and ``writer``."""
+        """Start rotating a file.
+
+        Args:
+            descriptor: The descriptor that a newly started worker will write to. If given, the file's
+                existing content belongs to earlier runs of the worker.
+            writer: The PID of an adopted worker, and its descriptor for this file.
+        """
         file = self._file(path)
         file.begin_run(descriptor, writer)
         file.bytes_max, file.backups = bytes_max, backups

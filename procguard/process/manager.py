@@ -284,7 +284,7 @@ class ProcessManager:
         return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
 
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
-        """If the log ends before ``offset``, assume it was recreated, and count its bytes from ``offset``."""
+        """If the log ends before ``offset``, assume it was recreated, and give its first byte that offset."""
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
@@ -481,7 +481,7 @@ def _was_stopped_with_all(worker: Worker) -> bool:
 class OrphanSweeper:
     """Terminates and reaps the orphans of all workers, with one search per event loop iteration.
 
-    Runs on the event loop's thread.
+    An orphan is a process that a worker's main process left behind. Runs on the event loop's thread.
     """
 
     def __init__(self, context: Callable[[], WorkerContext], workers: Callable[[], list[Worker]]) -> None:

@@ -1,8 +1,8 @@
 """Finds a worker's orphaned processes, and reaps those that were reparented to this process.
 
 This process becomes a child *subreaper*, so any descendant that loses its parent becomes its child, even
-after changing its group or session. The search covers these descendants, or all of /proc for an adopted
-worker. A process belongs to a worker if it:
+after changing its group or session. The search covers these descendants, or all of /proc for a worker that an
+earlier supervisor process started. A process belongs to a worker if it:
 
 - has one of the worker's start tokens (a unique ID per start) in its environment,
 - is in the session of the worker's main process, or
@@ -301,7 +301,7 @@ def _is_subreaper() -> bool:
 
 
 def _set_subreaper(on: bool) -> bool:
-    with contextlib.suppress(OSError, AttributeError):  # not Linux, or a libc without it
+    with contextlib.suppress(OSError, AttributeError):  # not Linux, or a libc without prctl
         return bool(ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, int(on), 0, 0, 0) == 0)
     return False
 

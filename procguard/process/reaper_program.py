@@ -4,8 +4,9 @@ The program waits on the guard's pidfd, which becomes readable however the guard
 process that has a registered token in its environment. If such a process is a session leader, its whole
 process group is killed too.
 
-Tokens arrive on stdin, one per line, before their processes start. The line ``quit`` announces a graceful
-shutdown. End of file is not used as a signal, because a fork of the guard may hold the pipe open.
+A token is the unique ID of one start of a worker. Before each start, the guard registers the token by writing
+it to this program's stdin as one line. The line ``quit`` announces a graceful shutdown. End of file is not
+used as a signal, because a fork of the guard may hold the pipe open.
 
 This file runs in isolated mode without site packages, so that it starts in 10 ms and uses little memory. It
 may import only the standard library.

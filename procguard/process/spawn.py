@@ -2,8 +2,8 @@
 
 This module does not use ``preexec_fn``, because running Python between fork and exec is unsafe. It does not
 use PR_SET_PDEATHSIG either, because that signal is sent when the parent *thread* exits. The child inherits
-only the standard streams. An exited main process is reaped only after its orphans are gone, so that its PID,
-group ID and session ID cannot be reused until then.
+only the standard streams. An exited main process is reaped only after its orphans (the descendants that
+outlive it) are gone, so that its PID, group ID and session ID cannot be reused until then.
 """
 
 from __future__ import annotations
@@ -209,8 +209,9 @@ def environment_of(
 ) -> dict[str, str]:
     """Build a worker's environment. ``added`` overrides ``own``, which overrides ``inherited``.
 
-    ``own`` is the worker's configured ``env``. ``token`` identifies this start of the worker. It is
-    appended to the inherited value of ``START_VARIABLE``.
+    ``own`` is the worker's configured ``env``. ``added`` holds the variables for this start only.
+    ``token`` is a unique ID of this start, by which the worker's descendants are found later. It is appended
+    to the inherited value of ``PROCGUARD_START``.
     """
     kept = {name: value for name, value in inherited.items() if name not in GUARDS_OWN_VARIABLES}
     above = inherited.get(START_VARIABLE, "")

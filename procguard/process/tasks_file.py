@@ -1,4 +1,4 @@
-"""Passes a worker its tasks, in an environment variable and a file."""
+"""Passes a worker its assigned tasks: their IDs in an environment variable, and the full tasks in a file."""
 
 from __future__ import annotations
 

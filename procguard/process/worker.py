@@ -54,7 +54,7 @@ TRACKER_GRACE_S = 3.0
 The time counts from when the other orphans are killed. It must be less than ``lifecycle.KILL_WAIT_S``.
 """
 TAIL_BYTES = 64 << 10
-"""How much of the end of stderr is searched for the termination message."""
+"""How much of the end of stderr is searched for the exit reason, such as a Python exception."""
 NOWHERE = Path(os.devnull)
 _STOP_SETTINGS = {"stop_signal", "stop_timeout", "depends_on", "pid_file", "log_file", "log_rotation"}
 """The settings needed to stop a worker and clean up after it."""
@@ -98,7 +98,7 @@ class Worker:
 
     def __init__(self, config: WorkerConfig, context: WorkerContext) -> None:
         self._context = context
-        self._numbers = count(1)  # the lifecycle uses 0 for delayed starts
+        self._numbers = count(1)  # command IDs; the lifecycle uses 0 for delayed starts
         self._futures: dict[int, Future[bool]] = {}
         self._process: MainProcess | None = None
         self.orphan_search: OrphanSearch | None = None
@@ -129,7 +129,7 @@ class Worker:
         self.config = config
         # Exclude defaults, so that a key added in a later version does not mark existing workers outdated.
         self._config_hash = config_hash(config.model_dump(exclude_defaults=True))
-        # Releases that predate ``env_file`` include the defaults in the hash. Accept their records too.
+        # Releases that predate ``env_file`` include the defaults in the hash. Accept that hash too.
         self._legacy_hash = config_hash(config.model_dump(exclude=None if config.env_file else {"env_file"}))
         self.lifecycle.stop_timeout_s = config.stop_timeout
         if not self.lifecycle.stoppable:
@@ -181,7 +181,7 @@ class Worker:
 
     @property
     def key(self) -> str:
-        """The prefix of this worker's tokens. A token identifies one start, and is put in its environment."""
+        """The prefix of this worker's tokens. Each start puts a unique token in the process's environment."""
         return self._context.book.key_of(self.config.worker_id)
 
     def adopt(self, record: Record | None, carriers: list[tuple[str, ProcessId]]) -> bool:

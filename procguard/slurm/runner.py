@@ -1,4 +1,4 @@
-"""``Runner``: polls Slurm and performs the decisions of ``core`` until training ends."""
+"""``Runner``: polls Slurm and submits the replicas' jobs until training ends. ``core`` decides when."""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Each rank's part of a checkpoint is first written to a staging directory, by the rank or by its launcher. The
 writer that finds all parts there publishes the checkpoint by renaming that directory. Writers therefore need
 no connection to each other.
+
+A part consists of a data file with *chunks* (slices of tensors), and an index file that lists those chunks.
 """
 
 from __future__ import annotations
@@ -131,11 +133,13 @@ class CheckpointDirectory:
             file.write(msgspec.json.encode(replace(part, chunks=tuple(chunks))))
 
     def publish(self, part: Part, keep: int, ranks: Collection[int] | None = None) -> bool:
-        """Make a snapshot visible if all its parts are staged. Returns whether its step is now on disk.
+        """Publish the checkpoint that ``part`` belongs to, if all its parts are staged.
+
+        Returns whether this step or a later one is now published.
 
         Args:
             keep: the number of checkpoints to retain.
-            ranks: the parts to wait for. Default: those of all ranks.
+            ranks: the ranks whose parts must be staged. Default: all ranks.
         """
         staged, ranks = self._staged(part), ranks or range(part.ranks)
         if self.has_reached(part.step) or not {*map(_index_file, ranks)} <= {*_names(staged)}:
@@ -194,7 +198,7 @@ class CheckpointDirectory:
     def _retain(self, keep: int) -> None:
         steps = self.steps()
         for step in steps[keep:]:
-            with suppress(FileNotFoundError):  # renamed first, so that half a checkpoint is never visible
+            with suppress(FileNotFoundError):  # move it first, so a half-deleted checkpoint is not visible
                 self.place(step).rename(self._staging / f"{step}-expired-{uuid4().hex}")
         self.remove_staged(steps[0] + 1)
 

@@ -85,7 +85,7 @@ class TensorNode(NamedTuple):
 
 
 def decode(node: Any, load: Any) -> Any:
-    """Rebuild a state. ``load(tag, fields)`` returns the value of a tensor or NumPy node."""
+    """Rebuild a state from its saved form. ``load(tag, fields)`` rebuilds each tensor or NumPy value."""
     if not isinstance(node, list):
         return node
     tag, *fields = node
@@ -112,7 +112,7 @@ def skeleton(part: Part) -> Any:
 
 
 def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
-    """Flatten the result of ``skeleton``, as ``torch.distributed.checkpoint`` flattens a state dict."""
+    """Flatten a state with ``TensorNode`` in place of tensors, as ``torch.distributed.checkpoint`` would."""
     if isinstance(value, dict):
         for key, each in value.items():
             yield from leaves(each, (*path, str(key)))

@@ -1,5 +1,7 @@
 """``SnapshotKeeper``: holds a node's snapshots in ``procguard-run``, and persists them if trainers cannot.
 
+A *snapshot* is an in-memory checkpoint. A *slot* is a shared memory buffer for one snapshot of one rank.
+
 Trainers connect to a Unix socket in a private directory and receive the descriptors of the slots. From then
 on they write to the slots without involving the keeper. Each message is a small JSON object:
 
@@ -143,8 +145,8 @@ class SnapshotKeeper:
     def _write_all(self) -> None:
         """Write the newest snapshots to disk once ``close`` is called.
 
-        Hung workers delay ``close`` until they are killed. If it has not been called within ``GRACE_S``, also
-        write the snapshots at that time.
+        Hung workers delay ``close`` until they are killed. If ``close`` is not called within ``GRACE_S``, the
+        snapshots are therefore written twice: after ``GRACE_S``, and again when ``close`` is called.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:
@@ -194,7 +196,10 @@ class KeeperLink:
         self.node: str = greeting["node"]
 
     def slots(self, directory: Path, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
-        """Return the slots of each rank on this node. ``on_restart`` is later called on another thread."""
+        """Return the slots of each rank on this node.
+
+        ``on_restart`` is called on another thread when the agent is about to stop the workers for a restart.
+        """
         _send(self._socket, {"directory": str(directory), "ranks": ranks})
         slots = [[Slot(each) for each in _receive(self._socket)[1]] for _ in range(ranks)]
         self._socket.settimeout(None)

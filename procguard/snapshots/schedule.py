@@ -1,5 +1,7 @@
 """Decides when a rank takes a snapshot, into which buffer, and when it writes a checkpoint. Does no I/O.
 
+A snapshot is a copy of the training state in shared memory. A checkpoint is a copy on disk.
+
 After each step, every rank casts a ``Vote``, and all ranks act on the maximum of each field. A rank votes
 only after it has finished copying the previous snapshot. The newest snapshot is therefore complete on all
 ranks before any rank overwrites the second newest.

@@ -1,7 +1,8 @@
 """Snapshot buffers: anonymous in-memory files that exist as long as any process holds them open.
 
-A slot has a header page, the bytes of the chunks, and an index. The header is cleared before a copy and set
-after it, so a trainer that crashes in between leaves an empty slot.
+Each buffer, called a *slot*, holds one rank's *part* of a snapshot. A slot has a header page, the bytes of
+the tensor slices (*chunks*), and an index. The trainer clears the header before it copies its state into the
+slot, and sets the header afterward. A crash in between therefore leaves an empty slot.
 """
 
 from __future__ import annotations

@@ -3,8 +3,10 @@
 ``subprocess.Popen`` waits for end of file on a pipe to learn whether exec succeeded. If another thread forks
 meanwhile, that child holds the pipe open and blocks ``Popen`` until it exits, which can take hours for a
 DataLoader worker in the guard's host program. With this lock, the fork instead waits a few milliseconds for
-``Popen``. The lock is also needed while this process holds a descriptor received from a worker, if the worker
-waits for that descriptor to be closed.
+``Popen``.
+
+A worker may send this process a descriptor and wait for it to be closed. Hold the lock while such a
+descriptor is open, so that no forked child keeps a copy.
 
 Hold ``fork_lock`` briefly. Do not acquire another lock while holding it, because the forking thread may hold
 the other lock. Forks made directly by C libraries ignore ``fork_lock``.

@@ -23,7 +23,7 @@ def _parse_range(text: str) -> range:
 
 def candidate_ports(port: int = 0) -> Sequence[int]:
     """Return the ports to try: ``port`` if nonzero, else ``PROCGUARD_PORT_RANGE``, else 0 (any free port)."""
-    from procguard.env import Variable  # imported lazily, because most listener processes never need it
+    from procguard.env import Variable  # imported lazily, because most monitor processes never need it
 
     ports = None if port else Variable(VARIABLE, _parse_range).read(os.environ)
     return ports if isinstance(ports, range) else [port]

@@ -24,7 +24,8 @@ LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
 PERIODS_MISSED_MAX = 3
 """The number of periods after which a recurring gap between steps is forgotten, unless it occurs again.
 
-A long gap counts as recurring once it has occurred twice. Its period is the time between the two occurrences.
+A gap is long if it exceeds ``LONG_GAP_S``, as an evaluation may. Any two long gaps count as one recurring
+gap, with the duration of the shorter one. Its period is the time between the two.
 """
 SAMPLE_S, SAMPLES_MAX = 1.0, 31
 

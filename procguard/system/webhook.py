@@ -49,7 +49,7 @@ class Webhook:
         """Events that were not queued because too many were pending."""
 
     def send(self, event: Mapping[str, Any]) -> None:
-        """Queue an event for delivery. Its ``text`` is escaped for Slack; ``plain_text`` is not."""
+        """Queue an event for delivery. Its ``text`` is escaped for Slack; the original is ``plain_text``."""
         if isinstance(text := event.get("text"), str):
             # Slack reads <...> as a mention or a link even if formatting is off.
             event = {**event, "text": html.escape(text, quote=False), "mrkdwn": False, "plain_text": text}

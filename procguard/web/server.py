@@ -124,7 +124,7 @@ class WebServer:
             lifespan="off",
             loop="asyncio",
             log_config=None,
-            # Below "critical", any client could flood the log. ``Gate`` logs internal errors itself.
+            # At a lower log level, any client could flood the log. ``Gate`` logs internal errors itself.
             log_level="critical",
             access_log=False,  # a URL may hold a token
             proxy_headers=False,  # use the real peer address, not a forwarded one

@@ -1,4 +1,4 @@
-"""A short-lived cache that concurrent requests share, and diffs between guard snapshots."""
+"""A short-lived cache that concurrent requests share, and diffs between snapshots of a guard's status."""
 
 from __future__ import annotations
 

@@ -72,7 +72,8 @@ class Codec(Generic[M]):
     Args:
         version: the first item of every frame. Frames with another version are rejected.
         kinds: maps each kind number on the wire to its ``NamedTuple`` class.
-        peer_level: the capability level to assume for a peer that has not announced one.
+        peer_level: the capability level to assume for a peer that has not announced one. A peer's level
+            specifies which enum values the peer can decode.
     """
 
     def __init__(
@@ -171,7 +172,7 @@ class Codec(Generic[M]):
 
 
 class ClientCodec(Generic[M]):
-    """The codec of one client connection. It encodes at the level of the server's last ``Welcome``."""
+    """The codec of one client connection. It encodes for the capability level that the server last sent."""
 
     def __init__(self, codec: Codec[M]) -> None:
         self._codec = codec
@@ -224,7 +225,7 @@ def _field_types(record: Any) -> tuple[Any, ...]:
 
 
 class _UnreadClaim(NamedTuple):
-    """A ``Claim`` whose quorum is not decoded yet."""
+    """A member's request to keep its incarnation (a ``Claim``), with its last quorum still undecoded."""
 
     incarnation: Incarnation
     quorum: Raw
@@ -233,14 +234,14 @@ class _UnreadClaim(NamedTuple):
 def _with_claim_cache(
     unread: Callable[[bytes], tuple[Any, ...]], in_full: Callable[[bytes], tuple[Any, ...]]
 ) -> Callable[[bytes], tuple[Any, ...]]:
-    """Return a decoder for the fields of a ``Hello`` that caches the decoded quorum claim.
+    """Return a decoder for the fields of a ``Hello``. The decoder caches the sender's last quorum.
 
     After a lighthouse restart, every member sends the same list of its last quorum's members, which is 110 KB
     for 5,000 members. Decoding every copy would take half a minute, during which members would time out
     and resend their Hello.
 
     Args:
-        unread: decodes the fields with an ``_UnreadClaim``.
+        unread: decodes the fields, but leaves the sender's last quorum as raw bytes.
         in_full: decodes all fields. It runs if ``unread`` fails, to produce a descriptive error.
     """
 

@@ -1,8 +1,7 @@
-"""Messages with which the lighthouse examines replicas that are alive but slow down or stop their job.
+"""Messages with which the lighthouse examines replicas that are alive but are delaying or blocking training.
 
-Peers of earlier releases never receive these messages. The lighthouse sends them only to replicas whose
-requests carry a ``StepReport``. A replica sends them only to a lighthouse whose quorums carry a
-``Directive``.
+Peers of earlier releases never receive these messages. A replica shows that it supports them by including a
+``StepReport`` in its quorum requests. A lighthouse does so by including a ``Directive`` in its quorums.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ def with_sum(text: bytes, reported: StateSum | None) -> bytes:
 
 
 def split_checksum(data: bytes) -> tuple[bytes, StateSum | None]:
-    """Split ``data`` into the arguments of ``with_sum``. Data in any other format is returned as text."""
+    """Split ``data`` into its text and checksum. Without a valid checksum line, return ``(data, None)``."""
     text, mark, last = data.rpartition(MARK)
     match = _CHECKSUM_LINE.fullmatch(last) if mark else None
     if match is None:

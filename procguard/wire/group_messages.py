@@ -1,5 +1,7 @@
 """Messages between the ranks of a replica group and its group server.
 
+The group server combines the ranks' quorum requests into one request, and their votes into one decision.
+
 A round consists of the quorum and the commit vote of one step. All ranks go through the same rounds, and each
 sends one request and one vote per round. A replacement server therefore needs no history, only the
 incarnation and the round number.
@@ -46,7 +48,7 @@ class RankRequest(NamedTuple):
     group_rank: UInt63
     ttl_s: Seconds
     epoch: UInt63
-    """The highest lighthouse epoch that this rank has seen."""
+    """The highest lighthouse epoch (generation number) that this rank has seen."""
     participant: Participant
     last: CommitDecision | None
     """The last commit decision that the rank received, which a replacement server would not know."""

@@ -1,8 +1,8 @@
 """Messages between a guard and its workers.
 
-The guard reuses the lighthouse's ``Hello`` and heartbeat exchange, with the same kind numbers. ``Command``
-and ``Answer`` exist only here. No other ProcGuard protocol uses the kind numbers of these two messages, so a
-frame sent to the wrong port is rejected instead of misread.
+A kind number identifies a message's type on the wire. The guard reuses the lighthouse's ``Hello`` and
+heartbeat exchange, with the same kind numbers. ``Command`` and ``Answer`` have kind numbers that no other
+ProcGuard protocol uses, so a frame sent to the wrong port is rejected instead of misread.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ A guard adds a unique token each time it starts a worker. If guards are nested, 
 per guard, separated by ``:``.
 """
 LISTENER = "listener"
-"""The last token of ``START_VARIABLE`` in a listener's environment.
+"""The last token of ``START_VARIABLE`` in the environment of a listener (a trainer's monitor process).
 
 This token keeps a guard from killing the listener as an orphan. A listener deliberately outlives its trainer
 to report the exit to the lighthouse, and then exits.

@@ -1,7 +1,7 @@
 """Messages between a trainer and its listener process.
 
 Both run on the same machine and the same version. Messages are still validated, because a trainer may crash
-while writing one.
+while writing one. An ``epoch`` is the lighthouse's generation number, which increases with every start.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Joining(NamedTuple):
 
 
 class Joined(NamedTuple):
-    """From the trainer: send heartbeats for ``hello.claim``, and forward the notifications after ``seq``."""
+    """From the trainer: send heartbeats for its new incarnation, and forward notifications after ``seq``."""
 
     hello: Hello
     notice_port: UInt63
@@ -60,7 +60,7 @@ class UncaughtError(NamedTuple):
 
 
 class StopListener(NamedTuple):
-    """From the trainer: the listener must exit, because the trainer has left the job or has replaced it."""
+    """From the trainer: exit, because the trainer has left the job or has replaced this listener."""
 
 
 class Ready(NamedTuple):

@@ -1,5 +1,9 @@
 """The messages between members and the lighthouse, and the records that all messages share.
 
+A *member* is a replica that has joined a job. Its *listener* is a helper process or thread that sends its
+heartbeats and receives failure notifications. A *token* is a random ID of one registered process. The *epoch*
+is a number that increases with every start of the lighthouse, and is unrelated to training epochs.
+
 Messages for elastic agents and dashboards are in separate modules, and ``protocol`` lists them all. Every
 message is a ``NamedTuple``: immutable, without a ``__dict__``, and already an array of fields for msgpack.
 Messages of different kinds can compare equal as tuples, so dispatch on the type.
@@ -21,7 +25,10 @@ from procguard.system.progress import Signal
 from procguard.system.signals import signal_name
 
 CAPABILITY_LEVEL = 0
-"""The highest level in ``capabilities.ADDED_VALUES``, which this release announces to its peers."""
+"""Announced to peers, so that they send only enum values that this release can decode.
+
+It must equal the highest level in ``capabilities.ADDED_VALUES``.
+"""
 DEFAULT_PORT = 29510
 FRAME_BYTES_MAX = 1 << 20
 """The size limit for a member's frames. The lighthouse's answers, such as a large quorum, may exceed it."""
@@ -33,7 +40,7 @@ BROKEN_QUORUM = (1 << 32) + 1
 """The amount that is added to ``commit_failures`` when a quorum was invalidated before its step began.
 
 Like a failed commit, the increase forces a new quorum ID and a different peer to heal from. Unlike a failed
-commit, it is not counted as a lost step.
+commit, it is not counted as a lost step. The number of failed commits is ``commit_failures % BROKEN_QUORUM``.
 """
 STOP_DEADLINE_S = 5.0
 """The total time that a stopping replica waits for its peers. Schedulers often kill it after 30 seconds."""
@@ -91,7 +98,10 @@ class Incarnation(NamedTuple):
 
 
 class QuorumId(NamedTuple):
-    """Identifies one set of members. It is never reused, even across lighthouse restarts."""
+    """Identifies a quorum. The ID changes when the members change or a commit fails.
+
+    An earlier ID is never assigned again, even after a lighthouse restart.
+    """
 
     epoch: UInt63
     number: UInt63
@@ -205,9 +215,9 @@ class QuorumClaim(NamedTuple):
     quorum_id: QuorumId
     members: tuple[tuple[Name, Incarnation], ...]
     formation: UInt63 = 0
-    """Copied from ``Quorum.formation``."""
+    """Numbers the period in which the quorum is reused, or 0 if the quorum is valid for only one step."""
     lease_s: Seconds = 0.0
-    """Copied from ``Quorum.lease_s``."""
+    """How long a member reuses the quorum without hearing from the lighthouse."""
 
 
 class Claim(NamedTuple):
@@ -233,7 +243,7 @@ class Provenance(NamedTuple):
 
 @optional_fields("capability_level", "provenance", "rounds", "has_auto_timeout")
 class Hello(NamedTuple):
-    """Registers a process. Without a claim it joins, and with a claim it resumes.
+    """Registers a process. The process joins the job, or keeps its existing incarnation if ``claim`` is set.
 
     A trainer's Hello has an empty ``topic``. A listener's Hello has a topic that no other process subscribes
     to. When that subscription ends, the lighthouse knows that the listener has disconnected.
@@ -252,7 +262,7 @@ class Hello(NamedTuple):
     group_address: Text = ""
     """The address of the group server that this process runs (rank 0's session), or empty."""
     epoch: UInt63 = 0
-    """The highest epoch that the sender has seen. If the lighthouse's epoch is lower, it is increased."""
+    """The highest epoch that the sender has seen. A lighthouse with a lower epoch increases its own."""
     min_replicas: UInt63 = 0
     progress_timeout_s: Seconds = 0.0
     """0 disables the timeout."""
@@ -282,7 +292,7 @@ class Heartbeat(NamedTuple):
     token: Token
     incarnation: Incarnation
     threaded: bool
-    """Whether a trainer thread sends the heartbeats. The GIL can delay that thread.
+    """Whether the heartbeats come from a thread in the trainer's own process, which the GIL can delay.
 
     If True, ``Settings.thread_heartbeat_timeout_s`` applies instead of the normal heartbeat timeout.
     """
@@ -323,7 +333,7 @@ class StepReport(NamedTuple):
     accepts_probes: bool = False
     """Whether the handle of the replica's process group is a TCP address that accepts test connections."""
     quorum: UInt63 = 0
-    """Packed ID of the step's quorum. 0 if there was no step yet, or if the quorum has ``is_trial`` set."""
+    """Packed ID of the step's quorum. 0 before the first step, or after a quarantine or observer quorum."""
     failure: Failure = Failure.NONE
     error: Text = ""
     silent_peers: tuple[Name, ...] = ()
@@ -577,7 +587,7 @@ class Quorum(NamedTuple):
     participants: tuple[Participant, ...]
     """Sorted by replica_id; the index is the replica rank."""
     formation: UInt63 = 0
-    """The formation number of a standing quorum, or 0 if the quorum is valid for only one step.
+    """Numbers the period in which a standing quorum is reused. 0 if the quorum is valid for only one step.
 
     Members reuse a standing quorum until it is invalidated. If the same members then form a quorum again,
     ``quorum_id`` stays the same and ``formation`` increases.

@@ -1,4 +1,7 @@
-"""Messages about how a job ends: what launchers report, and what the lighthouse concludes."""
+"""Messages about how a job ends: what launchers report, and what the lighthouse concludes.
+
+A launch is one deliberate start of a job, including all restarts of its replicas.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ class Departure(NamedTuple):
     reason: LeaveReason
     step: UInt63
     attempt: Text = ""
-    """Identifies one start of the group, as in ``Provenance.attempt``."""
+    """Identifies one start of the group. It is equal on all ranks, and changes when the group restarts."""
     exit_code: UInt63 | None = None
     """The exit code of the group's processes, once it is known."""
     has_returned: bool = False
@@ -77,13 +80,13 @@ class LaunchReport(NamedTuple):
     replicas: UInt63
     node_rank: UInt63
     may_be_late: bool
-    """Whether the nodes have no common ``launch_id``.
+    """Whether each node generated its own ``launch_id``.
 
-    A report with a new ID may then come from a node that started after the other nodes had finished.
+    A report with a new ``launch_id`` may then come from a node that started after the others had finished.
     """
     groups: tuple[GroupReport, ...]
     epoch: UInt63 = 0
-    """The epoch of the lighthouse that sent ``known``."""
+    """The generation number of the lighthouse from which the launcher last received an ``OutcomeView``."""
     known: OutcomeView | None = None
     """The last ``OutcomeView`` that the launcher received. A restarted lighthouse recovers from this copy."""
 

@@ -20,7 +20,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         step: the step that has just completed.
         progress: the program has called ``report_progress()`` without a step.
-        paused, waiting: 1 if the watchdog state is ``Signal.PAUSE`` or ``Signal.WAIT``, respectively.
+        paused: 1 if the process has suspended the progress timeout.
+        waiting: 1 if the process is waiting for a peer.
         is_healing: a Manager of the process is in a state transfer (``Phase.HEAL``).
         is_state: the report only updates what the process is doing, and does not count as progress.
         manager: the Manager's restart timeout in seconds (0 disables it), or None without a Manager. If the
@@ -29,7 +30,8 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
         is_done: the process's last Manager has shut down.
         collectives: set by the worker hook. True if the process has made progress in its collectives, and
             False if it no longer has a process group.
-        is_left_behind: set by the listener if the other replicas have continued without this one.
+        is_left_behind: the other replicas have continued without this one. Set by the listener, which is the
+            monitor process next to the trainer.
     """
 
     pid: int
@@ -46,7 +48,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def state(self) -> Signal | None:
-        """The watchdog signal for what the sender's rank is doing, or None if the report has none."""
+        """What the sender's rank is doing, as a ``Watchdog`` event, or None if the report does not say."""
         if self.collectives is not None or self.is_left_behind:
             return None
         if self.paused or self.waiting:

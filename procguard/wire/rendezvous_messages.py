@@ -1,4 +1,7 @@
-"""The messages of elastic agents: nodes send reports, and the lighthouse forms rounds from them.
+"""The rendezvous messages between elastic agents and the lighthouse.
+
+A run is the set of nodes that rendezvous with each other. Each node's agent reports its state. From these
+reports the lighthouse forms a round, which is one assignment of group ranks to the nodes.
 
 Like all messages, these are ``NamedTuple`` classes with bounded fields. See ``messages``.
 """
@@ -123,8 +126,8 @@ NOTES_PREFIX = "procguard/notes/"
 """The key prefix of notes, which are values that the nodes of a run share outside of a round's store.
 
 A SET of one key with this prefix replaces the node's own note. The answer holds all nodes' nonempty notes
-for that key. Its ``amount`` is 1 if the lighthouse supports notes. An older lighthouse performs an ordinary
-SET, and answers with ``amount`` 0.
+for that key. The answer's ``amount`` is 1 if the lighthouse supports notes. An older lighthouse performs an
+ordinary SET, and answers with ``amount`` 0.
 """
 
 

@@ -68,7 +68,11 @@ class StragglerView(NamedTuple):
 
 
 class QuarantineView(NamedTuple):
-    """A replica that is kept out of quorums because it prevented commits."""
+    """A replica that is kept out of quorums because it prevented commits.
+
+    A *probe* is the test for readmission. It checks the results of trial steps that the replica runs alone,
+    and then the replica's connections to its peers.
+    """
 
     reason: Text
     age_s: Seconds
@@ -140,7 +144,7 @@ class IncidentView(NamedTuple):
     silent_s: Seconds
     """Time from the member's last heartbeat to the notification. Any process exit lies in this interval."""
     told_count: UInt63
-    """The number of listeners that were notified."""
+    """The number of ranks that were notified."""
     next_quorum_s: Seconds | None
     """Time until the other members had a quorum without this member."""
     next_step_s: Seconds | None
@@ -177,7 +181,7 @@ class CostView(NamedTuple):
 
 
 class RunView(NamedTuple):
-    """An elastic job: its members are agents, and form rounds instead of quorums."""
+    """An elastic job: its members are agents, which form rendezvous rounds instead of quorums."""
 
     status: RunStatus
     nodes: tuple[Name, ...]
@@ -289,7 +293,7 @@ class JobView(NamedTuple):
     health: HealthView | None = None
     """The job's health. None for an elastic run, or if the lighthouse is from an earlier release."""
     outcome: OutcomeView | None = None
-    """The outcome of the latest launch. None for an elastic run or an older lighthouse."""
+    """The job's outcome since it was last started. None for an elastic run or an older lighthouse."""
     saved: SavedState | None = None
     """The newest saved state across all replicas. None unless the job uses built-in checkpoints."""
 

@@ -47,8 +47,9 @@ class Accelerator(accelerate.Accelerator):
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines ``len()`` of the training loader. With
-            ``replicas > 1``, Accelerate's usual scheduler update is repeated ``replicas_in_step`` times per
-            step. This applies only to schedulers that are prepared before the replica joins the job.
+            ``replicas > 1``, each ``scheduler.step()`` counts once per replica that contributed to the step
+            (see ``replicas_in_step``). This applies only to schedulers that are prepared before the replica
+            joins the job.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend

@@ -12,7 +12,7 @@ from procguard.errors import UsageError
 
 
 class TrainLoader:
-    """A loader whose n-th pass yields the batches of the job's n-th epoch.
+    """A loader whose n-th pass (one ``for batch in loader`` loop) yields the batches of the job's n-th epoch.
 
     A restarted replica runs its ``for epoch in range(...)`` loop from the beginning. The passes for epochs
     that the job has completed are empty, so the loop catches up and ends together with the other replicas.

@@ -157,7 +157,10 @@ class FencedGroup(ProcessGroup, Generic[Q]):
 
     @cached_property
     def checks_steps(self) -> bool:  # type: ignore[override]
-        """Whether ``allreduce`` takes ``step``. A subclass's override may lack that parameter."""
+        """Whether ``allreduce`` can check that all replicas are at the same step.
+
+        False if a subclass overrides ``allreduce`` without the ``step`` parameter.
+        """
         return "step" in inspect.signature(self.allreduce).parameters
 
     # --- subclass hooks

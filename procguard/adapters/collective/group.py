@@ -70,7 +70,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         self._io = IoThread(listener, lambda: self._quorum)
 
     def advertise(self, host: str) -> None:
-        """Set the host that ``handle()`` names. If it is loopback, listen on that address only."""
+        """Set the host at which peers reach this rank. If it is loopback, listen on that address only."""
         super().advertise(host)
         if bind_address(host) != self._bound and not (self._is_shut_down or self._is_inherited()):
             if self._quorum is not None:
@@ -127,8 +127,9 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
     ) -> None:
         """Send ``announcement`` to the next rank in the ring, and compare it with the previous rank's.
 
-        ``checked`` receives the future of the comparison. For comparisons that succeed, the I/O thread calls
-        ``checked`` in the order of the ``announce`` calls.
+        An announcement identifies a collective that another backend performs. When the comparison ends,
+        ``checked`` is called with a future that holds the outcome. For comparisons that succeed, the I/O
+        thread calls ``checked`` in the order of the ``announce`` calls.
         """
         task = Task(announcement)
         task.future.add_done_callback(checked)

@@ -1,4 +1,4 @@
-"""The I/O thread of a process group, and its task queue.
+"""The I/O thread of a process group, and its queue of tasks (pending collectives and connection setup).
 
 The thread owns every socket and does all the work, and callers only wait on futures. Tasks are removed
 from the queue under the quorum's lock, and the thread that removes a task completes its future. The I/O

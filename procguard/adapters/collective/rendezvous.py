@@ -226,7 +226,7 @@ class _Acceptor:
 
     def _read_greeting(self, connection: _Connection) -> None:
         if connection not in self._connections:
-            return  # evicted earlier in this same poll
+            return  # the connection was dropped earlier in this poll
         if connection.greeting is not None:
             return self._drop(connection)  # it closed, or sent data before the reply
         try:

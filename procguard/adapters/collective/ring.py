@@ -4,8 +4,8 @@ A buffer is split into one segment per rank. In each of ``2 * (n - 1)`` steps, a
 successor and receives another from its predecessor. Each segment is reduced to its final value on one rank
 and copied from there, so all ranks get bitwise identical results.
 
-A header frame that identifies the operation and the step precedes every segment. Ranks that are in sync send
-identical frames, so one comparison detects mismatched collectives and raises an error.
+A header frame that identifies the operation and the ring step precedes every segment. Ranks that are in sync
+send identical frames, so one comparison detects mismatched collectives and raises an error.
 
 A ring belongs to one I/O thread and works on ``Payload``'s private copy. Only ``Payload.deliver`` writes to
 the caller's buffers, after the I/O thread has confirmed that the operation was not abandoned.
@@ -48,7 +48,7 @@ def _flat_array(kind: Hashable, size: int) -> NDArray[Any]:
 
 
 class Payload:
-    """One call's buffers, copied and flattened by dtype."""
+    """One call's buffers, copied into one flat array (a *part*) per dtype. ``step`` is the training step."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class Payload:
 
 
 class Announcement(NamedTuple):
-    """Identifies a collective that another backend performs.
+    """Describes a collective that another backend, such as Gloo, performs, so that mismatches are detected.
 
     Each rank compares its announcement only with that of its predecessor.
     """
@@ -236,7 +236,7 @@ class Ring:
             raise self._lost_successor()
 
     def missing(self) -> str:
-        """Describe which peers the current step is waiting for. Thread-safe."""
+        """Describe which peers the current ring step is waiting for. Thread-safe."""
         place, reasons = self._place, []
         if self._incoming:
             reasons.append(f"{place.name(place.predecessor)} to send")

@@ -1,8 +1,7 @@
 """``adapter_type: lighthouse``: monitors workers that are members of an existing lighthouse.
 
-The workers send heartbeats to the lighthouse, not to the guard. The adapter polls the lighthouse like
-``procguard status`` and subscribes to its notifications like a trainer's monitor process, without becoming a
-member:
+The workers send heartbeats to the lighthouse, not to the guard. The adapter does not become a member. It
+polls the lighthouse for status snapshots, and subscribes to the lighthouse's failure notifications:
 
 - A heartbeat that the lighthouse received counts as a heartbeat for the guard.
 - Failures that only the lighthouse can detect (a heartbeat timeout, a suspended or hung trainer, an eviction)

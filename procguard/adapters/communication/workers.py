@@ -49,7 +49,7 @@ class WorkerConnections:
         self._settings = settings
         self._numbers = count(1)
         self._workers: dict[str, OrderedDict[bytes, None]] = {}
-        """The tokens of each worker's processes, with the latest ``Hello`` last."""
+        """The tokens (unique IDs) of each worker's processes. The latest sender of ``Hello`` is last."""
         self._by_token: dict[bytes, Connection] = {}
 
     def register(self, worker_id: str) -> None:

@@ -9,8 +9,8 @@ One thread owns the transport. A caller puts its command in an outbox, wakes tha
 answer that carries the command's sequence number.
 
 If the transport fails, which happens only through a bug or resource exhaustion, heartbeats can no longer
-arrive. The adapter then reports heartbeats for the workers that were connected, so that they are not treated
-as failed.
+arrive. The adapter then generates heartbeats on behalf of the workers that were connected, so that those
+workers are not treated as failed.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
 
     @checkpoint_io.setter
     def checkpoint_io(self, plugin: Any) -> None:
-        # If a wrapper such as AsyncCheckpointIO has no inner plugin yet, give it the atomic one.
+        # If a wrapper such as AsyncCheckpointIO has no inner plugin yet, give it one that writes atomically.
         if getattr(plugin, "checkpoint_io", plugin) is None:
             plugin.checkpoint_io = AtomicCheckpointIO()
         self._checkpoint_io = plugin
@@ -113,7 +113,7 @@ class TrainingLoops:
         self._progress = dict(_progress(self._fit))
         self._at_step = self._counters()
         self._resumed: dict[str, Any] | None = None
-        """The counters of a built-in checkpoint taken within an epoch, kept until that epoch restarts."""
+        """The counters of a ProcGuard checkpoint taken within an epoch, kept until that epoch restarts."""
         self.has_validated = False
         """Whether a validation has run. Until then, the names of the validation metrics are unknown."""
         self._validation_metrics: set[str] = set()
@@ -199,7 +199,7 @@ class TrainingLoops:
         }
 
     def resuming_state(self) -> dict[str, Any]:
-        """Return the state for a built-in checkpoint, without the model and the optimizer."""
+        """Return the state that ProcGuard saves in ``checkpoint_dir``, without the model and optimizer."""
         state, live = self.healing_state(), self._trainer.strategy.lightning_module_state_dict()
         replaced = {
             name: each for name, each in state["state_dict"].items() if not _is_same(each, live.get(name))
@@ -275,7 +275,8 @@ class TrainingLoops:
     ) -> None:
         """Make the time limit, and the choice and names of checkpoints, the same on all replicas.
 
-        ``is_taken(path, exists)`` returns whether a checkpoint path is already in use.
+        ``is_taken(path, exists)`` returns whether a checkpoint path is already in use. ``average`` averages
+        metrics over the replicas before the best checkpoints are chosen.
         """
 
         def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:

@@ -120,7 +120,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             raise UsageError(f"replicas is {replicas!r}; use an integer of at least 1")
         self._seed, self._replicas = seed, replicas
         self._counted_steps: float | None = None
-        """The last result of ``count_steps``."""
+        """The most recent estimate of the run's total number of optimizer steps."""
         self._last_step = inf
         """The step count that the module sized its learning rate schedule for. Training ends at this step."""
         self._log_directories: LogDirectories
@@ -299,7 +299,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def _ends_schedule(self) -> bool:
-        """Whether this is the last of the steps that ``count_steps`` estimated.
+        """Whether this is the last step that the module sized its learning rate schedule for.
 
         Training ends after that step even if data remains. Data remains if fewer replicas took part than
         expected.
@@ -467,8 +467,8 @@ class ProcGuardStrategy(ReplicaStrategy):
     def _is_taken(self, filepath: Any, exists: bool) -> bool:
         """Return whether a checkpoint path is already in use, so that Lightning must choose another name.
 
-        Lightning checks this only on global rank 0. Without this method, the other replicas would choose the
-        name of a checkpoint from an earlier run.
+        Lightning looks for an existing file only on global rank 0, which is the checkpoint writer. Without
+        this method, the other replicas would reuse the name of a checkpoint from an earlier run.
         """
         is_taken = str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
         return bool(is_taken if self.world_size == 1 else all_gather_values(is_taken)[0])

@@ -2,8 +2,8 @@
 
 The epochs are concatenated into one endless sequence of samples, each epoch in its own order. The sequence is
 cut into equal *shares*: the samples that one replica trains on in one step. A step with n replicas takes the
-next n shares, and the Manager's count of committed batches gives the number of shares taken before. No sample
-is skipped or repeated when replicas join, leave or heal, or when a step fails.
+next n shares. The Manager's count of committed batches gives the number of shares that earlier steps used. No
+sample is skipped or repeated when replicas join, leave or heal, or when a step fails.
 
 A share may span two epochs, so every batch is full.
 """
@@ -57,7 +57,11 @@ class BatchOrder(NamedTuple):
     def samples(
         self, place: Place, of_epoch: Callable[[int, int, int], list[int]] | None = None
     ) -> list[int]:
-        """Return indices into the dataset. ``of_epoch(epoch, first, end)`` replaces the built-in order."""
+        """Return the dataset indices of the batch at ``place``.
+
+        If given, ``of_epoch(epoch, first, end)`` returns the slice ``[first:end]`` of an epoch's sample
+        order, and replaces the built-in order.
+        """
         start, found = self.number(place) * self.batch_size, list[int]()
         while len(found) < self.batch_size:
             epoch, first = divmod(start + len(found), self.dataset_size)
@@ -108,7 +112,7 @@ class ReadAhead:
             yield self._samples(place)
 
     def seek(self, wanted: Place, participants: int, kept: dict[Place, Any]) -> None:
-        """Continue prefetching at ``wanted``, skipping batches that are in flight or in ``kept``."""
+        """Continue prefetching at ``wanted``. Skip batches that are in flight or stored in ``kept``."""
         self._participants = participants
         while wanted in self._in_flight or wanted in kept:
             wanted = self._after(wanted, participants)

@@ -64,7 +64,7 @@ class BatchSchedule:
         own_shares: the shares of this replica in the latest step.
         skips_bad_batches: leave out batches on which steps keep failing, instead of raising an error.
         is_abandoned: the step in progress was abandoned, so taking the next batch starts a new step.
-        requested_epoch: the argument of ``set_epoch``, until the next pass begins.
+        requested_epoch: the argument of ``set_epoch``, until the next loop over the data begins.
         contributes: False if the batches of the latest step are placeholders whose gradients do not count.
     """
 
@@ -127,7 +127,7 @@ class BatchSchedule:
         """Yield the positions of this rank's batches until the end of the epoch.
 
         A replica that heals continues in its peers' epoch. If it heals at the end of a step, its training
-        loop may make two passes for that epoch.
+        loop may start iterating over the loader twice in that epoch.
         """
         epoch = self.epoch
         while self.is_serving_step() or self.epoch == epoch:

@@ -2,8 +2,8 @@
 
 The reduction works on the gradients in place, so a step allocates nothing of their size. After a reduction is
 aborted, its backend may keep writing for a while, so the gradients move to new, zeroed memory. The old memory
-is freed when the backend releases it. If the training loop keeps a gradient from an earlier pass, the
-bucket leaves the flat tensor to that gradient and allocates a new flat tensor for the next pass.
+is freed when the backend releases it. If the training loop keeps a gradient from an earlier backward pass,
+the bucket allocates a new flat tensor, so that the kept gradient is not overwritten.
 
 A bucket recognizes its gradients by memory address, because user code may replace ``parameter.grad`` or its
 data.
@@ -108,7 +108,7 @@ class Bucket:
         return self.flat.data  # has its own version counter, so the reduction does not count as a write
 
     def notes(self) -> torch.Tensor:
-        """Return the extra elements that the ``notes`` argument reserved for the caller."""
+        """Return the elements of the flat tensor that carry the caller's own values instead of gradients."""
         assert self.flat is not None
         return self.flat[self._notes_at : self._end]
 
@@ -161,7 +161,7 @@ class Bucket:
         if first.device.type == "cpu":
             keep_freed_memory()
         sizes = [*(shard.numel() for shard in shards), self.size - self._uses_at]
-        with torch.inference_mode(False):  # the tensor outlives the mode of this pass
+        with torch.inference_mode(False):  # the tensor is reused later, outside inference mode
             self.flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
             self._parts = [
                 # Use the parameter's strides (such as channels last), with which optimizers are fastest.

@@ -35,7 +35,7 @@ def staged(
     leads = not all_ranks or dist.get_rank() == 0
     barrier = dist.barrier if all_ranks else lambda: None
     if leads:
-        shutil.rmtree(staging, ignore_errors=True)  # left by an incarnation that failed while writing
+        shutil.rmtree(staging, ignore_errors=True)  # left over if this replica failed in an earlier write
     barrier()
     try:
         yield staging / target.name

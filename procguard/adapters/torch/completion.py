@@ -6,8 +6,8 @@ without an active exception"). That case is common here: the survivors of a fail
 exit fails the abandoned operations of the others.
 
 A backend is kept alive until all its operations have completed, because its destructor waits for them (with
-Gloo, up to the operation's timeout, even after ``abort``). During interpreter shutdown it is never destroyed,
-and nothing here may call a PyTorch function that releases the GIL.
+Gloo, up to the operation's timeout, even after ``abort``). During interpreter shutdown, no backend is
+destroyed, and this module must not call a PyTorch function that releases the GIL.
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ class Operation(NamedTuple):
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
     is_on_device: Callable[[], bool] = lambda: False
-    """Whether the GPU has reached the operation. Any host call that waits for that GPU may then block."""
+    """Whether the GPU has reached the operation in its stream.
+
+    From then on, any host call that waits for that GPU may block.
+    """
 
 
 class CompletionWatcher:

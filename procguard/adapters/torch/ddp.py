@@ -129,7 +129,10 @@ class DistributedDataParallel(nn.Module):
         self._order = LaunchOrder() if self._spans_replica else None
         self._reduction: Reduction | None = None
         self._finished: Reduction | None = None
-        """The last reduction, kept until its ``conclude`` is called before the commit."""
+        """The last finished reduction. It may have postponed some work until just before the commit.
+
+        That work includes checking that the gradients are finite, and dropping those of unused parameters.
+        """
         self._backward = NO_BACKWARD
         """The last backward pass that produced a gradient. Reset when its reduction ends."""
         self._arrived: set[int] = set()
@@ -139,7 +142,7 @@ class DistributedDataParallel(nn.Module):
         """Whether a gradient is final when its hook runs. torch's DDP writes gradients after backward."""
         self._ranks_verified = self._spans_replica
         self._reduced_in = 0
-        """The last step, as ``steps_begun`` counts them, whose gradients were reduced."""
+        """The last step whose gradients were reduced. This count includes steps that did not commit."""
         self._begun_in = 0
         """The last step in which a reduction began."""
         self._gave_gradients_to_frozen = False
@@ -194,7 +197,7 @@ class DistributedDataParallel(nn.Module):
         self._finish()
 
     def end_failed_step(self) -> None:
-        """Run the intra-replica collectives that a failed step skipped, as the other ranks wait in them."""
+        """Run the collectives that a failed step skipped, because the replica's other ranks wait for them."""
         if self._local_group is None or self._manager.errored() is None or self.has_reduced():
             return
         if self._begun_in != self._manager.steps_begun():
@@ -205,7 +208,10 @@ class DistributedDataParallel(nn.Module):
         self._finish()
 
     def check_before_commit(self) -> None:
-        """Conclude the reduction, and raise ``UsageError`` if it missed gradients. The Manager calls this."""
+        """Do any work that the reduction postponed. The Manager calls this.
+
+        Raises ``UsageError`` if the model has gradients that should have been averaged but were not.
+        """
         self._conclude()
         self._check_parameters()
         self._check_ranks()
@@ -232,7 +238,7 @@ class DistributedDataParallel(nn.Module):
         return bytes(parameter is not None and parameter.requires_grad for parameter in known)
 
     def train_those(self, trained: bytes) -> None:
-        """Apply the result of a peer's ``trained()``, and drop the gradients of frozen parameters."""
+        """Set each parameter's ``requires_grad`` from a peer's flags. Drop frozen parameters' gradients."""
         for reference, is_trained in zip(self._known, trained, strict=True):
             if (parameter := reference()) is not None:
                 parameter.requires_grad_(bool(is_trained))
@@ -321,6 +327,7 @@ class DistributedDataParallel(nn.Module):
             )
 
     def _own_reduced(self) -> None:
+        """Register this wrapper as the only one that averages the trainable parameters."""
         if not self._reduced:
             raise UsageError(f"{type(self.module).__name__} has no parameter that requires a gradient")
         if any(wrapper_of(parameter) is not None for parameter in self._reduced):

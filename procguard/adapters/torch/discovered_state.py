@@ -1,4 +1,4 @@
-"""Finds the schedulers and gradient scalers that act on the prepared optimizers, and heals them.
+"""Finds the schedulers and gradient scalers of the optimizers passed to ``prepare()``, and heals them.
 
 An optimizer does not know its schedulers, so they are looked up among the objects of the process. The
 training loop still steps the schedulers and scalers itself. If a step is discarded, this module undoes their
@@ -51,7 +51,8 @@ class DiscoveredState:
     """One rank's schedulers and scalers.
 
     Args:
-        given: the schedulers that ``optimizer.step()`` advances, which are registered already.
+        given: the schedulers that were passed to ``prepare()`` and that ``optimizer.step()`` advances. Their
+            state is registered with the Manager separately.
 
     Attributes:
         wrappers: ProcGuard's optimizer wrappers. A scheduler may refer to a wrapper instead of its optimizer.

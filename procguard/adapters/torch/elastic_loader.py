@@ -41,7 +41,7 @@ class ElasticLoader:
                 ...
 
     Taking a batch starts a step if none is in progress. The samples of a failed step are redistributed.
-    Workers restart after an error, and in each epoch unless the loader has ``persistent_workers=True``.
+    ``DataLoader`` workers restart after an error, and in each epoch unless ``persistent_workers=True``.
 
     Args:
         manager: this rank's ``Manager``.
@@ -140,9 +140,9 @@ class ElasticLoader:
         return self._passes.epochs(count)
 
     def set_epoch(self, epoch: int) -> None:
-        """Set the epoch of the next pass.
+        """Set the epoch of the next loop over this loader.
 
-        The pass is empty if the job completed that epoch without this process.
+        That loop yields no batches if the job completed that epoch without this process.
         """
         self.sampler.set_epoch(epoch)
 

@@ -59,9 +59,9 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         self._drawn: DrawnOrder | None = None
 
     def follow(self, seed: int, draw: Callable[[int], DrawnOrder]) -> None:
-        """Take the sample order from ``draw``, which is called with the job's ``order_seed``.
+        """Take the sample order from ``draw``, which is called with the job's shuffling seed.
 
-        At step 0, this sets ``order_seed`` to ``seed``. At any later step, ``seed`` is ignored.
+        At step 0, ``seed`` becomes the job's shuffling seed. At any later step, ``seed`` is ignored.
         """
         manager: Any = self.manager
         self._draw = draw
@@ -70,7 +70,7 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
 
     @property
     def order_seed(self) -> int | None:
-        """The seed that replaces ``order.seed`` for the order of the samples, if any."""
+        """The job's shuffling seed, which overrides this sampler's own. None until ``follow`` is called."""
         return None if self._draw is None else getattr(self.manager, "order_seed", None)
 
     def __iter__(self) -> Iterator[list[int]]:

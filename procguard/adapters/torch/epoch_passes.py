@@ -65,7 +65,7 @@ class EpochPasses:
         """
 
     def epochs(self, count: int) -> Iterator[int]:
-        """See ``ElasticLoader.epochs``."""
+        """Yield the job's current epoch until ``count`` epochs are complete or training stops."""
         schedule, manager, has_warned = self._schedule, self._manager, False
         self.is_counted = self._loop.is_counted = True
         while (epoch := schedule.epoch) < count and not self._has_stopped():
@@ -96,7 +96,7 @@ class EpochPasses:
             manager.verify_final_weights()
 
     def places(self, *, is_explicit: bool) -> Generator[Place, None, None]:
-        """Yield the positions of one pass.
+        """For each batch of one pass, yield its position in the job's data.
 
         Args:
             is_explicit: the script calls ``next()``, perhaps only to look at a batch.

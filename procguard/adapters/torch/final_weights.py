@@ -21,7 +21,11 @@ BLOCK = 1 << 18
 SAMPLE = 8
 """How many values of the first and of the last trained parameter are recorded after each optimizer step."""
 CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
-"""A change counts as a load if it exceeds this factor times the largest change in the calibration steps."""
+"""Used to detect that the script loaded other weights after the last optimizer step.
+
+The first few steps measure the largest change that the loop makes to the weights between optimizer steps.
+A change of more than ``USUAL_CHANGE_FACTOR`` times that amount means that weights were loaded.
+"""
 NONFINITE = 1e30
 """The value that replaces infinity or NaN in the comparison."""
 
@@ -113,8 +117,7 @@ class FinalWeights:
     def _change(self) -> tuple[int, float]:
         """Measure how much the parameters have changed since the last optimizer step.
 
-        Returns the number of in-place writes, and the total absolute change of the values from
-        ``_sample``.
+        Returns the number of in-place writes, and the total absolute change of the few recorded values.
         """
         assert self._updated is not None
         (changes, before), (present, now) = self._updated, self._sample()

@@ -102,7 +102,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     increase, and each is configured once. In a forked child the group is inactive.
 
     The ranks also form a ring (a ``RingProcessGroup``), which they use to set up Gloo or NCCL and to announce
-    collectives to each other.
+    collectives to each other. An announcement holds the step, the reduce op, and a summary of the operands'
+    dtypes and sizes. Ranks compare announcements to detect mismatched calls.
     """
 
     _stages_cuda = False

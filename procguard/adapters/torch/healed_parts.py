@@ -1,4 +1,4 @@
-"""Registers the models and optimizers of ``prepare`` for healing and checkpoints."""
+"""Registers the models and optimizers that were passed to ``prepare()``, for healing and checkpoints."""
 
 from __future__ import annotations
 

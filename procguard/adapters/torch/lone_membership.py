@@ -26,7 +26,8 @@ class LoneMembership:
     """Stands in for ``Membership``. Every quorum forms immediately, and the ranks vote over Gloo."""
 
     incarnation = Incarnation(0, 1)
-    can_stand = can_observe = is_lighthouse_unreachable = False  # see ``Membership``
+    # Quorums are never reused (``can_stand``), and the replica cannot join just to fetch the job's state.
+    can_stand = can_observe = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
         self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size
@@ -34,7 +35,8 @@ class LoneMembership:
         self.training_thread: int | None = None
         self._job_id, self._ranks = job_id, ranks
         self._number = 1
-        self._wanted = self._agreed = StopScope.NONE  # this rank's stop request, and the widest of all ranks
+        # What this rank asks to stop (nothing, the replica or the job), and the maximum over all ranks.
+        self._wanted = self._agreed = StopScope.NONE
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Return a quorum whose only member is this replica.

@@ -23,7 +23,7 @@ class Share(NamedTuple):
     """This replica's share of a step's samples, which may differ from the shares of other replicas."""
 
     step: int
-    """The value of ``steps_begun`` during the step that this share belongs to."""
+    """The step that this share belongs to, counting all started steps, even those that did not commit."""
     weight: float
     """Factor for this replica's gradients. The weights of all replicas sum to 1."""
     portion: float
@@ -124,10 +124,10 @@ class Loop:
     is_counted: bool = False
     """Whether the script has used ``loader.epochs`` or ``TrainingManager.steps``."""
     open_epochs: int = 0
-    """The number of unfinished passes over the loader, plus unfinished iterations of ``loader.epochs``."""
+    """How many ``for batch in loader`` and ``for epoch in loader.epochs(...)`` loops are running."""
     turns: Turns = field(default_factory=Turns)
     updates: Callable[[], Any] = field(default_factory=lambda: lambda: None)
-    """Returns the ``PreparedStep`` if it has several optimizers, and otherwise None."""
+    """Returns the object that commits for several optimizers (``PreparedStep``), or None if there is none."""
 
     def add_model(self, manager: Any, model: WrappedModel) -> None:
         """Include a wrapper in commits, and its ``requires_grad`` flags in healing."""
@@ -180,7 +180,7 @@ def share_of(manager: Any) -> Share:
 
 
 def begin_step_for_batch(manager: Any) -> None:
-    """Start a step, whose quorum assigns the batches."""
+    """Start a step before taking a batch, because the step's quorum decides which batch this replica gets."""
     manager.start_quorum()
     loop_of(manager).batch_step = manager.steps_begun()
     if getattr(manager, "use_async_quorum", False):

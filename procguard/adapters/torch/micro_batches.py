@@ -17,8 +17,8 @@ class MicroBatches:
     """This rank's batches in one step, as returned by ``ElasticLoader.micro_batches()``.
 
     Iterate over it once per optimizer, and run the backward pass of each batch before you take the next.
-    Divide each mean loss by ``len(batches)``, or each summed loss by ``loss_divisor(...)``. ProcGuard weights
-    the replicas.
+    Divide each mean loss by ``len(batches)``, or each summed loss by ``loss_divisor(...)``. ProcGuard applies
+    each replica's ``weight`` when it averages the gradients.
     """
 
     def __init__(

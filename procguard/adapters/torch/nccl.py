@@ -117,10 +117,11 @@ class NcclBackend:
                 self._abort()
 
     def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
-        """Return once the kernels are queued.
+        """Start an all-reduce, and return once its kernels are queued.
 
-        NCCL connects to the peers when it first uses an algorithm, and an abort cannot end that cleanly. The
-        first collective of each kind therefore waits for all ranks before it calls NCCL.
+        NCCL connects to the peers when it first uses an algorithm, and an abort cannot interrupt connecting
+        cleanly. A collective with a new combination of dtype, reduction and size (by power of two) therefore
+        waits for all ranks before it calls NCCL.
         """
         stream, done = torch.cuda.current_stream(self._device), torch.cuda.Event()
         ready = self._newest = stream.record_event()
@@ -133,7 +134,7 @@ class NcclBackend:
             launched = self._launcher.submit(partial(self._launch, payload, on_complete, stream, ready, done))
             wait([launched, self._closed], self._timeout_s, FIRST_COMPLETED)
         if not launched.done():
-            raise timeout_error(self._place, self._timeout_s)  # an ended quorum ignores this error
+            raise timeout_error(self._place, self._timeout_s)  # ignored if the quorum has already ended
         launched.result()
         return WaitHandles(
             order=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing

@@ -2,12 +2,12 @@
 
 Buckets are normally sent during the backward pass, before all gradients are known. A replica that finds a
 non-finite value therefore fails the step. It does so before it sends the last bucket or, on a GPU, before it
-confirms the step.
+enters the barrier that precedes the commit.
 
 When the step is retried, the reduction is deferred: no bucket is sent until the backward pass ends. All ranks
 of the affected replica can then send zeros instead of their gradients. A flag in the last bucket reports that
-a replica sent zeros. If the flag is set, an extra collective computes the fraction of the batch that is still
-included.
+a replica sent zeros. If the flag is set, an extra collective computes the fraction of the global batch that
+the remaining replicas hold. The reduced gradients are divided by that fraction.
 """
 
 from __future__ import annotations

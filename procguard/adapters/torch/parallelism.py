@@ -115,8 +115,8 @@ def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bo
     """Return whether the ranks that hold the same model average their gradients with each other.
 
     A training loop may average gradients manually, so the ranks compare their gradient norms. Returns None if
-    the step has failed or no norm is finite and nonzero on all ranks. All ranks of the replica must call
-    this.
+    the step has failed, or if each parameter's gradient norm is zero or non-finite on at least one rank. All
+    ranks of the replica must call this.
     """
     if ddp_modules(model) or any(is_dtensor(each) for each in model.parameters()) or fsdp_modules(model):
         return True

@@ -17,7 +17,7 @@ def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> 
 
     If the script later adds one of these groups itself, that call leaves the restored group as it is.
     """
-    optimizer = getattr(optimizer, "optimizer", optimizer)  # Accelerate wraps it
+    optimizer = getattr(optimizer, "optimizer", optimizer)  # unwraps Accelerate's optimizer
     add, restored = optimizer.add_param_group, [set(map(id, group)) for group in groups]
     for group in groups:
         add({"params": list(group)})

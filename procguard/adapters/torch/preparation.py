@@ -129,7 +129,7 @@ def prepare(
         ``model`` or ``optimizer`` is a list, the corresponding result is a list too.
 
     Raises:
-        UsageError: the arguments would not train the same model as a single process, or
+        UsageError: training with these arguments would not match single-process training, or
             ``checkpoint_dir`` belongs to another model or a running job.
         CheckpointError: all checkpoints in ``checkpoint_dir`` are damaged.
     """
@@ -312,8 +312,9 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
             return 0, 1
         backend = "nccl" if device.type == "cuda" else "gloo"
         store, rank, ranks = next(dist.rendezvous("env://", -1 if rank is None else rank, ranks or -1))
-        # torchrun keeps its store, with the previous attempt's addresses, across restarts. Each node counts
-        # restarts separately, so the count identifies the attempt only in a single-node replica.
+        # torchrun keeps its store, with the previous attempt's addresses, across restarts. Prefixing the keys
+        # with the restart count hides those addresses. This works only in a single-node replica, because each
+        # node counts restarts separately.
         if os.environ.get("GROUP_WORLD_SIZE") == "1":
             store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
         timeout = (
@@ -330,7 +331,7 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
 
 
 def broadcast_unsharded(model: nn.Module) -> None:
-    """Broadcast rank 0's unsharded values to all ranks, as torch's DDP does.
+    """Broadcast rank 0's unsharded parameters and buffers to all ranks, as torch's DDP does.
 
     The buffers of a sharded model are not broadcast.
     """

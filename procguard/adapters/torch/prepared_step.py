@@ -1,4 +1,4 @@
-"""``PreparedStep``: commits the steps of everything that was passed to one ``prepare`` call."""
+"""``PreparedStep``: commits each training step for all models and optimizers of one ``prepare`` call."""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
 """One configured quorum of a PyTorch process group: its pending collectives and the error that ended it.
 
-As in ``io_thread``, exactly one thread completes a task's future: the thread that removes the task from the
-quorum while holding the quorum's lock. Normally, this is the thread on which the backend finished the task.
+A *task* is one pending collective. Exactly one thread completes its future: the thread that removes the task
+from the quorum under the quorum's lock. Normally, this is the thread on which the backend finished the task.
 After an abort, a timeout, a peer failure or a new ``configure`` call, it is the thread that ends the quorum.
 
 Only the thread that completes the future writes to the caller's tensors. The backend works on private copies,
-so it may safely keep running an aborted operation. The exception is a ``Payload`` with ``in_place``.
+so it may safely keep running an aborted operation. The exception is a collective with ``in_place=True``,
+where the backend may write directly to the caller's tensors.
 """
 
 from __future__ import annotations

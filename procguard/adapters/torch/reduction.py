@@ -58,9 +58,10 @@ class Reduction:
     """Averages buckets across replicas.
 
     Each bucket ends with a few extra values, called notes, which are summed along with the gradients. The
-    first note is the bucket's position in the order of completion, which ``order`` uses. The other notes are
-    the flags of ``check``. The sums are read at the end of the backward pass. On a GPU, reading them is
-    postponed until ``conclude`` if possible.
+    first note is the bucket's position in the order of completion, from which the replicas learn a common
+    reduction order. The other notes are flags: whether a replica sent zeros instead of non-finite gradients,
+    and whether each rank's gradients were finite in its last completed check. The sums are read at the end of
+    the backward pass. On a GPU, reading them is postponed until ``conclude`` if possible.
 
     Args:
         local_group: if given, buckets are also summed over these ranks of the replica.
@@ -107,7 +108,7 @@ class Reduction:
         self._defers = self._check is not None and self._check.defers
         self._can_be_late = device.type == "cuda" and getattr(manager, "confirms_steps", False)
         self._judges_late = self._can_be_late and not self._defers
-        """Whether the result of ``check`` is read with the summed notes, after all buckets were sent."""
+        """Whether the result of the non-finite check is read only after all buckets were sent."""
         self._unread: Readback | None = None
         if not self._defers:
             self._reduce_statistics()
@@ -159,7 +160,10 @@ class Reduction:
             self._apply_notes(unread.values(), is_late=True)
 
     def give_up(self) -> None:
-        """Fail the step after an interrupted backward pass: a retry would resend the first buckets."""
+        """Abandon an interrupted backward pass.
+
+        If buckets were already sent in this step, the step fails, because another pass would send them twice.
+        """
         error = RuntimeError("a backward pass was not finished")
         for work in self._works:
             work.give_up(error)
@@ -235,7 +239,7 @@ class Reduction:
         notes = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
         if self._started == len(self._sequence):
             if not (self._defers or self._judges_late):
-                self._judge()  # still in time: no replica can commit before the last bucket is sent
+                self._judge()  # can still fail the step: no replica commits before the last bucket is sent
             if self._check is not None and self._check.excludes:
                 notes |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
         bucket = self._buckets[number]

@@ -64,7 +64,10 @@ class ResumedState:
                 self._weights = {}
 
     def epoch_replayed(self) -> None:
-        """Undo the hyperparameter changes of a loop that counts from 0 and replays a completed epoch."""
+        """Reset the hyperparameters to their values at the resume.
+
+        A loop that counts its epochs from 0 repeats the hyperparameter changes of completed epochs.
+        """
         if self._parts is None:
             self._parts = self._copy_parts()
         self._restore_groups(self._resumed_groups)

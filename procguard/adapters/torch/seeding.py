@@ -32,7 +32,7 @@ def seed_host(seed: int) -> None:
 
 
 def seed_all(seed: int) -> None:
-    """Call ``seed_host``, and also seed the current CUDA device if one is in use."""
+    """Seed Python, NumPy, PyTorch's CPU generator, and the current CUDA device if one is in use."""
     seed_host(seed)
     if torch.cuda.is_initialized():
         torch.cuda.manual_seed(seed)
@@ -40,7 +40,7 @@ def seed_all(seed: int) -> None:
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Call ``seed_host`` on entering the context, and restore the generators' previous states on exit."""
+    """Seed Python, NumPy and PyTorch's CPU generator on entry, and restore their previous states on exit."""
     python, numpy, cpu = random.getstate(), np.random.get_state(), torch.get_rng_state()
     seed_host(seed)
     try:

@@ -1,4 +1,7 @@
-"""Keeps the shards of one rank open, and prefetches their blocks in worker processes."""
+"""Keeps the dataset shards of one rank open, and prefetches their samples in worker processes.
+
+A shard is read in *blocks* of consecutive samples. A *cursor* points to the first unread sample of a shard.
+"""
 
 from __future__ import annotations
 

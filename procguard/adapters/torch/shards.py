@@ -18,7 +18,7 @@ from procguard.client.checkpoint.stream import decode, encode
 from procguard.errors import UnsupportedState, UsageError
 
 BLOCK_SAMPLES = 32
-"""The number of samples per block without shuffling. The dataset's state is saved after each block."""
+"""The samples per block if ``shuffle_buffer`` is 0. The dataset's state is saved after each block."""
 PROBE_SAMPLES = 7
 PROBE_BLOCKS = 3
 

@@ -22,7 +22,7 @@ class Difference(NamedTuple):
     errors: list[str]
     rounding: list[str]
     additional: list[str]
-    """Differing keys that are not under the ``essential`` paths of ``compare``."""
+    """Differing keys outside the essential parts of the state. These never count as errors."""
     peer_nonfinite: list[str]
     """Essential values that are NaN or infinite on the peer only."""
 
@@ -58,7 +58,9 @@ def listed(keys: Sequence[str]) -> str:
 def compare(
     own: Any, peers: Any, essential: Sequence[str], compares: Callable[[str], bool], steps: int
 ) -> Difference:
-    """Compare two states that were equal ``steps`` updates ago. The keys of tensors are listed last.
+    """Compare two states that were equal ``steps`` updates ago.
+
+    In each list of the result, the keys of tensors come after the keys of other values.
 
     Args:
         essential: dotted paths, from the root of the state, under which a difference can be an error.

@@ -1,6 +1,7 @@
 """Reads the batches of an ``IterableDataset``, and commits the shard positions with the step.
 
-``stream_plan`` defines the terms *lane* and *round*.
+A few shards are read side by side, each in a slot called a *lane*. In one *round*, the ranks read their lanes
+and exchange the new positions. A step needs another round if a shard ran out. See ``stream_plan``.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ class StreamSource:
         self._readers = ShardReaders(self._shards, loader)
         self._samples: dict[int, tuple[int, Any]] = {}
         """This rank's samples with their identifiers, by their number in the step."""
-        self._filled_in = self._epoch = 0  # _filled_in is the value of steps_begun() at the last read
+        self._filled_in = self._epoch = 0  # _filled_in: the step attempt that _samples was read for
         loop = loop_of(manager)
         loop.streams += 1
         manager.register_state_dict_fn(f"stream {loop.streams}", self.load_state_dict, self.state_dict)
@@ -143,6 +144,7 @@ class StreamSource:
         self._epoch = self.sampler.epoch
 
     def _is_rehearsal(self) -> bool:
+        """Return whether this step only warms up a replica that is about to join."""
         return not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
 
     def identify(self, place: Place) -> list[int]:
@@ -208,7 +210,7 @@ class StreamSource:
             except Exception as error:
                 self._readers.reset()
                 manager.report_error(ProcGuardError(f"reading the stream failed: {error!r}"))
-                # Join the exchange before raising, because this replica's other ranks are waiting in it.
+                # Join the all-reduce before raising, because this replica's other ranks are waiting in it.
                 exchange(manager, order.group_world_size, lanes, {})
                 raise
             merged = exchange(manager, order.group_world_size, lanes, updates)

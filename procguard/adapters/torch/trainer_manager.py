@@ -84,9 +84,9 @@ def resume(manager: Manager, saved: dict[str, int]) -> None:
 def evaluation(manager: Manager, device: torch.device) -> Iterator[None]:
     """Give all replicas the same random numbers during an evaluation, and pause ``progress_timeout``.
 
-    Token masking and text generation use generators that training has advanced differently on each replica,
-    and each replica's callbacks and schedulers act on its own results. The generators are restored afterward,
-    so the evaluation does not affect training.
+    Each replica's callbacks and schedulers act on that replica's evaluation results, so the results must
+    match. Token masking and text generation use random number generators, which training has advanced
+    differently on each replica. The generators are restored afterward, so that training is not affected.
     """
     python, numpy = random.getstate(), np.random.get_state()
     with (
@@ -111,7 +111,7 @@ class WriterElection:
     reported. A replica that is merely missing from the next quorum may still be writing.
 
     Args:
-        is_written: whether the output is complete. A replica that left gracefully may not have written it.
+        is_written: returns whether the output is complete. A writer's graceful exit does not prove that.
     """
 
     def __init__(self, manager: Manager, is_written: Callable[[], bool] = lambda: False) -> None:

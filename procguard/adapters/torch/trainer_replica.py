@@ -106,10 +106,10 @@ class TrainerReplica:
 
     @property
     def _is_prepared(self) -> bool:
-        """Whether this replica needs ``PreparedModel``.
+        """Whether the model needs the ``PreparedModel`` wrapper, for several ranks or a fixed global batch.
 
-        Otherwise it uses ``DistributedDataParallel``, which is compatible with replicas that run the previous
-        release.
+        Otherwise the wrapper is ``DistributedDataParallel``, which is compatible with replicas that run the
+        previous release.
         """
         return self.ranks > 1 or self.global_batch_size is not None
 

@@ -85,7 +85,8 @@ class TrainingManager(VerifyingManager):
         self._saved: ManagerState | None = None
         self._is_current = True
         """False between healing and the next commit. Meanwhile, the ranks may be at different steps."""
-        self._leads = True  # whether this replica had participating rank 0 at its last commit
+        self._leads = True
+        """Whether this replica writes the checkpoints: ``participating_rank()`` was 0 at its last commit."""
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
         self.resumed: ResumedState | None = None
@@ -217,11 +218,11 @@ class TrainingManager(VerifyingManager):
 
     @property
     def syncs_at_start(self) -> bool:
-        """The value of ``init_sync``."""
+        """Whether all replicas load one replica's state before the first commit (``init_sync``)."""
         return self._options.init_sync
 
     def registered_keys(self) -> list[str]:
-        """Return the keys of the state."""
+        """Return the keys of all state that is registered for healing and checkpoints."""
         return list(self._state.registered)
 
     def script_parts(self) -> dict[str, StateFns]:
@@ -297,7 +298,7 @@ class TrainingManager(VerifyingManager):
             self._call_later(WATCH_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable))
 
     def checkpoint_status(self) -> CheckpointStatus | None:
-        """Return the newest snapshot and checkpoint and the last error, or None without a directory."""
+        """Return the newest snapshot and checkpoint and the last error. None without ``checkpoint_dir``."""
         return None if self._snapshots is None else self._snapshots.status()
 
     def exit_if_stopped(self) -> None:

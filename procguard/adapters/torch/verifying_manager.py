@@ -61,8 +61,8 @@ class VerifyingManager(Manager):
     def gather_between_steps(self, values: Sequence[float]) -> list[list[float]] | None:
         """Gather ``values`` from every replica that took part in the last step, ordered by replica rank.
 
-        Each rank exchanges values with the same rank of the other replicas. Returns None if the last step did
-        not commit, if there was none, or if a peer fails. See ``reduce_between_steps``.
+        Each rank exchanges values with the same rank of the other replicas. Returns None if no step has run
+        yet, if the last step did not commit, or if a peer fails. See ``reduce_between_steps``.
         """
         current = self._round
         if current is None or current.formed.exception() is not None or current.plan is None:
@@ -75,7 +75,8 @@ class VerifyingManager(Manager):
     def verify_final_weights(self, timeout: timedelta | None = None) -> None:
         """Compare the trained parameters of all replicas, once per step at most.
 
-        ``loader.epochs``, ``steps`` and ``shutdown`` call this method when they finish.
+        This runs automatically after a loop over ``loader.epochs()`` or ``manager.steps()``, and in
+        ``manager.shutdown()``.
 
         Raises:
             ReplicasDiverged: the parameters differ by more than rounding errors. Raised on all replicas.

@@ -40,7 +40,7 @@ def gather(state: Any) -> Any:
 
 @contextmanager
 def saving_whole(models: Sequence[nn.Module], optimizers: Sequence[Any]) -> Iterator[None]:
-    """Make ``state_dict`` return the result of ``gather``."""
+    """Make ``state_dict`` replace DTensors with whole CPU tensors on rank 0, and with None elsewhere."""
     with ExitStack() as hooks:
         for each in (*models, *optimizers):
             hook = each.register_state_dict_post_hook(lambda _, state, *rest: state.update(gather(state)))

@@ -17,7 +17,7 @@ POLL_S = 0.25
 
 
 def surviving_sigterm(loader: DataLoader[Any]) -> DataLoader[Any]:
-    """Return a copy of a loader whose workers exit on SIGTERM only if the trainer sent it."""
+    """Copy a loader that has workers. The copy's workers exit on SIGTERM only if the trainer sent it."""
     if not isinstance(loader, DataLoader) or not loader.num_workers:
         return loader
     loader = copy.copy(loader)

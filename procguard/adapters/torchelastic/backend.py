@@ -45,7 +45,7 @@ REMAINING = "_remaining_restarts"
 
 
 def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
-    """Register this node with the run, and return its handler. This package's ``create`` lists the errors."""
+    """Register this node with the run, and return its handler. Raises like ``torchelastic.create``."""
     default = str(Variable(LIGHTHOUSE, str).read(os.environ) or "")
     found = parse_parameters(params.endpoint, params.min_nodes, params.max_nodes, params.config, default)
     try:

@@ -22,7 +22,7 @@ USAGE = "usage: torchrun ... -m procguard.adapters.torchft (TRAIN.py | -m MODULE
 
 
 def main(argv: list[str]) -> None:
-    """Call ``install``, and then run the script as Python would."""
+    """Replace torchft's coordination classes with ProcGuard's, and then run the script as Python would."""
     if argv[:1] in (["-h"], ["--help"]):
         print(USAGE)
         return

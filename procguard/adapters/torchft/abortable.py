@@ -1,9 +1,9 @@
 """Makes a torchft process group abortable when a member of its quorum fails.
 
 Gloo's own abort does not unblock waiting threads. Collectives and connection attempts of torchft's
-``ProcessGroupGloo`` therefore become tasks of a ``TorchQuorum``, like those of ProcGuard's own groups: an
-abort fails them immediately, and the caller's tensors are written only on success. ``send`` and ``recv`` have
-no future, so they cannot be aborted and block until their timeout.
+``ProcessGroupGloo`` are therefore wrapped in futures (the tasks of a ``TorchQuorum``). An abort fails these
+futures immediately, and the caller's tensors are written only on success. ``send`` and ``recv`` have no
+future, so they cannot be aborted and block until their timeout.
 
 Other groups unblock when they are aborted (NCCL) or their subprocess is killed ("Baby" groups).
 """
@@ -177,8 +177,8 @@ class NativeGroup:
     """Wraps a native PyTorch group, whose methods cannot be patched. A failure aborts the whole group.
 
     Attributes:
-        begun: always 0, because all-reduces cannot be counted. A quorum of several replicas is reused only
-            after a counted all-reduce, so each step requests a new quorum.
+        begun: always 0, because all-reduces cannot be counted. A quorum of several replicas is reused only if
+            this count rose during the previous step. With a native group, each step requests a new quorum.
     """
 
     begun = 0

@@ -156,7 +156,7 @@ class _Member:
             deadline = time.monotonic() + timeout_s
             if not self._joined:
                 self._join(timeout_s)
-            # Other clients may use this name too, so round numbers come from the clock to avoid reuse.
+            # Number the request by the clock, so that other clients with this name do not reuse its number.
             self._round = max(self._round + 1, time.time_ns() // 1000)
             welcome = self._client.welcome
             self._transport.start_heartbeats(

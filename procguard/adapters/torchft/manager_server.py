@@ -98,7 +98,7 @@ class ManagerServer:
                 raise
         running = _ServerThread(server, group)
         self._end = weakref.finalize(self, running.end)
-        self._end.atexit = False  # if the process exits without shutdown(), its monitor process reports that
+        self._end.atexit = False  # the trainer's monitor process reports an exit without shutdown()
 
     def address(self) -> str:
         """Return the address to pass to ``ManagerClient``.

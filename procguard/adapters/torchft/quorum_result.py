@@ -5,7 +5,8 @@ to date, even though all but one replica load state from a peer. This module doe
 scripts scale their learning rate by the number of up-to-date replicas.
 
 After the first commit, the replicas with the greatest ``(step, committed_in)`` are up to date, as in
-``heal_plan``. The step alone is not enough, because replicas at the same step may have different weights.
+``heal_plan``. ``committed_in`` is the ID of the quorum that committed the step. The step alone is not enough,
+because replicas at the same step may have different weights.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """One rank's lighthouse membership, which implements the calls of torchft's ``ManagerClient``.
 
-Each rank is a full lighthouse member with its own process token, monitor process and watcher, so any rank's
-crash is detected immediately and a notification unblocks each rank directly. As in every ProcGuard group, the
+Each rank joins the lighthouse separately and has its own monitor process. Any rank's crash is therefore
+detected immediately, and a failure notification unblocks each rank directly. As in every ProcGuard group, the
 ranks share one quorum request and one commit decision (see ``client.group``).
 
-torchft's callers do not track rounds or the quorum in which a step was committed, so this module derives both
-from the sequence of ``quorum`` and ``vote`` calls. A process has one ``RankMember`` per rank, shared by all
-clients.
+torchft's callers do not number their attempts at a step (*rounds*), or track the quorum in which a step was
+committed. This module derives both from the sequence of ``quorum`` and ``vote`` calls. A process has one
+``RankMember`` per rank, shared by all ``ManagerClient`` objects.
 """
 
 from __future__ import annotations
@@ -277,7 +277,7 @@ class StateOrigin:
         self._quorum_id = 0
 
     def committed_in(self, step: int) -> int:
-        """Return the packed ID of the quorum that committed ``step``, or 0 if it is unknown."""
+        """Return the ID of the quorum that committed ``step`` as one integer, or 0 if it is unknown."""
         if step != self.step and self._fetched is not None and self._fetched[0] == step:
             self._adopt()
         if step != self.step:

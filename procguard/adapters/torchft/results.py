@@ -139,8 +139,8 @@ def store_of(participant: Participant) -> str:
 def quorum_of(formed: FormedQuorum) -> Quorum:
     """Convert a quorum to torchft's format.
 
-    ``LighthouseClient`` numbers its rounds in microseconds since the Unix epoch, so the highest round serves
-    as the quorum's unique creation time.
+    ``LighthouseClient`` sets each request's ``round`` to the time in microseconds since the Unix epoch. The
+    highest ``round`` therefore serves as the quorum's unique creation time.
     """
     seconds, micros = divmod(max(participant.round for participant in formed.participants), 1_000_000)
     return Quorum(

@@ -25,7 +25,8 @@ class CallbackState:
 
     def __init__(self, trainer: Any) -> None:
         callbacks = trainer.callback_handler.callbacks
-        self._shared = {id(each) for each in trainer.model.parameters()}  # a callback may refer to these
+        self._shared = {id(each) for each in trainer.model.parameters()}
+        """A callback may refer to the model's parameters. Their changes do not count as callback state."""
         self._saved = [each for each in callbacks if _has_state_dict(each)]
         self._watched = [
             each

@@ -41,7 +41,7 @@ class Epochs(TrainerCallback):
             self._trainer.on_epoch_resumed()
 
     def state(self) -> dict[str, Any]:
-        """Return the state to pass to ``healed`` on another replica."""
+        """Return the state that a healing replica needs: whether the current epoch has ended."""
         return {"has_ended": self._has_ended}
 
     def healed(self, peer: dict[str, Any], step_before: int) -> bool:

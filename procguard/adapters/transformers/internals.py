@@ -153,7 +153,7 @@ class BaseTrainer(Trainer):
         if self._manager is not None:
             self._manager.finish_checkpoints()  # must run before Trainer loads the best model's weights
         loss, steps = self.own_losses()
-        # Trainer divides its total loss by this process's steps. Make that yield the job's mean loss.
+        # Trainer divides its total loss by this process's steps. Adjust the total to get the job's mean loss.
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:

@@ -47,7 +47,7 @@ from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 PROGRESS = "progress of the trainer"
-"""A key in the healing state. Its spaces keep it from colliding with the name of a model's part."""
+"""A key in the state that healing copies. It contains spaces, so that no submodule has the same name."""
 CALLBACKS = "state of the callbacks"
 TOTALS = "totals of the job"
 EPOCHS = "state of the epoch"
@@ -143,8 +143,8 @@ class ProcGuardTrainer(BaseTrainer):
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._take_rank, all_ranks=replica.ranks > 1
         )
-        # Keep Accelerate from dividing the training data, because ElasticLoader does that. The training
-        # loader is the first one that Trainer prepares, and the override is removed afterward.
+        # Keep Accelerate from dividing the training data, because ElasticLoader does that. This override
+        # is removed once Trainer has prepared the training loader, which it prepares before any other loader.
         self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
         persistent = self.args.dataloader_persistent_workers
         # Persistent evaluation workers would make the replicas' results differ. They keep their random state

@@ -33,7 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
     status = DONE
     # Handle a scheduler's SIGUSR1 like SIGTERM. Its default action would kill the agent before the agent has
-    # written the workers' snapshots.
+    # written the snapshots of the workers' training state.
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
     try:

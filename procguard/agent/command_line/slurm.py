@@ -1,7 +1,8 @@
 """``--from-slurm``: derives options and environment variables from the environment of an ``srun`` task.
 
-Each task is a node of the run, normally one per machine. Nothing is guessed: if Slurm does not identify the
-first node, the run does not start.
+In this module, a *step* is a Slurm job step: one ``srun`` command. Each of its tasks is a node of the run,
+normally one per machine. Nothing is guessed: if Slurm does not identify the first node, the run does not
+start.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def defaults(
     environment: Mapping[str, str],
     run_command: RunCommand = run_command,
 ) -> dict[str, RawValue]:
-    """Return Slurm's values for the options that are not set, by Python name.
+    """Return Slurm's values for the options that are not set, keyed by names such as ``rdzv_id``.
 
     Raises:
         UsageError: this is not an ``srun`` task, or Slurm does not identify the first node.

@@ -1,4 +1,4 @@
-"""Finds the operations that ranks are blocked in, and the ranks that have not entered them. Pure."""
+"""Finds the operations that ranks are blocked in, and the ranks that have not entered them. No I/O."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def find_blockages(states: States) -> list[Blockage]:
 def group_members(states: States) -> dict[str, tuple[int, ...]]:
     """Return the members of each process group, combined from the states of all ranks.
 
-    A rank reports no members for a group that it destroyed before its hook could look them up.
+    A rank reports no members for a group that it destroyed before ProcGuard could look the members up.
     """
     known: dict[str, tuple[int, ...]] = {}
     seen: dict[str, list[int]] = {}

@@ -19,20 +19,23 @@ from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
 
 OTHER_NODES_S = 8.0
-"""How long to wait for the other nodes' evidence (``NodeNote``). This wait does not delay a restart."""
+"""How long to wait for the other nodes' rank states. This wait does not delay a restart."""
 FIRST_PAUSE_S, LAST_PAUSE_S = 0.05, 1.0
 PROBES_MAX = 32
 TRACEBACK_CHARS_MAX = 8_000
 
 Share = Callable[[str, bytes], Sequence[bytes] | None]
-"""See ``LighthouseRendezvous.share``."""
+"""Publishes this node's value for a topic, and returns the nonempty values of all nodes.
+
+Returns None if the lighthouse does not answer or is too old.
+"""
 
 
 class Collector:
-    """The evidence of one round. Thread-safe.
+    """The rank states of one rendezvous round, from which a hang or failure is diagnosed. Thread-safe.
 
     Args:
-        share: None if the rendezvous cannot exchange notes. The diagnosis then covers only this node.
+        share: Exchanges rank states with the other nodes. If None, the diagnosis covers only this node.
     """
 
     def __init__(
@@ -53,7 +56,7 @@ class Collector:
         return self._is_final and all(state.has_succeeded for state in self._states.values())
 
     def announce(self) -> None:
-        """Publish this node's current evidence to the other nodes."""
+        """Publish this node's current rank states to the other nodes."""
         self._exchange()
 
     def capture(self, pids: Mapping[int, int], *, may_signal: bool) -> dict[int, RankState]:
@@ -115,9 +118,9 @@ class Collector:
     def diagnose(
         self, *, wait: bool = True, should_stop_waiting: Callable[[], bool] = lambda: False
     ) -> Diagnosis:
-        """Diagnose the round from the evidence of all nodes, one ``NodeNote`` per node.
+        """Diagnose the round from the rank states of all nodes.
 
-        With ``wait``, missing notes are awaited for up to ``OTHER_NODES_S``, or until
+        With ``wait``, wait for the other nodes' states for up to ``OTHER_NODES_S``, or until
         ``should_stop_waiting()`` returns True.
         """
         is_final, pause_s = self._is_final, FIRST_PAUSE_S

@@ -248,7 +248,10 @@ def location(stack: Stack) -> Frame | None:
 
 
 def encode(note: NodeNote) -> bytes:
-    """Encode a note. Details are dropped if the note is too large for one value in the store."""
+    """Encode the states of one node's ranks as one value for the store.
+
+    Details are dropped if the value is too large. Returns empty bytes if it is still too large.
+    """
     data = zlib.compress(msgspec.json.encode(note))
     if len(data) <= DATA_BYTES_MAX:
         return data
@@ -268,7 +271,7 @@ def encode(note: NodeNote) -> bytes:
 
 
 def decode(values: Sequence[bytes]) -> list[NodeNote]:
-    """Decode the notes of other nodes, skipping any that this version cannot read."""
+    """Decode the rank states of other nodes, skipping any value that this version cannot read."""
     notes = []
     for value in values:
         try:

@@ -1,4 +1,7 @@
-"""Decides when the agent collects evidence for a diagnosis. Slow operations run on a separate thread."""
+"""Decides when the agent collects evidence for a diagnosis. Slow operations run on a separate thread.
+
+A *round* is one run of the workers, from their start until they exit or are restarted.
+"""
 
 from __future__ import annotations
 

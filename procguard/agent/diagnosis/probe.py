@@ -1,4 +1,4 @@
-"""Obtains the state of one local worker from its hook."""
+"""Obtains one local worker's state from its hook, the code that ProcGuard runs inside each worker."""
 
 from __future__ import annotations
 
@@ -168,6 +168,7 @@ def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankSt
 
 
 def _with_dump(state: RankState, dumped: dict[int, Stack], holder: int) -> RankState:
+    """Add the dumped stacks to ``state``. ``holder`` is the ID of the thread that holds the GIL, or 0."""
     helpers = tuple(
         Helper(
             "thread that holds the GIL" if thread == holder else f"thread {thread}", stack, thread == holder

@@ -129,11 +129,11 @@ def _failure(failed: Sequence[RankState]) -> Diagnosis:
 
 
 def _credibility(states: States, ranks: Collection[int], call: Call | None) -> tuple[bool, int, bool]:
-    """Score one side of a mismatch. The side with the higher score is more likely to be correct.
+    """Score the ``ranks`` on one side of a mismatch. The side with the higher score is more likely correct.
 
     The criteria, most important first:
 
-    1. The side includes a rank that has not caught a suspicious exception (``RankState.cause``).
+    1. At least one of the ranks has no caught exception that would explain why it stopped.
     2. The side has more ranks than the other side.
     3. The side's call matches a call that it made earlier in the same process group.
     """
@@ -315,7 +315,7 @@ def _blame_callers(states: States, blockage: Blockage, others: str) -> Diagnosis
 
 
 def _explained(states: States, culprits: Collection[int]) -> Diagnosis | None:
-    """If every culprit has caught a suspicious exception, report those exceptions as the cause."""
+    """If every culprit caught an exception that would explain why it stopped, report those exceptions."""
     has_causes = all(states[rank].cause for rank in culprits) and _causes(states, culprits)
     return _blame(states, dict.fromkeys(culprits, "raised an exception")) if has_causes else None
 

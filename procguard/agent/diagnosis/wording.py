@@ -1,4 +1,4 @@
-"""The text of a diagnosis. Pure."""
+"""Formats the text of a diagnosis. Performs no I/O."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ class EventLines:
                 self._fds.append(self._own_fd)
 
     def begin_round(self, **fields: Any) -> None:
-        """Set the fields to include in all events of a round."""
+        """Set the fields to include in all later events. Called each time that workers are started."""
         self._common = {**self._common, **fields}
 
     def status(self, state: str, worker: Worker | None = None, **fields: Any) -> None:

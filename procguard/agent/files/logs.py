@@ -66,7 +66,7 @@ class DefaultLogsSpecs:
 
 @dataclass(frozen=True, slots=True)
 class WorkerFiles:
-    """The files of one worker in one round. If ``stdout`` or ``stderr`` is None, it goes to the console.
+    """The files of one worker in one attempt. A stream whose path is None goes to the console.
 
     ``shown`` maps a console file descriptor (1 or 2) to the log file that is copied to it.
     """
@@ -116,7 +116,7 @@ def create_run_directory(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
 def worker_files(
     specs: DefaultLogsSpecs, directory: Path | None, attempt: int, local_rank: int
 ) -> WorkerFiles:
-    """Return the paths to which a worker writes in this round, without creating them."""
+    """Return the paths to which a worker writes in this attempt, without creating them."""
     filtered = specs.local_ranks_filter
     is_shown = not filtered or local_rank in filtered
     if directory is None:

@@ -1,7 +1,7 @@
 """The record that lets a new agent resume after a crash: the current round and its successful workers.
 
-The record is stored in the run directory and removed when the run ends. After a crash, the next agent with
-the same run ID and log directory reads the record.
+A round is one formation of the worker group. The record is stored in the run directory and removed when the
+run ends. After a crash, the next agent with the same run ID and log directory reads the record.
 """
 
 from __future__ import annotations

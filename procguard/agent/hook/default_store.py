@@ -119,7 +119,7 @@ class DefaultStore:
         return False
 
     def _count_use(self, world_size: int) -> int:
-        """Return the number of earlier ``init_process_group`` calls in all processes of this worker.
+        """Count this local rank's earlier ``init_process_group`` calls with this world size, in any process.
 
         The store still holds the keys that those calls wrote, including addresses at which no rank listens
         anymore.

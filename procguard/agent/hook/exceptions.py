@@ -32,7 +32,7 @@ RECENT_S = 60.0
 TEXT_CHARS_MAX = 8_000
 
 Position = dict[str, tuple[int, int]]
-"""See ``FlightRecorder.position``."""
+"""The sequence numbers of the last enqueued and the last completed collective, by process group."""
 
 
 class ExceptionLog:

@@ -96,8 +96,8 @@ class FlightRecorder:
         import pickle  # noqa: TID251 - only this format has call stacks, and this process wrote it
 
         try:
-            # Resolving call stacks imports this module, which takes seconds. Omit the stacks unless the
-            # module is already loaded.
+            # Resolving call stacks imports torch._inductor.codecache, which takes seconds. Omit the stacks
+            # unless that module is already loaded.
             with_stacks &= "torch._inductor.codecache" in sys.modules
             traces = [pickle.loads(dump(True, with_stacks, False)) for dump in self._dumps("")]
             entries: dict[str, list[Any]] = {}

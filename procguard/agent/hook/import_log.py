@@ -34,7 +34,7 @@ class ImportLog:
         self._random_state, self._is_seeded = self._random.getstate(), False
         self._changes: list[dict[str, str | None]] = [{}]
         self._names: dict[str, int] = {}
-        """The index into ``_changes`` for each module, in import order."""
+        """For each module, in import order, the index in ``_changes`` of its environment at import time."""
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:

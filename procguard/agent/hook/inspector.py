@@ -38,9 +38,9 @@ else:
 LOCK_TIMEOUT_S = 5.0
 THREADS_MAX = 16
 STALLED_S = 1.0
-"""How long collectives must have been stalled before an exit is attributed to a watchdog.
+"""How long collectives must have been stalled before an exit is attributed to a watchdog thread.
 
-Only an exit by a thread other than the main thread is attributed to a watchdog.
+A watchdog thread is any thread, except the main thread, that exits the process during such a stall.
 """
 ERROR_MARKER = "writtenByHook"
 _REGISTER = """\

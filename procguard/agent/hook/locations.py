@@ -11,8 +11,8 @@ _PACKAGE = re.compile(r".*?/(?:site|dist)-packages/([^/.]+)")
 _PROCGUARD = __file__.rpartition("/agent/hook/")[0] + "/"
 """ProcGuard's package directory.
 
-torch imports ProcGuard's rendezvous plugin. ProcGuard must therefore count as installed code, even in an
-editable install.
+ProcGuard counts as installed code even in an editable install. Otherwise torch, which imports ProcGuard's
+rendezvous plugin, would appear to import the user's own code.
 """
 
 

@@ -1,6 +1,7 @@
 """A thread in the worker that reports progress and answers the agent's requests.
 
-Each process listens on ``PREFIX-PID.sock`` in the agent's private directory.
+The thread is part of the *hook*: the code that ``procguard-run`` loads into a worker before its script
+starts. Each process listens on ``PREFIX-PID.sock`` in the agent's private directory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Imports modules in the standby process, and finds those that are unsafe to share between forked workers.
 
-The agent sends a plan that contains only packages listed as safe. As a second check, a module is marked as
-unsafe if its import does any of the following:
+The *standby* is a process that imports modules in advance, so that workers forked from it start quickly. The
+agent sends it a *plan*, which names the modules to import. A plan contains only packages listed as safe. As a
+second check, a module is marked as unsafe if its import does any of the following:
 
 - Reads an environment variable that differs between workers.
 - Initializes CUDA.

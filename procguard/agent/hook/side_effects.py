@@ -18,7 +18,8 @@ class SideEffects:
         """Describe what has changed since the last call, or return an empty string.
 
         Args:
-            may_draw: Ignore the generator of ``random``. Common libraries draw identifiers from it at import.
+            may_draw: Ignore changes to the global generator of Python's ``random`` module. Common libraries
+                use it to generate identifiers when they are imported.
         """
         generators, logging, mappings = self._generators, self._logging, self._mappings
         self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()

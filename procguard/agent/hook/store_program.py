@@ -1,4 +1,4 @@
-"""Serves the workers' default store. The agent runs this file with the interpreter of rank 0.
+"""Serves the workers' default ``TCPStore``. The agent runs this file with rank 0's Python interpreter.
 
 Stdin is a socket to the agent, with one JSON value per line. A request opens the store, and null closes it.
 The answer is an error message, or an empty string. The program exits with the agent.

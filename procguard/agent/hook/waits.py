@@ -16,7 +16,7 @@ _NATIVE_CALL = re.compile(r"([\w.]*)\.(wait|get|multi_get|queue_pop|check|add)\(
 _POLLING_LOOP = re.compile(r"\s*(while .*):\s*(#.*)?\n.*\bsleep\(")
 
 Frames = Sequence[tuple[FrameType, int]]
-"""Innermost last."""
+"""A thread's stack frames with their line numbers, innermost last."""
 
 
 def for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | None:

@@ -63,9 +63,11 @@ class Settings(NamedTuple):
     nodes: int = 1
     node_rank: int = 0
     may_be_late: bool = False
+    """Whether each node has its own ``launch_id``. A node may then start after the others have finished."""
     hosts_lighthouse: bool = False
     max_restarts: int = 3
     refills: bool = True
+    """Whether each committed step resets the restart count that ``max_restarts`` limits."""
     stop_timeout_s: float = 35.0
     quorum_timeout_s: float = 600.0
 

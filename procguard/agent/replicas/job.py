@@ -37,6 +37,7 @@ class Job:
     nodes: int
     node_rank: int
     shares: list[Share]
+    """For each replica group with workers on this node, the part of the group that runs here."""
     workers: int
     max_restarts: int
     external: Address | None
@@ -44,7 +45,10 @@ class Job:
     port: int | None
     launch_id: str = ""
     may_be_late: bool = False
-    """Whether each node has its own ``launch_id``. See ``LaunchReport.may_be_late``."""
+    """Whether each node generated its own ``launch_id``, the ID of one run of the command.
+
+    A new ID may then come from a node that started after the others had finished.
+    """
     refills: bool = False
     """Whether each committed step resets the restart count that ``max_restarts`` limits."""
     quorum_timeout_s: float = QUORUM_TIMEOUT.total_seconds()
@@ -136,7 +140,7 @@ def group_environment(
 ) -> dict[str, str]:
     """Return the variables to add for one group. An empty value counts as unset."""
     cleared = [VARIABLE.format(name.upper()) for name in OWN_OPTIONS] + ["REPLICA_ID", health_port.VARIABLE]
-    if job.external is None:  # a lighthouse started here has no keys
+    if job.external is None:  # a lighthouse started here has no encryption keys
         cleared.append("PROCGUARD_KEYS")
     variables = {name: "" for name in cleared if name in os.environ} | {
         "PROCGUARD_LIGHTHOUSE": str(lighthouse),

@@ -53,7 +53,7 @@ class SupervisorLink:
         return ""
 
     def report(self, attempt: int, step: int | None, *, has_result: bool = False) -> None:
-        """Publish the agent's state. See ``core.AgentStatus``."""
+        """Publish the agent's attempt, its newest step, and whether it is exiting with a final result."""
         if self._path is not None and self._reported != (attempt, step, has_result):
             self._reported = attempt, step, has_result
             with suppress(OSError):

@@ -19,7 +19,7 @@ RECEIVE_MAX = 100
 PROBES_UNTIL_OLDER = 3
 """A lighthouse that has answered this many probes but no report is considered to be an older release.
 
-Older releases answer probes, but keep no job records and ignore reports.
+A probe is a status request that every release answers. Older releases keep no job records and ignore reports.
 """
 
 

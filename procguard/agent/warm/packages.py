@@ -1,4 +1,4 @@
-"""The packages that a standby may preload by default, by their top-level import names.
+"""The packages that the standby (the process that forks workers) may preload by default, by top-level name.
 
 A package belongs here if importing it creates no state that is unsafe to share after a fork. Also list the
 optional dependencies that the package imports. If such a dependency is installed but not listed, the package

@@ -1,4 +1,7 @@
-"""Combines the imports that the workers reported into a plan for the standby. Pure."""
+"""Combines the imports that the workers reported into a list of modules to preload. Does no I/O.
+
+The standby process imports these modules in advance, and restarted workers are forked from it.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,7 @@ class Plan:
         return before != (len(self._modules), len(self._own), len(self._volatile))
 
     def request(self) -> dict[str, Any]:
-        """Return the message for ``Preloader.load``."""
+        """Return the message that tells the standby which modules to import, and in which environment."""
         modules: list[Any] = []
         changes: list[Changes] = [{}]
         skipped = self._own | self.unsafe.keys()

@@ -1,4 +1,7 @@
-"""Runs the standby of ``--warm-restart``, and starts workers from it when it is usable."""
+"""Runs the standby of ``--warm-restart``, and starts workers from it when it is usable.
+
+The *standby* is a process that imports the script's packages in advance and forks restarted workers.
+"""
 
 from __future__ import annotations
 
@@ -131,7 +134,7 @@ class Standby:
         """Whether the standby has failed, or has not imported all planned modules."""
         self._is_forking = False
         self._lock = threading.Lock()
-        """Held while the standby imports, and while a round's workers start."""
+        """Held while the standby imports, and while this node's workers restart."""
         self._closed = threading.Event()
         # The kernel kills the standby when the thread that started it exits, so only this long-lived thread
         # starts a standby.
@@ -140,7 +143,7 @@ class Standby:
 
     @contextmanager
     def starting(self, starts: Sequence[WorkerStart]) -> Iterator[Forker | None]:
-        """Reserve the standby while a round's workers start. Yields None for a cold start."""
+        """Reserve the standby while this node's workers start. Yields None if they must start without it."""
         is_first, self._starts = not self._starts, starts
         is_reserved = not is_first and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
         self._is_forking = is_reserved and self._process is not None
@@ -221,8 +224,8 @@ class Standby:
         reports = list(self._query_all(starts, "imports").values())
         if not reports:
             return
-        # The standby runs the workers' command. That command must start Python with the hook directly, or the
-        # standby would execute the user's program.
+        # The standby runs the workers' command. That command must start Python directly, so that ProcGuard's
+        # ``sitecustomize`` hook takes control. Otherwise, the standby would execute the user's program.
         commands = [list(start.command) for start in starts]
         is_python = os.path.basename(commands[0][0]).startswith("python")
         if not (

@@ -111,10 +111,10 @@ class Liveness:
             self._on_hang(Hang(pids[rank], why, is_stuck=True))
 
     def silent_s(self) -> float:
-        """Return the seconds without progress that the health check evaluates.
+        """Return the seconds since the last sign of progress, for the HTTP health check.
 
-        Normally, the result is the time since the agent last called ``check``. It is the workers' time
-        without progress instead if their progress timeout has expired and they have no timer set.
+        If the workers' progress timeout has expired and no timer is set, return the time since the workers
+        last made progress. Otherwise, return the time since the agent last called ``check``.
         """
         return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._responsive_at
 

@@ -2,6 +2,9 @@
 
 A progress report from the script counts as progress. If the script has sent no reports, any collective, send
 or receive counts instead.
+
+A *round* lasts from one start of the workers to the next. The timeout can restart the workers only while it
+is *armed*, which is normally from the first progress until training ends.
 """
 
 from __future__ import annotations
@@ -47,11 +50,12 @@ class StepWatch:
         timeout: the progress timeout in seconds. ``auto`` derives the timeout from the observed step times.
             None does the same, but an expired timeout only logs a warning.
         stalled_restarts: the limit for consecutive restarts without a new step. 0 means no limit.
-        follows_rollbacks: see ``Steps``.
+        follows_rollbacks: if True, a step is new if it exceeds the previous round's last step. Otherwise, it
+            must exceed the highest step of all earlier rounds.
 
     Attributes:
         interval_s: how often to call ``poll`` and ``check``.
-        is_hooked: returns whether a process still runs the worker hook.
+        is_hooked: returns whether a process still runs the hook that reports its collectives.
     """
 
     def __init__(
@@ -156,12 +160,14 @@ class StepWatch:
             self._is_left_behind = self._has_warned = False
 
     def timer_set(self, pid: int) -> None:
-        """Process a timer that a worker has set."""
+        """Count it as progress that a worker has set a torchelastic watchdog timer."""
         with self._lock:
             self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
 
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
-        """Stop counting suspended or exited processes as pausing the timeout or as waiting for peers.
+        """Look for processes that are suspended or have exited.
+
+        Such a process no longer pauses the timeout, and no longer counts as waiting for peers.
 
         Args:
             state_of: returns a process's state letter: ``T`` if it is suspended, or ``X`` if it has exited.

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 
 class Steps:
-    """The steps of one node, from round to round.
+    """Tracks one node's training steps. A *round* lasts from one start of the workers until they stop.
 
     Args:
         follows_rollbacks: if True, a round makes progress when it exceeds the previous round's last step.
@@ -36,7 +36,7 @@ class Steps:
         return is_new
 
     def timer_set(self, pid: int) -> bool:
-        """Record that a worker set a timer, and return whether that counts as a step.
+        """Record that a worker set a watchdog timer, and return whether that counts as a step.
 
         Every timer except the worker's first one in a round counts as a step.
         """

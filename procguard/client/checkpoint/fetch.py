@@ -176,7 +176,7 @@ class CheckpointFetch:
 
 
 def _parse(metadata: str) -> tuple[str, int, str]:
-    """Return the host, port and path of a source's URL. Errors omit the URL, which contains the token."""
+    """Return the host, port and path of a source's URL. Errors omit the URL, which contains a secret."""
     try:
         url = urllib.parse.urlsplit(metadata)
         host, port = url.hostname, url.port

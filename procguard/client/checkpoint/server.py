@@ -2,13 +2,13 @@
 
 The only request is ``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait``
 (seconds). The server delays its response until a state is published, so a healing replica may send the
-request before its source is ready. With the query ``?manifest`` the response is the state's manifest (see
-``sharing``), and ``?omit=<hexadecimal bit mask>`` leaves out buffers. The status codes are:
+request before its source is ready. With the query ``?manifest`` the response lists the digests and sizes of
+the state's arrays (see ``sharing``). ``?omit=<hexadecimal bit mask>`` leaves out arrays. Status codes:
 - 200: a state stream follows.
 - 400: the request is malformed.
 - 403: the token is unknown.
 - 409: the source serves another step.
-- 425: the source is itself still fetching the state that it has announced, so retry.
+- 425: the source has published the manifest but is still fetching the arrays from a peer, so retry.
 - 503: nothing was published in time, or the source aborted or is busy.
 
 A transfer reads the trainer's live arrays, so ``withdraw`` waits until no transfer is running. It disconnects
@@ -49,7 +49,8 @@ NOT_YET = 425
 
 CONNECTION_COUNT_MAX = 64  # one thread each; further connections get a 503
 TRANSFER_COUNT_MAX = 4  # concurrent transfers share one network card, so others wait
-# The tokens of the current and the previous round are valid, because a request may race with a new round.
+# A round is one attempt at a training step. The tokens of the current and the previous round are valid,
+# because a request may race with a new round.
 TOKEN_COUNT_MAX = 2
 REQUEST_TIMEOUT_S = 10.0  # for a peer to send its request
 WAIT_S_MAX = 3600.0  # the longest time that a request is held
@@ -64,7 +65,7 @@ _log = logging.getLogger(__name__)
 class Publication:
     step: int
     encoded: Encoded | None
-    """None while this rank is still fetching the state that it has announced."""
+    """None if only the manifest is available, because this rank is still fetching the arrays from a peer."""
     stall_timeout_s: float
     manifest: Callable[[], Any]
 

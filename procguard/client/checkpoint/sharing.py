@@ -17,7 +17,7 @@ from procguard.errors import CheckpointError
 SHARED_BYTES_MIN = 4 << 10
 
 Manifest = list[tuple[str, int]]
-"""The name and size of each buffer of a stream.
+"""The name and size of each buffer in one rank's serialized state.
 
 Equal names mean equal contents. Small buffers and ``bytes`` objects have an empty name.
 """

@@ -31,7 +31,7 @@ SUM_BYTES = 8
 SUM_MAX = (1 << 8 * SUM_BYTES) - 1
 
 DeviceSums = Callable[[Sequence[Any], int], Sequence[bytes]]
-"""Given device tensors and ``ROW_BYTES``, returns the equivalent of ``rows_and_columns`` for each."""
+"""Given device tensors and ``ROW_BYTES``, returns each tensor's row sums, column sums and leftover bytes."""
 Path = tuple[str | int, ...]
 
 

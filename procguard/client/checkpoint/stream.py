@@ -9,6 +9,7 @@
     checksum    of buffer 0 (uint32)
     buffer 1    ...
 
+The *structure* is the state dict without the contents of its arrays and ``bytes``, which are the *buffers*.
 Integers are big-endian. In the structure, None, bool, int, float and str are stored directly. Every other
 value is an array that begins with a tag: ``["tuple", ...]``, ``["dict", key, value, ...]``, ``["bytes"]``,
 ``["ndarray", "<f4", [2, 3], False]``, and ``["str", bytes]`` for a string with lone surrogates. This keeps
@@ -22,7 +23,7 @@ An array that occurs twice in the state, as tied weights do, is sent once and de
 A receiver may ask the source to omit arrays. Their buffers are then empty, and decode as ``Omitted``.
 
 The checksum of ``bytes`` is its CRC-32. The checksum of an array is the CRC-32 of its page sums and of the
-bytes after the last whole page. A page is 512 little-endian uint64 values, summed modulo 2**64. The checksum
+bytes after the last whole page. A page sum adds 512 little-endian uint64 values, modulo 2**64. The checksum
 detects any changed word, and lost, duplicated or moved pages, which faulty hardware or a concurrent write can
 cause. It is not secure against an attacker; the token in the transport's URL controls access. The checksum
 runs at 25 GB/s (plain CRC-32: 4.2 GB/s, Adler-32: 3.5 GB/s), so a loopback transfer reaches 2.9 GB/s instead
@@ -135,12 +136,12 @@ class Encoded:
         return in_stream(self._cuda_stream)
 
     def without(self, omitted: Collection[int]) -> Encoded:
-        """Return a copy of this stream in which the buffers with the ``omitted`` indices are empty."""
+        """Return a copy of this object in which the buffers with the ``omitted`` indices are empty."""
         buffers = [_EMPTY if index in omitted else each for index, each in enumerate(self._buffers)]
         return _framed(self._structure, buffers, self._cuda_stream)
 
     def parts(self) -> Iterator[memoryview]:
-        """Yield the stream in chunks, reading each array's contents as it is reached."""
+        """Yield the byte stream in chunks, reading each array's contents as it is reached."""
         yield memoryview(self._head)
         for buffer in self._buffers:
             with self.reading():
@@ -245,7 +246,7 @@ class _Encoder:
             return ["numpy_scalar", self._ndarray(sys.modules["numpy"].asarray(value))]
         if kind is _loaded("torch", "Tensor") or kind is _loaded("torch.nn", "Parameter"):
             return self._tensor(value)
-        if kind is Omitted:  # preserves the indices of later buffers
+        if kind is Omitted:  # gets an empty buffer, so that later buffers keep their indices
             if not self._same(value):
                 self.buffers.append(_EMPTY)
             return None
@@ -372,7 +373,7 @@ class _Decoder:
         except MemoryError as error:
             raise CheckpointError(f"no memory for {length} bytes of the state") from error
         with target.getbuffer() as view:
-            self._fill(view, zlib.crc32, _no_prepare)  # prefaulting would keep a reference to the view
+            self._fill(view, zlib.crc32, _no_prepare)  # ``prepare`` could keep a reference to the view
         return target.getvalue()
 
     def _ndarray(self, dtype_name: str, shape: list[Any], fortran: bool) -> Any:
@@ -462,7 +463,7 @@ def _chunks(view: memoryview, length: int) -> Iterator[memoryview]:
 
 
 def _sums_of_pages(piece: memoryview, checksum: int) -> int:
-    """Update an array's checksum. Only for arrays, because it requires NumPy to be imported."""
+    """Update an array's checksum. Not used for ``bytes``, because NumPy must already be imported."""
     pages, rest = divmod(len(piece), PAGE_BYTES)
     if pages:
         words = sys.modules["numpy"].frombuffer(piece, "<u8", pages * PAGE_BYTES // _WORD_BYTES)

@@ -1,7 +1,7 @@
 """Checksums tensors on their device, so that comparing a GPU state does not copy it to the host.
 
-``state_checksum`` defines the row and column sums. They take two reductions per tensor, and one copy to the
-host for all tensors.
+As in ``state_checksum``, a tensor's memory is viewed as a matrix of 64-bit words, and each row and column is
+summed. This takes two reductions per tensor, and one copy to the host for all tensors.
 """
 
 from __future__ import annotations

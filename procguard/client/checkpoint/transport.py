@@ -4,15 +4,15 @@
 In the default, ``HTTPTransport``, the source serves its live arrays over plain HTTP, and the healing replica
 reads them directly into new arrays.
 
-``metadata()`` begins a round and creates the URL that the quorum distributes. Once the quorum has formed, the
-source calls ``send_checkpoint`` and the healing replica calls ``recv_checkpoint``. ``disallow_checkpoint`` is
-called before the optimizer changes the arrays that are being served. A receiver gets the state of exactly one
-step, or an error.
+A *round* lasts from one ``metadata()`` call to the next. That call creates a URL with a secret token, and
+peers receive the URL with the quorum. Once the quorum has formed, the source calls ``send_checkpoint`` and
+the healing replica calls ``recv_checkpoint``. ``disallow_checkpoint`` is called before the optimizer changes
+the arrays that are being served. A receiver gets the state of exactly one step, or an error.
 
-The failure thread calls ``abort()``, which cancels transfers in both directions and stays in effect until the
-next ``metadata()``. A fetch that starts just after the abort therefore fails too, instead of waiting for a
-failed peer. The caller of ``abort()`` must ensure that no new round has begun, because that round would be
-aborted.
+The thread that handles failures calls ``abort()``, which cancels transfers in both directions and stays in
+effect until the next ``metadata()``. A fetch that starts just after the abort therefore fails too, instead of
+waiting for a failed peer. The caller of ``abort()`` must ensure that no new round has begun, because that
+round would be aborted.
 
 The token in the URL is the only protection for the weights, so it never appears in logs, errors or responses.
 """
@@ -206,7 +206,7 @@ class HTTPTransport:
             if not all(names[index] in shared for index in omitted):
                 raise CheckpointError("another rank of this replica did not pass on its part of the state")
         except BaseException:
-            self._source.abort()  # the other ranks need not wait for this part
+            self._source.abort()  # so that the other ranks do not wait for this rank's arrays
             raise
         self.disallow_checkpoint()
         return transform(state, lambda _, each: shared[names[each.buffer]] if type(each) is Omitted else each)

@@ -1,12 +1,14 @@
 """A rank's connection to its group's server: blocking calls that retry until they are answered.
 
 The server can move to another address at any time (see ``GroupCore``), so after unanswered requests the
-client looks up its address at the lighthouse. Any thread may call, one at a time, and ``lost`` interrupts a
-call from any thread.
+client asks the lighthouse for the server's address. Any thread may make a call, one at a time. Another thread
+can interrupt that call with ``GroupClient.lost``.
 
-If the lighthouse has evicted the replica, the lookup also makes this rank rejoin the job. If the other ranks
-never rejoin, the pending call raises an error, so that the group is restarted. The call fails before its
-timeout only if another replica has a newer state from which the restarted group can heal.
+If the lighthouse has evicted the replica, the address lookup also makes this rank rejoin the job. If the
+other ranks never rejoin, the pending call raises an error, so that the group is restarted. The call fails
+before its timeout only if another replica has a newer state from which the restarted group can heal.
+
+A *round* is one attempt at a training step. It has at most one quorum and one commit decision.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ RECEIVE_MAX = 100
 DECISION_GRACE_S = 2.0
 """How long a vote may still wait for the commit decision after a rank has left."""
 REJOIN_WAIT_S = 60.0
-"""How long the other ranks get to return after an eviction, while the job continues without this replica."""
+"""How long the other ranks get to rejoin after an eviction, while the job continues without this replica."""
 BLOCKED_S = 2.0
 """How long a rank whose step has failed waits for the other ranks' votes, in addition to one step time.
 
@@ -77,7 +79,7 @@ class VoteWait(NamedTuple):
     """Determines how long a rank waits for the other ranks' votes."""
 
     limit_s: float = 0.0
-    """A lower bound on the timeout. It applies only while no other replica has a newer state to heal from."""
+    """Extends a shorter vote timeout to this value, while no other replica has a newer state to heal from."""
     error: str = ""
     """The error that this rank's training loop has reported in the step."""
     step_s: float = 0.0
@@ -291,7 +293,7 @@ class GroupClient:
         return verdict.commits
 
     def evicted(self, incarnation: Incarnation, cause: Cause) -> None:
-        """Record that this replica was evicted as a suspect. The next call rejoins. Thread-safe."""
+        """Record that the replica was evicted for a suspected failure. The next call rejoins. Thread-safe."""
         self._eviction = _Eviction(incarnation, cause)
 
     def left(self, error: Exception) -> None:
@@ -322,7 +324,7 @@ class GroupClient:
         return self._member is not None and (self._member.peer_step or 0) > self._step
 
     def _check_rejoin(self, wait: _Stopwatch) -> None:
-        """Raise if other ranks have not returned after an eviction, and a restart is safe."""
+        """Raise if other ranks have not rejoined after an eviction, and a restart is safe."""
         if (eviction := self._eviction) is None:
             return
         wait.evicted_after_s = min(wait.evicted_after_s, wait.elapsed_s())
@@ -387,7 +389,7 @@ class GroupClient:
             self._wakeup.clear()
         messages = []
         for frame in transport.receive(RECEIVE_MAX):
-            with suppress(ProtocolError):  # another version; the request will time out
+            with suppress(ProtocolError):  # from another protocol version; the request will time out
                 messages.append(GROUP.decode(frame))
         return messages
 

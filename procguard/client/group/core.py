@@ -1,24 +1,26 @@
 """The server of a replica group, which combines its ranks' quorum requests and commit votes.
 
-It is a state machine without I/O, and runs in rank 0's listener. If that listener is replaced, a new
+A *round* is one attempt at a step: a numbered quorum request, followed by a vote on whether to commit.
+
+The server is a state machine without I/O, and runs in rank 0's listener. If that listener is replaced, a new
 server starts at another address with no state. The ranks find the new server by retrying, and the server
 recovers as follows:
 - *Quorum.* A rank that already has the quorum no longer requests it, so the server cannot wait for all ranks.
   The server instead asks the lighthouse to resend the quorum (``AnswerWanted``).
 - *Vote.* Votes are repeated until there is a decision. A rank that has received the decision includes it in
-  its next request (``RankRequest.last``), and the new server passes it to the other ranks. If a rank requests
-  the next round without a decision, that rank never voted. No rank can then have committed, so the step
-  fails.
+  its next request (``RankRequest.last``), and the new server passes it to the other ranks. If a rank's
+  request for the next round includes no decision, that rank never voted. No rank can then have committed, so
+  the step fails.
 
-If all ranks can reuse the same standing quorum, they do so without contacting the lighthouse. Each request
-names the quorum to reuse, so a new server needs no earlier state to allow the reuse.
+If all ranks can reuse the same quorum of an earlier step, they do so without contacting the lighthouse. Each
+request names the quorum to reuse, so a new server needs no earlier state to allow the reuse.
 
 If the lighthouse evicts the replica, the server keeps its rounds and votes, so that all ranks still reach the
 same decision on the step in progress. Each rank then rejoins the lighthouse, and the next quorum is requested
 once all ranks have rejoined.
 
-A stopping group waits only a few seconds for a quorum. The server then withdraws the request and notifies all
-ranks that no further round follows.
+A group that is about to stop training waits only a few seconds for a quorum. The server then withdraws the
+request and notifies all ranks that no further round follows.
 
 Ranks can be at different steps if one failed to load a fetched state. The group then reports the lowest step
 and heals as a whole.
@@ -111,7 +113,11 @@ class GroupCore:
             self._incarnation, self._waiting = incarnation, None
 
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
-        """Handle a message from a rank. Ignore it if it predates this server's first incarnation."""
+        """Handle a message from a rank.
+
+        The replica gets a greater incarnation each time it rejoins the lighthouse. A message is ignored if
+        its incarnation is lower than the one with which this server started.
+        """
         if message.group_rank < self._size:
             if isinstance(message, Vote):
                 if message.incarnation >= self._first_incarnation:

@@ -1,8 +1,8 @@
-"""The I/O around ``GroupCore``, which runs in rank 0's listener.
+"""The server that the ranks of a replica group connect to. ``GroupCore`` makes its decisions.
 
-``listener_loop`` runs it alongside the session, so the group's requests use the session's connection. Most
-groups have one rank and need no server, so the port is opened only when the trainer reports that it is rank 0
-of a multi-rank group.
+The server runs in rank 0's listener, and sends the group's requests over that listener's connection to the
+lighthouse. Most groups have one rank and need no server, so the port is opened only when the trainer reports
+that it is rank 0 of a multi-rank group.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class GroupService:
         self._group: GroupCore | None = None
 
     def joined(self, joined: Joined) -> Joined:
-        """Start the group's server if ``joined`` requests one, and add its address to the message."""
+        """If ``joined.serve_at`` is set, start the server and add its address to the returned message."""
         hello = joined.hello
         if not joined.serve_at:
             return joined

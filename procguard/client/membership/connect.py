@@ -1,4 +1,4 @@
-"""Creates a ``Membership`` that uses ZeroMQ and a listener process."""
+"""Creates a ``Membership`` that uses ZeroMQ and a listener process, which monitors the trainer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Answers the lighthouse's ``Diagnose``: probes the data path to peers, or captures the training stack."""
+"""Answers the lighthouse's ``Diagnose``: tests TCP connections to peers, or captures the training stack."""
 
 from __future__ import annotations
 
@@ -90,7 +90,10 @@ def in_thread(work: Callable[[], None]) -> None:
 
 
 class Diagnostics:
-    """Runs diagnoses outside the failure thread. A repeated probe request gets the cached answer."""
+    """Runs each diagnosis on its own thread, so that it does not delay failure notifications.
+
+    A repeated probe request gets the cached answer. ``token`` identifies this process to the lighthouse.
+    """
 
     def __init__(
         self,

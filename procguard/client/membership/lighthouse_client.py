@@ -1,4 +1,4 @@
-"""The trainer's connection to the lighthouse: blocking calls around ``Requests``.
+"""The trainer's connection to the lighthouse: blocking calls that drive the ``Requests`` state machine.
 
 Any thread may call it, and a lock serializes the calls. Errors include the address, the setting it came from
 and the likely cause.
@@ -59,7 +59,7 @@ RECEIVE_MAX = 1
 """Frames per read. The first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 HELLO_ROUNDS_MAX = 2
-"""The value at which ``Hello.rounds`` stops counting. The lighthouse does not distinguish higher values."""
+"""A Hello counts a rank's quorum requests up to this value. The lighthouse treats higher counts the same."""
 WAIT_LOG_AFTER_S = 10.0
 """How long a quorum request waits before logging why. The message repeats whenever the wait has doubled."""
 
@@ -117,9 +117,9 @@ class LighthouseClient:
         return self._requests.peer_step
 
     def begin_round(self, number: int) -> None:
-        """Record the round number of a quorum request that is sent through the group's server.
+        """Record that this rank has made ``number`` quorum requests, for later ``Hello`` messages to report.
 
-        Later ``Hello`` messages report it to the lighthouse.
+        Call this for a request that goes through the replica group's server instead of this connection.
         """
         if self._requests.hello.rounds < HELLO_ROUNDS_MAX:
             self._requests.hello = self._requests.hello._replace(rounds=number)

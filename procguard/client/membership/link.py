@@ -1,4 +1,4 @@
-"""The link between a trainer and its listener, over a socket pair.
+"""The link between a trainer and its listener (the monitor process next to it), over a socket pair.
 
 Each message is one frame, prefixed with its length as four big-endian bytes.
 

@@ -2,9 +2,9 @@
 
 It is independent of the trainer's GIL and must outlive the trainer to report its exit. It therefore runs in
 its own session, ignores SIGINT, SIGTERM and SIGHUP, and holds none of the trainer's standard streams. Its
-arguments give the inherited descriptors, the lighthouse's address and a topic. The remaining configuration
-arrives over the link to the trainer. If the lighthouse requires a key, the replica's key arrives through a
-pipe.
+arguments give the inherited descriptors, the lighthouse's address and a ZeroMQ subscription topic that only
+this listener uses. The trainer sends the remaining configuration over an inherited socket. If the lighthouse
+requires a key, the replica's key arrives through a pipe.
 
 To start within 30 ms, it imports only zmq, msgspec and the ProcGuard modules that it needs.
 """
@@ -108,7 +108,7 @@ def inherited_keys(fd: int) -> MemberKeys:
 
 
 def main(host: str, port: int, topic: bytes) -> None:
-    """Run one session until it is done."""
+    """Set up the connections to the trainer and the lighthouse, and run the listener's event loop."""
     for number in SENT_TO_ALL:
         signal.signal(number, signal.SIG_IGN)
     run_promptly()

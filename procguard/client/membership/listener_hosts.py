@@ -61,9 +61,9 @@ class ListenerProcess:
     """A listener in a separate process. It monitors the trainer through the descriptors of ``watched``.
 
     Args:
-        program, arguments: Python source and its ``sys.argv[2:]``, to which a topic is appended. The new
-            process inherits the link, the descriptors of ``watched`` and the secret's pipe (see
-            ``spawn.inherited_fds``).
+        program, arguments: Python source and its ``sys.argv[2:]``. The listener's private subscription
+            topic is appended as the last argument. The new process inherits the link, the descriptors of
+            ``watched`` and the secret's pipe (see ``spawn.inherited_fds``).
         secret: passed through a pipe, if not empty. A pipe is used because other processes could read an
             argument or environment variable, and a file may have changed since the trainer read it.
 
@@ -168,7 +168,7 @@ class ListenerThread:
 
 
 class ThreadWatch:
-    """The ``TrainerWatch`` of a listener thread, whose trainer is never dead or stopped."""
+    """Reads the trainer's status for a listener thread, which never sees its own process dead or stopped."""
 
     def __init__(self, status: SharedStatus) -> None:
         self._status = status

@@ -1,7 +1,10 @@
-"""The event loop that feeds a ``Session`` and performs its effects, in a process or in a thread.
+"""The event loop of a listener, which sends a trainer's heartbeats and receives its failure notifications.
 
-It makes no decisions about the job. A ``TrainerWatch`` provides the trainer's state: the process watcher in a
-listener process, or the trainer's own status in a thread.
+The loop passes messages to a ``Session`` and performs the I/O that the session requests. It makes no
+decisions about the job. The *link* is its connection to the trainer.
+
+A ``TrainerWatch`` provides the trainer's state. In a separate listener process, the state comes from the
+process watcher. In a thread of the trainer, it is the trainer's own status.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class ListenerLoop:
 
     Args:
         watch: provides the trainer's state. If None, a closed link counts as the trainer's exit.
-        group_service: serves the trainer's replica group if the trainer is rank 0 of several.
+        group_service: serves the trainer's replica group if the trainer is rank 0 of a multi-rank group.
         pause: sleeps for a number of seconds.
     """
 

@@ -1,9 +1,10 @@
 """The failure thread, which keeps a listener running and passes its notifications to the Manager.
 
+A listener sends a trainer's heartbeats to the lighthouse and receives the lighthouse's failure notifications.
 With proactive recovery the listener is a process. Starting that process takes 30 ms on an idle machine and
 300 ms on a loaded one. That can be longer than the lighthouse waits for a disconnected member. Whenever the
-process is not ready, a second listener therefore runs in a thread of the trainer. Both listeners identify
-themselves to the lighthouse with the trainer's token.
+process is not ready, a second listener therefore runs in a thread of the trainer. Both listeners send the
+lighthouse the same token, a random ID of the trainer process.
 
 Starting and stopping listeners can block, so the failure thread queues these operations for a worker thread.
 The failure thread waits only on its selector. It watches each listener's link (its connection to the
@@ -56,7 +57,7 @@ CLOSE_TIMEOUT_S = 5.0
 
 
 class FailureObserver(Protocol):
-    """Receives failure notifications on the failure thread. ``epoch`` is the lighthouse's."""
+    """Receives failure notifications on the failure thread. ``epoch`` is the lighthouse's generation."""
 
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None: ...
 
@@ -191,7 +192,10 @@ class ListenerSupervisor:
         self.send(message)
 
     def is_lease_valid(self) -> bool:
-        """Return whether the last quorum's lease still holds, so that a standing quorum can be reused."""
+        """Return whether the last quorum's lease still holds, so that the quorum can be reused.
+
+        The lease runs from when this trainer was last known to have all of the lighthouse's notifications.
+        """
         last = self._in_quorum
         return last is not None and self._clock() < self._heard_at + last.quorum.lease_s
 

@@ -1,7 +1,9 @@
 """One trainer's membership: its lighthouse connection, listeners and shared status.
 
 The Manager requests quorums and receives failure notifications here, without knowing which processes and
-threads are involved.
+threads are involved. A *listener* is a process or thread that sends the trainer's heartbeats and receives
+notifications. The trainer's *failure thread* keeps a listener running and passes on the notifications. The
+*group's server*, at rank 0, combines the quorum requests and commit votes of the replica's ranks.
 
 An uncaught exception is sent to the listener before the process exits, so that the exit report can name it. A
 forked child, such as a data loader worker, silently detaches from its parent's membership.
@@ -176,7 +178,7 @@ class Membership:
 
     @property
     def incarnation(self) -> Incarnation:
-        """The current incarnation."""
+        """The ID of this replica's current membership. It increases each time the replica rejoins."""
         return self._client.welcome.incarnation
 
     @property
@@ -201,7 +203,7 @@ class Membership:
 
         Raises:
             QuorumTimeout, LighthouseRejected: there is no quorum. The message gives the reason.
-            QuorumForgone: ``update_status`` requested a stop, and a quorum may never form.
+            QuorumForgone: this replica is about to stop training, and a quorum may not form in time.
             ReplicaGroupLost: another rank of the group has exited.
         """
         asked_at = time.monotonic()
@@ -229,7 +231,7 @@ class Membership:
 
     @property
     def can_stand(self) -> bool:
-        """Whether this replica may reuse a standing quorum.
+        """Whether this replica may use a standing quorum: one that is reused in each step without a request.
 
         Reuse requires proactive recovery. Otherwise the replica would not learn that the quorum has become
         invalid.
@@ -251,7 +253,7 @@ class Membership:
         return self._supervisor.is_lighthouse_unreachable
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
-        """Submit this rank's vote on a round, and return the group's commit decision.
+        """Submit this rank's vote on a round (one attempt at a step), and return the group's decision.
 
         Raises:
             ReplicaGroupLost: another rank has exited or did not vote in time.

@@ -73,7 +73,7 @@ _LETTER_UNKNOWN = "?"
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """How the trainer exited. ``exit_code`` and ``signal`` are both None if the status is unavailable.
+    """How the trainer exited. ``exit_code`` and ``signal`` are both None if the exit status is unavailable.
 
     ``core`` means that a core dump was or is being written. ``exec`` means that the process is alive, but has
     replaced its program.
@@ -108,7 +108,11 @@ class ProcessState:
 
 
 class Status(NamedTuple):
-    """What the trainer last wrote. ``stops`` is the requested ``StopScope``. ``progress`` is a counter."""
+    """The values that the trainer last wrote to the shared page.
+
+    ``progress`` is a counter that increases when the trainer makes progress. ``stops`` is what the trainer
+    has requested to stop gracefully after a step: nothing, its replica or the whole job (a ``StopScope``).
+    """
 
     phase: int
     progress: int
@@ -159,7 +163,10 @@ class SharedStatus:
     def write_saved(
         self, snapshot_age_s: float | None, checkpoint_age_s: float | None, step: int | None, is_failing: bool
     ) -> None:
-        """Store the fields of a ``SavedState``, converting the ages to timestamps."""
+        """Store the times of the newest snapshot and checkpoint, and whether saving is failing.
+
+        ``step`` is the checkpoint's step.
+        """
         words, now = self._words, time.time()
         for index, age_s in (_SNAPSHOT_MS, snapshot_age_s), (_CHECKPOINT_MS, checkpoint_age_s):
             words[index] = 0 if age_s is None else int(1000 * (now - age_s))
@@ -186,7 +193,7 @@ class WatchedProcess:
     thread exits before the process does, a crash is detected more slowly, through the pidfd.
 
     A descriptor is None if the system does not support it. Without ``memfd``, only the pidfd is used and the
-    status is not shared. Without ``pidfd``, the listener relies on the EOF of its link.
+    status is not shared. Without ``pidfd``, the listener relies on the EOF of its socket to the trainer.
 
     A forked child must not write the status, which still belongs to its parent.
     """
@@ -287,7 +294,7 @@ class ProcessWatcher:
             if stat.exiting:
                 return ProcessState(stat.letter, death=Death.of_exit_status(self._exit_status_of(stat)))
             if self._entry.core_dumping():
-                # Read the status again, because the first read may have preceded the fatal signal.
+                # Read the exit status again, because the first read may have preceded the fatal signal.
                 status = self._exit_status_of(self._entry.stat())
                 return ProcessState(stat.letter, True, _death_of_dump(status, self._entry.may_leave_core()))
         except ProcessLookupError:

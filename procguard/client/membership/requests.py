@@ -4,6 +4,9 @@ Every request is retried with backoff until it is answered, because a reply can 
 Retries are safe, because the lighthouse gives the same answer to a repeated quorum request. If the lighthouse
 is silent, the request moves to a new connection. If the lighthouse has restarted or this replica's
 incarnation has ended, a ``Hello`` is sent before the request.
+
+An incarnation identifies one membership of a replica, and changes when the replica rejoins. An epoch is the
+lighthouse's generation number. The listener is the monitor process that sends this trainer's heartbeats.
 """
 
 from __future__ import annotations
@@ -106,7 +109,10 @@ class Requests:
         self.group_address = ""
         """The address of the group's server on rank 0, found by ``lookup``."""
         self.peer_step: int | None = None
-        """``LookedUp.peer_step`` from the last ``lookup``, or None if the lookup was not answered."""
+        """The highest step of another live replica, plus 1 if that replica is requesting a quorum.
+
+        Set by ``lookup``. None if the lighthouse has not answered, or sent no step.
+        """
         self.group_end: Cause | None = None
         """Why the replica group cannot rejoin: one of its ranks has exited or left."""
         self.refusal: Rejected | None = None
@@ -185,7 +191,8 @@ class Requests:
         A quorum that the lighthouse has already sent is still accepted, because the peers train in it.
 
         Args:
-            stops: the scope of the stop. Peers do not wait for a replica that is leaving.
+            stops: whether this replica or the whole job is stopping, if either. Peers do not wait for a
+                replica that is leaving.
         """
         assert self._participant is not None
         if self._has_ended:
@@ -210,7 +217,7 @@ class Requests:
             self._expires_at += seconds
 
     def leave(self, step: int, now: float, reason: LeaveReason = LeaveReason.UNSTATED) -> tuple[Effect, ...]:
-        """Send ``Leave`` until acknowledged. An evicted replica sends it only if there is a ``reason``."""
+        """Send ``Leave`` until acknowledged. If the incarnation has ended, send it only with a ``reason``."""
         if self.welcome is None or (self._has_ended and not reason):
             self.clear_pending()
             return ()
@@ -310,9 +317,9 @@ class Requests:
         self._retry.schedule(now)
 
     def _send_hello(self, *, force_claim: bool = False) -> None:
-        """Send a Hello that claims the current incarnation.
+        """Send a Hello that claims the current incarnation, which asks the lighthouse to resume it.
 
-        An incarnation that has ended is claimed only with ``force_claim``.
+        If that incarnation has ended, the Hello asks for a new one instead, unless ``force_claim`` is set.
         """
         hello = self.hello._replace(epoch=self.epoch, topic=self._topic)
         self._topic = b""

@@ -1,13 +1,14 @@
 """The listener's side of a member's protocol with the lighthouse, as a state machine without I/O.
 
-It sends heartbeats, forwards failure notifications, requests notifications that the lighthouse's PUB socket
-dropped, registers with a restarted lighthouse, and reports the trainer's exit. It runs in the listener
-process, or in a thread of the trainer while that process is unavailable.
+The listener monitors one trainer. It sends heartbeats, forwards failure notifications, requests notifications
+that the lighthouse's PUB socket dropped, registers with a restarted lighthouse, and reports the trainer's
+exit. It runs in its own process, or in a thread of the trainer while that process is unavailable.
 
 As in the client's other state machines, the ``receive`` methods handle messages and ``time_passed`` handles
 timers. Both return the effects to perform, and ``next_deadline`` returns when ``time_passed`` is due.
 
-The listener never rejoins: after an incarnation has ended, only the trainer can start a new one.
+An incarnation lasts from when a replica joins until it fails or leaves. The listener never rejoins: after an
+incarnation has ended, only the trainer can start a new one.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ It is half the beacon interval. With a longer heartbeat interval, the early hear
 traffic.
 """
 RENEWALS_PER_LEASE = 8
-"""How many times a standing quorum's lease is renewed within its duration."""
+"""Renewals per lease period. The lease is how long the trainer may reuse a quorum without the lighthouse."""
 NOTICES_TIMEOUT_S = 10.0
 """How long to wait for a broadcast before reopening both connections, even if requests are answered."""
 VITALS_INTERVAL_S = 3.0
@@ -117,7 +118,7 @@ class TrainerStatus(NamedTuple):
     compute_us: int = 0
     nonfinite_steps: int = 0
     saved: tuple[float | None, float | None, int | None, bool] | None = None
-    """The fields of ``SavedState``."""
+    """The newest snapshot's age, the newest checkpoint's age and step, and whether saving is failing."""
 
 
 class ToLighthouse(Struct, frozen=True):
@@ -266,7 +267,7 @@ class NoticeTracker:
         self.resync_at = self.renew_at = inf
 
     def raise_epoch(self, epoch: int) -> None:
-        """Adopt a later epoch, in which sequence numbers restart."""
+        """Adopt a later epoch. Each lighthouse restart begins a new epoch, with new sequence numbers."""
         if epoch > self.epoch:
             self.epoch, self.seq = epoch, 0
 
@@ -380,7 +381,8 @@ class Session:
         if not isinstance(message, Beacon | NoticeBatch):
             return
         if message.epoch < notices.epoch:
-            # The trainer registered with an outdated epoch. A Hello makes the lighthouse raise its epoch.
+            # The lighthouse's epoch is lower than one that this member has already seen. A Hello carries the
+            # higher epoch, which makes the lighthouse raise its own.
             if self.state is SessionState.ACTIVE:
                 yield self._register(now)
             return
@@ -503,7 +505,7 @@ class Session:
             yield ToTrainer(IncarnationEnded(self._notices.epoch, self._claim.incarnation, cause))
 
     def _register(self, now: float) -> Effect:
-        """Send Hello with the claim until it is answered. Heartbeats continue meanwhile."""
+        """Send a Hello that names the current incarnation, and retry until answered. Heartbeats continue."""
         self.state = SessionState.REGISTERING
         self._retry.reset_delay()
         return self._send_request(now)
@@ -518,7 +520,7 @@ class Session:
         return self._hello._replace(claim=self._claim, epoch=self._notices.epoch)
 
     def _forward_notices(self, batch: NoticeBatch) -> Effects:
-        """Forward notifications about peers. Duplicates are harmless, because the fence detects them.
+        """Forward notifications about peers. Duplicates are harmless, because the trainer detects them.
 
         A notification about this replica's current incarnation ends that incarnation. Notifications about
         this replica's other incarnations are ignored.

@@ -100,7 +100,8 @@ def spawn_python(
 ) -> Child:
     """Run Python source in a new process and session, in ``/``, with its standard streams on /dev/null.
 
-    The signals in ``SENT_TO_ALL`` start out blocked, so that the program can first set their handlers.
+    Signals that a terminal or scheduler sends to a whole job, such as SIGTERM, start out blocked, so that the
+    program can first set their handlers.
 
     Args:
         arguments: its ``sys.argv[2:]``.

@@ -2,6 +2,8 @@
 
 Each call updates the node's session, and waits until ``SessionThread`` has received the reply. A
 ``Membership`` sends the node's heartbeats and exit report.
+
+A *round* is one completed rendezvous: a set of nodes, with their ranks, that run workers together.
 """
 
 from __future__ import annotations
@@ -109,7 +111,7 @@ class LighthouseRendezvous:
         self._has_left = False
         self._is_ready = False
         self._supports_notes: bool | None = None
-        """Whether the lighthouse supports the notes of ``share``. None until it has answered."""
+        """Whether the lighthouse supports notes: values that nodes publish by topic. None until known."""
         self._notes_lock = threading.Lock()
         self._observer = EvictionObserver(self._on_evicted)
         self._membership = become_member(self._observer)
@@ -294,7 +296,7 @@ class LighthouseRendezvous:
     # --- helpers
 
     def _on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
-        """Handle the listener's report that the lighthouse has evicted this node."""
+        """Handle the monitor process's report that the lighthouse has evicted this node."""
         # An eviction during __init__ is ignored here. The lighthouse reports the eviction again in its reply
         # to this node's first report.
         if self._is_ready:
@@ -303,7 +305,7 @@ class LighthouseRendezvous:
             self._session_thread.wake()
 
     def _offer(self) -> NodeOffer:
-        """Return this node's offer for the next round, reserving a port if necessary."""
+        """Return this node's request to join the next round, reserving a port if necessary."""
         options = self._options
         if self._port is not None:
             self._port.close()

@@ -74,7 +74,7 @@ class NodeSession:
         self._report = self._report._replace(token=token, incarnation=incarnation, claim=None)
 
     def is_over(self, incarnation: Incarnation, cause: Cause) -> None:
-        """Record an eviction, as reported by the lighthouse or the listener."""
+        """Record an eviction, as reported by the lighthouse or by this node's monitor process."""
         if incarnation == self._report.incarnation and self.gone is None:
             self.gone = cause
             self._report_timer.due_at = self._silent_at = inf
@@ -190,7 +190,7 @@ class NodeSession:
             self.refused_at = min(self.refused_at, now)
         elif isinstance(message, Rejoin):
             self.is_over(message.incarnation, message.cause)
-        elif isinstance(message, HelloWanted):  # retry after the listener has registered this node
+        elif isinstance(message, HelloWanted):  # retry after the monitor process has registered this node
             self._report_timer.due_at = min(self._report_timer.due_at, now + RETRY_FIRST_S)
 
     def _formed(self, formed: RoundFormed) -> None:

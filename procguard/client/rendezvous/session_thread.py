@@ -1,6 +1,7 @@
-"""The thread that runs a node's session, on a separate connection to the lighthouse.
+"""The thread that runs a node's rendezvous protocol (its session), on a separate lighthouse connection.
 
-It detects a canceled round immediately, whatever the agent is doing.
+A round is one formation of the worker group. The thread detects a canceled round immediately, whatever the
+agent is doing.
 """
 
 from __future__ import annotations

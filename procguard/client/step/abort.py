@@ -1,8 +1,10 @@
-"""Carries out the decisions of ``fence``: the single place where a quorum's collectives are aborted.
+"""The single place where a quorum's collectives are aborted. ``fence`` decides which quorum a failure aborts.
 
-It is called from the failure thread (notifications), the quorum thread (new rounds), the process group's
-thread (backend errors) and the training loop, under one lock. Each abort names its quorum, so a late abort
-cannot affect a newer one.
+A *round* is one attempt at a step. A *standing quorum* is a quorum that is reused for many steps.
+
+This module is called from the failure thread (notifications), the quorum thread (new rounds), the process
+group's thread (backend errors) and the training loop. One lock protects its state. Each abort names its
+quorum, so a late abort cannot affect a newer quorum.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ class FencedAbort:
         self._call_later = call_later
         self._request_replacement = request_replacement
         self._aborted_id = -1
-        """The packed ID of the last quorum that was aborted."""
+        """The ID of the last quorum that was aborted, packed into one integer."""
         self._was_left_out = False
         """Since the last quorum formed, this replica was evicted or missed a quorum."""
         self._lock = threading.Lock()

@@ -37,8 +37,8 @@ def peers_of(quorum: Quorum) -> list[Participant]:
 def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer | None:
     """Plan this replica's part in a transfer quorum. Return None if it has nothing to send or fetch.
 
-    An observer whose model or layout differs from the sources' is left out of the transfer. That observer
-    reports the difference in its first step.
+    An observer is left out of the transfer if it differs from the training replicas, for example in its model
+    or its number of ranks. That observer reports the difference in its first step.
     """
     sources = [each for each in peers_of(quorum) if each.ranks]
     if not sources:

@@ -26,7 +26,10 @@ class Description(NamedTuple):
     """The strings passed to ``require_alike``, such as a model's shapes. All replicas must agree on them."""
     checks_steps: bool = False
     nonce: str = ""
-    """This replica's contribution to the quorum's secret. Only sent over an encrypted connection."""
+    """This replica's part of the key that authenticates collectives. Only sent over an encrypted connection.
+
+    The key is a hash that includes the nonces of all members.
+    """
     abstains: bool = False
     """Whether this replica withholds its gradients in this step. Ignored if too few contributors remain."""
 
@@ -53,12 +56,12 @@ def difference(one: Participant, other: Participant) -> str:
 
 
 def abstains(participant: Participant) -> bool:
-    """Return ``Description.abstains`` without decoding the rest."""
+    """Return whether the replica withholds its gradients, without decoding its whole description."""
     return _ABSTAINS in participant.data
 
 
 def all_check_steps(quorum: Quorum) -> bool:
-    """Return whether every member can check step numbers in collectives."""
+    """Return whether every member's all-reduce can check that all replicas are at the same step."""
     return all(Description.of(each).checks_steps for each in quorum.participants)
 
 

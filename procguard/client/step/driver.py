@@ -4,6 +4,8 @@ The training loop owns ``StepDriver``. A round is one attempt at a step. If a ro
 driver passes the round to the quorum thread (``formation``) and waits on a future. The failure thread
 (``abort``) and the process group's threads can change a round in only two ways: they can mark it as failed,
 or request a replacement for a quorum that the round has not used yet.
+
+A standing quorum is a cached quorum that later steps reuse without a request to the lighthouse.
 """
 
 from __future__ import annotations
@@ -98,11 +100,11 @@ class StepDriver:
         """Whether to withhold this replica's gradients. Ignored if too few contributors would remain."""
         self._heal_check: HealCheck | None = None
         self._observed: Quorum | None = None
-        """The quorum that ``catch_up`` received for fetching the state. Cleared by the first real step."""
+        """The quorum that ``catch_up`` joined only to fetch the state. Cleared when training begins."""
         self._rehearses_for: Quorum | None = None
         """The quorum whose members the next step reports as contributors. Set only before a rehearsal."""
         self._commit_checks: list[Callable[[], None]] = []
-        self._alike: list[str] = []  # the descriptions passed to require_alike
+        self._alike: list[str] = []  # descriptions that must match on all replicas, such as model shapes
         self._closed = self._has_voted = False
         pg.advertise(pg.given_host or host)
         transport.advertise(host)
@@ -283,8 +285,8 @@ class StepDriver:
         """End the step and return whether to apply the optimizer.
 
         A step commits if its collectives succeeded and enough replicas participated. Otherwise, discard the
-        gradients. A healing replica loads the fetched state here; if loading fails, the replica counts as
-        untrained until it heals from another peer.
+        gradients. A healing replica loads the fetched state here. If loading fails, the replica's step count
+        is reset to 0 until it heals, from another peer if there is one.
 
         Args:
             timeout: for each collective still in flight. Default: the Manager's ``timeout``.
@@ -459,7 +461,7 @@ class StepDriver:
         recorder.end(
             quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=current.has_healed
         )
-        if quorum is not None and quorum.directive is not None:  # older lighthouses do not use vitals
+        if quorum is not None and quorum.directive is not None:  # older lighthouses do not use these values
             self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
 
     def _verify(self, current: Round) -> None:

@@ -2,17 +2,17 @@
 
 A failure notification and the quorum it affects arrive on different connections, in either order. The fence
 therefore stores each replica's last ended incarnation, as well as ``current``, the quorum in use. ``current``
-is None from ``begin_round`` until ``install`` accepts a quorum. A notification about a member of ``current``
-aborts that quorum. ``install`` rejects a quorum with a member that has already failed or left. Late
-notifications have no other effect.
+is None while this replica waits for its next quorum. A notification about a member of ``current`` aborts that
+quorum. If the notification arrives before the quorum, ``install`` rejects the quorum. A notification that
+arrives after its quorum was replaced aborts nothing.
 
 A standing quorum is reused for many steps. The reuse ends when one of its members fails or leaves. The
 lighthouse can also end the reuse from a given step onward, with a ``Regroup`` message.
 
-An incarnation that has ended can become valid again. A restarted lighthouse has a higher epoch and does not
-know of earlier failures, so it accepts whichever incarnation a member reports. A notification therefore does
-not apply to quorums from a later epoch than its own. Otherwise this replica would indefinitely reject quorums
-that its peers accept.
+An incarnation that has ended can become valid again. A restarted lighthouse does not know of earlier
+failures, so it accepts whichever incarnation a member reports. Each start of the lighthouse has a higher
+number, its *epoch*. A notification does not apply to quorums from a later epoch than its own. Otherwise this
+replica would indefinitely reject quorums that its peers accept.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Outcome(NamedTuple):
     news: bool
     """Whether the notification is new, as opposed to a duplicate of an earlier one."""
     abort: QuorumId | None = None
+    """The quorum to abort after ``after_s`` seconds, if any."""
     after_s: float = 0.0
 
 

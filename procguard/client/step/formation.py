@@ -1,4 +1,8 @@
-"""The quorum thread's part of a step: request a quorum, configure the process group, transfer state."""
+"""The quorum thread's part of a step: request a quorum, configure the process group, transfer state.
+
+A *round* is one attempt at a step. A *standing quorum* is reused across steps. In a *transfer quorum*, a
+starting replica, the *observer*, fetches the job's state from a peer but does not train (see ``catch_up``).
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ While a replica heals, its peers wait for it in a collective. A stalled transfer
 collective times out, so that the step can still finish without the healing replica's gradients.
 """
 OBSERVER_STALL = timedelta(seconds=10)
-"""How long a source waits for an observer's transfer to begin or continue. The job is paused meanwhile."""
+"""How long the sending replica waits for an observer to begin or continue fetching. The job waits too."""
 
 
 class Formation:
@@ -100,7 +104,7 @@ class Formation:
         self._rank = membership.group_rank
         self.supports_observers = hasattr(transport, "await_transfers")
         self._is_in_transfer = False
-        # The fence does not track transfer quorums, so abort their transfers on any peer failure.
+        # ``abort`` does not know the members of a transfer quorum, so abort the transfer if any peer fails.
         if self.supports_observers:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
@@ -148,7 +152,7 @@ class Formation:
             current.snapshot = None  # free any copies of tensors that it holds
 
     def observe(self, current: Round) -> None:
-        """Fetch the job's state into ``current`` without joining a quorum. A stop may cancel the fetch."""
+        """Fetch the job's state into ``current`` as an observer. A stop request may cancel the fetch."""
         request = self._participant(current)
         request = request._replace(report=self._recorder.report._replace(observes=True))
         try:
@@ -161,8 +165,7 @@ class Formation:
     def _request_for_step(self, current: Round) -> Quorum:
         """Request a quorum for this step.
 
-        If the lighthouse replies with a transfer quorum (see ``catch_up``), do the transfer and request
-        again.
+        If the lighthouse replies with a transfer quorum, do the transfer and request a quorum again.
         """
         while observers_of(quorum := self._request(current)):
             current.reuses = False

@@ -19,10 +19,12 @@ STEPS = 2
 
 
 class Comparison(NamedTuple):
-    """The ``StateSum`` fields that a replica sends with its checksum when a comparison is due."""
+    """What a replica sends with its state checksum when a comparison is due."""
 
     heals: bool
+    """Whether the replica heals from a peer if its checksum differs from the majority's."""
     healed_at: int
+    """The step of this replica's heal or resume that is being verified, or 0 if there is none."""
 
 
 class HealCheck:
@@ -44,7 +46,7 @@ class HealCheck:
         """Whether a difference that seemed harmless has already been compared again at an epoch boundary."""
 
     def state_loaded(self) -> None:
-        """Record that the state was loaded outside a quorum. The next request reports that to the peers."""
+        """Record that the state was loaded outside a quorum. The next quorum request notifies the peers."""
         self._is_loaded = True
 
     def comparison(self, step: int) -> Comparison | None:

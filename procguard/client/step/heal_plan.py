@@ -5,8 +5,8 @@ that replica A commits step 10, while its peers abort step 10 and repeat it in a
 step 10, but A has different weights and must heal. ``committed_in``, the quorum of the last commit, shows the
 difference.
 
-A replica can request to heal if its state differs from the majority's (see ``divergence``). If its state does
-differ, that replica is not up to date, whatever its step.
+A replica can opt in to healing after a divergence (see ``divergence``). If the state checksum of such a
+replica differs from the majority's, the replica is not up to date, whatever its step.
 
 Healing replicas are spread over the sources. A replica whose steps keep failing rotates to the next source,
 because the network path to the previous one may be broken.
@@ -52,13 +52,16 @@ class RecoveryPlan(NamedTuple):
     waiting: tuple[int, ...]
     """The ranks that are behind and heal in a later step."""
     contributors: tuple[int, ...]
-    """The ranks that need no healing, whose gradients count while others heal."""
+    """The ranks that need no healing. Their gradients count while the other ranks heal.
+
+    The same as ``up_to_date``, except that only the first of those ranks contributes if ``initial`` is set.
+    """
     initial: bool
     """No step has been committed yet, and all replicas start from one replica's state."""
     divergence: Divergence | None = None
     """Describes the replicas whose states should be identical but differ."""
     is_deferred: bool = False
-    """Healing waits for a later step, because a replica that is behind, or every source, is ``DEFERRED``."""
+    """Some replica heals in a later step, because it cannot load a state yet or no source can send one."""
 
     @property
     def has_healers(self) -> bool:

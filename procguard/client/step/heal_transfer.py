@@ -1,4 +1,8 @@
-"""Fetches the state that ``heal_plan`` assigns to one rank, together with the other ranks on its node."""
+"""Fetches a healing rank's state from the same rank of an up-to-date replica.
+
+With ``HTTPTransport``, the healing replica's ranks on one node fetch together: if several of them need the
+same array, one rank downloads it and serves it to the others.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,8 @@ in what happened and carry out the decisions::
 
     next_round -> begin -> [replaces* -> plan -> adopt] -> [loaded] -> vote -> finish
 
+A *round* is one attempt at a training step. A *standing quorum* is a quorum that is reused across steps.
+
 The training loop owns the machine. Section headings name the methods that run on other threads.
 """
 
@@ -70,7 +72,9 @@ class Terms(NamedTuple):
     allow_heal: bool = True
     shrink_only: bool = False
     settings: tuple[Any, ...] = ()
+    """Descriptions of the settings that must be identical on all replicas."""
     abstains: bool = False
+    """Whether this replica withholds its gradients. Ignored if too few contributors would remain."""
 
 
 @dataclass(slots=True)
@@ -85,14 +89,17 @@ class Round:
     reuses: bool = False
     """Whether this rank can reuse the last quorum. A group reuses it only if all of its ranks can."""
     may_stand: bool = True
-    """Whether this round may use a standing quorum, which is a quorum that is reused across steps.
+    """Whether this round may use a standing quorum.
 
     False if the last step committed without an all-reduce, in a quorum of several replicas.
     """
     blocks: bool = False
     """The training loop waits for the quorum and heals before it computes."""
     may_read_state: bool = True
-    """The quorum thread may read the state: the training loop is blocked, or locks the state itself."""
+    """Whether the quorum thread may read the training state.
+
+    True if the training loop waits for the quorum, or if the loop locks the state while changing it.
+    """
     expects_healing: bool = False
     """Whether some replica is likely to heal in this round.
 
@@ -219,7 +226,7 @@ class StepMachine:
         all-reduce. Without an all-reduce, nothing shows that the other members will join the next step.
 
         Args:
-            is_valid: the last quorum's lease holds, and no notification has invalidated it.
+            is_valid: the last quorum's lease has not expired, and no notification has invalidated the quorum.
         """
         current, last = Round(terms, timeout, state_sum), self.round
         current.behind = last is None or last.behind  # until a quorum shows otherwise
@@ -247,7 +254,7 @@ class StepMachine:
         self.steps_begun += 1
 
     def rehearsal(self, terms: Terms, timeout: timedelta, quorum: Quorum, plan: RecoveryPlan) -> Round:
-        """Plan a step that involves no other replica. See ``catch_up``."""
+        """Plan a joining replica's warm-up step, which runs alone and does not commit."""
         current = Round(terms, timeout, is_rehearsal=True, quorum=quorum, plan=plan, behind=True)
         current.contributors, current.is_known = plan.contributors, True
         return current
@@ -272,7 +279,10 @@ class StepMachine:
         return not self.is_grouped
 
     def plan(self, current: Round, quorum: Quorum, own: tuple[int, int]) -> RecoveryPlan:
-        """Return the recovery plan for a quorum, given this rank's ``(step, committed_in)``."""
+        """Return a quorum's recovery plan, which lists the replicas that heal and those that contribute.
+
+        ``own`` is this rank's step number and the ID of the quorum in which it last committed.
+        """
         if self._last is not None and is_same_formation(quorum, self._last[0]):
             return self._last[1]  # a reused quorum has outdated step numbers, so keep its plan
         me, size = self._replica_id, self._group_size
@@ -308,9 +318,9 @@ class StepMachine:
         The round gets a local placeholder quorum, whose first member saves the final checkpoint. By default
         this replica is the only member, because a duplicate checkpoint is better than none.
 
-        If ``failures`` is given and only this group is stopping, the placeholder also includes the peers that
-        contributed to the last step and have not failed. They have the same state, so one checkpoint is
-        enough.
+        If ``failures`` is given and the stop's scope is this group rather than the job, the placeholder also
+        includes the peers that contributed to the last step and have not failed. They have the same state, so
+        one checkpoint is enough.
 
         Args:
             failures: the failure notifications received so far. Pass None if a live peer may still be
@@ -434,5 +444,8 @@ class StepMachine:
 
 
 def is_same_formation(one: Quorum, other: Quorum) -> bool:
-    """Return whether both are the same standing quorum, with equal IDs and formation numbers."""
+    """Return whether both are the same standing quorum.
+
+    If the same members form a standing quorum again, its ID stays the same and ``formation`` increases.
+    """
     return one.formation > 0 and (one.quorum_id, one.formation) == (other.quorum_id, other.formation)

@@ -17,7 +17,8 @@ from procguard.errors import UsageError
 class Work(Protocol):
     """A collective in flight.
 
-    On a GPU it may also have the methods ``synchronize`` and ``wait_for_device`` of ``TorchWork``.
+    On a GPU it may also have two more methods. ``synchronize`` makes the current CUDA stream wait for the
+    collective. ``wait_for_device`` waits until this rank's GPU has produced the operands. See ``TorchWork``.
     """
 
     def wait(self, timeout: timedelta | None = None) -> bool:
@@ -48,7 +49,7 @@ class ProcessGroup(ABC):
     If they do not, the collective fails with ``CollectiveMismatch``.
     """
     confirms_steps = False
-    """Whether the Manager calls ``confirm`` before each commit. Must be the same on all replicas."""
+    """Whether the Manager runs a barrier (``confirm``) before each commit. Must be equal on all replicas."""
 
     @abstractmethod
     def handle(self) -> str:
@@ -94,7 +95,7 @@ class ProcessGroup(ABC):
     def confirm(self, step: int) -> Work | None:
         """Start a barrier that must succeed before ``step`` commits, or return None to skip it.
 
-        The Manager calls this method only if ``checks_steps`` is True on every replica.
+        The Manager calls this only if ``confirms_steps`` is True and every replica has ``checks_steps`` set.
         """
         return None
 

@@ -96,7 +96,7 @@ class StepRecorder:
         """End a step. Call ``enter`` first, so that the compute time is up to date.
 
         Args:
-            quorum: the step's packed quorum ID.
+            quorum: the step's quorum ID, packed into one integer.
             batch: this rank's batch number if the step did not commit.
             counts: whether the step updates ``compute_us`` and ``nonfinite_steps``. True if this rank
                 contributed gradients to a committed step, or ran a trial step in quarantine.

@@ -417,7 +417,8 @@ class Replica(StepDriver):
     def exclude_from_state_check(self, keys: Sequence[str]) -> None:
         """Exclude state dict keys from the comparison that ``check_state_every`` enables.
 
-        Healing still copies these keys, unlike the keys in ``may_differ``.
+        Healing still copies these keys. To exclude a key from healing too, list it in the Manager's
+        ``may_differ`` argument.
         """
         self._state_check.exclude(keys)
 
@@ -446,7 +447,8 @@ class Replica(StepDriver):
         self._state.keep(None)
         self._state_replaced()
         if self._observed is not None and peers_of(self._observed):
-            self._rehearses_for = self._observed  # the rehearsal ends by loading the job's current state
+            # Make the next step a rehearsal (a local warm-up), which ends by loading the job's current state.
+            self._rehearses_for = self._observed
 
     def require_alike(self, description: str) -> Callable[[], None]:
         """Require all replicas to pass the same ``description``, such as a model's shapes.

@@ -46,7 +46,11 @@ class Progress(NamedTuple):
 
 
 class TrainState:
-    """All parts of one replica's state. Only the training loop writes ``progress``."""
+    """All parts of one replica's state. Only the training loop writes ``progress``.
+
+    Args:
+        may_differ: keys of the state that are specific to each replica. Healing does not overwrite them.
+    """
 
     def __init__(self, may_differ: Collection[str] = ()) -> None:
         self._may_differ = may_differ
@@ -135,7 +139,7 @@ class TrainState:
             return without_frames(error)
 
     def assigned_since(self, snapshot: Snapshot | None) -> str | None:
-        """Return the name of a scalar that the training loop has assigned since the snapshot, or None.
+        """Return the name of a number or string in the state that was set after the snapshot, or None.
 
         Keys in ``may_differ`` are ignored.
         """
@@ -193,7 +197,7 @@ class TrainState:
         self.load_progress(state["procguard"])
 
     def load_registered(self) -> None:
-        """Load those parts of the ``load_early`` state that are now registered and not loaded yet."""
+        """Continue ``load_early``: load the newly registered parts from the peer's state."""
         for key in [key for key in self._parts if key in self._unloaded]:
             assert self._kept is not None
             self._unloaded.remove(key)
@@ -204,7 +208,7 @@ class TrainState:
                 _log.info("The state %r will be loaded before the first step: %r", key, error)
 
     def reload(self) -> bool:
-        """Load the state saved by ``keep``, or return False if there is none. Raises like ``load``."""
+        """Load the peer's state again, or return False if none was kept. Raises like ``load``."""
         if self._kept is not None:
             self._unloaded = set()
             self.load(_copied(self._kept))

@@ -161,10 +161,10 @@ class ManagedWork(AwaitedFuture):
 
     Args:
         timeout: the default for ``wait``.
-        finish: runs after success, before the result is visible, for example to divide an average.
+        finish: runs after success, before the result is visible, for example to turn a sum into an average.
         on_error: called with the error.
-        on_lost: replaces the buffers of a collective that ran without copying them. Called once after a
-            failure, on the waiting thread, before ``wait`` returns.
+        on_lost: allocates new buffers, because a failed collective that ran without a copy may keep writing
+            to the old ones. Called once after a failure, on the waiting thread, before ``wait`` returns.
         waiting: a context manager that each thread enters while it waits.
         convert: converts the future that ``get_future`` returns.
     """
@@ -319,7 +319,7 @@ def floating(buffers: Sequence[Any]) -> list[Any]:
 
 def is_finite(buffer: Any) -> bool:
     """Return whether all elements are finite."""
-    if hasattr(buffer, "isfinite"):  # a tensor: one pass suffices unless the sum overflows
+    if hasattr(buffer, "isfinite"):  # a tensor: check the elements only if the sum is not finite
         return math.isfinite(buffer.sum()) or bool(buffer.isfinite().all())
     return math.isfinite(buffer.max(initial=0)) and math.isfinite(buffer.min(initial=0))
 

@@ -57,7 +57,9 @@ _hearts: list[Heart] = []
 
 
 def keep_alive(*, may_begin: bool) -> bool:
-    """Send a heartbeat, and return whether there is a guard. Command callbacks run later, in ``beat``.
+    """Send a heartbeat, and return whether there is a guard.
+
+    This function never calls ``on_command``. Commands that it receives wait for the next ``Heart.beat()``.
 
     Args:
         may_begin: send the heartbeat even if it is this process's first. After the first one, the guard

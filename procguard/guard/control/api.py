@@ -95,7 +95,11 @@ class GuardApi(Protocol):
         ...
 
     def reload(self) -> Mapping[str, Any]:
-        """Reload the configuration file, and return the fields of ``reload.ReloadResult``."""
+        """Reload the configuration file, and return what changed.
+
+        The result has the keys ``workers`` (the action per worker), ``troubles`` (the error per worker that
+        could not be updated) and ``needs_restart`` (changed settings that need a guard restart).
+        """
         ...
 
 

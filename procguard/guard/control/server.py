@@ -4,9 +4,9 @@ One thread accepts connections, and each connection has its own thread. A client
 never reads, or runs a slow command therefore blocks no other client. At the connection limit, the connection
 that has been idle longest is closed to admit the new one.
 
-The server also adds the guard to the registry. It recreates the socket file and the registry entry if a
-temporary file cleaner deletes them. At shutdown, the server removes the entry. It also removes the socket
-file, unless another file has replaced it.
+The server also adds the guard to the registry, a directory in which the CLI finds running guards. The server
+recreates the socket file and the registry entry if a temporary file cleaner deletes them. At shutdown, the
+server removes the entry. It also removes the socket file, unless another file has replaced it.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class ControlServer:
     Args:
         guard: executes the commands; called from several threads.
         state_file: the guard's state file, locked by the caller. The socket goes next to it if possible.
-        directories: ``env.guard_folders()``: the registry directories and fallback socket locations.
+        directories: candidates for the registry entry, and for the socket if it needs another location.
         config: the guard's configuration file, by which clients can select this guard.
         started_at: Unix seconds; now if None.
     """

@@ -1,4 +1,4 @@
-"""Locates and claims a guard's control socket file.
+"""Locates and binds a guard's control socket file.
 
 The socket is normally next to the state file, so that each path can be derived from the other. If the
 socket's path is too long for a socket address, or the file system does not support sockets (as with some
@@ -70,7 +70,7 @@ def socket_places(state_file: Path, directories: Sequence[Path]) -> list[Path]:
 
 
 def listener_pid(path: Path) -> int | None:
-    """Return the listening process's PID, ``UNKNOWN_PID`` if its backlog is full, or None.
+    """Return the listening process's PID, ``UNKNOWN_PID`` if its backlog is full, or None if none listens.
 
     Raises:
         PermissionError: the socket belongs to another user.

@@ -1,5 +1,7 @@
 """Executes a recovery: runs the journal's next step and marks it complete, until none remain.
 
+A full recovery has five steps: checkpoint, stop the workers, restart them, await readiness, and resume.
+
 The journal holds the recovery's progress, so another guard can continue it. An error fails the current
 **attempt**, and the next attempt resumes at the appropriate step. A recovery makes up to
 ``max_recovery_attempts`` attempts, each limited by ``recovery_timeout``. If the last attempt fails and
@@ -11,8 +13,9 @@ operator's command is pending, the recovery continues without the waiting worker
 After a deferred worker has started, a follow-up recovery runs the remaining steps for it. No worker is
 deferred if all workers restart together.
 
-If the disk is full, the recovery continues in memory, but the failed worker keeps its tasks. If a
-reassignment were not saved and the guard were killed, a task could end up on two workers.
+A recovery can reassign a failed worker's *tasks* (units of work) to other workers. If the disk is full, the
+recovery continues in memory, but the failed worker keeps its tasks. If a reassignment were not saved and the
+guard were killed, a task could end up on two workers.
 """
 
 from __future__ import annotations
@@ -262,7 +265,7 @@ class Chain:
     # --- step helpers
 
     def _decide_restarts(self, unkillable: set[str]) -> None:
-        """Record the restart times and task moves, which completes the stop step."""
+        """Record when each worker will restart and which tasks are reassigned. Completes the stop step."""
         document, states, stop = self._state.document, self._workers.states(), self._journal().stop
         dead = [w for w, state in states.items() if w in stop and state not in plan.LIVING]
 
@@ -442,7 +445,7 @@ class Chain:
 
 
 def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, plan.WorkerView]) -> Document:
-    """Return the state document with a new journal, and with ``wanted`` set for workers that should run."""
+    """Return the state document with a new journal and a record of which workers should be running."""
     changed = {}
     for worker_id, view in views.items():
         if view.to_run or (worker_id in journal.failed and view.wanted is None):

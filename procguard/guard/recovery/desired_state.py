@@ -268,8 +268,8 @@ class DesiredState:
     def reconcile(self, among: Collection[str] | None = None) -> None:
         """Reconcile the saved state with the running workers.
 
-        A running worker is stopped if an operator has requested its stop. For every other running worker, the
-        saved ``start_due``, ``left_out`` and ``exhausted`` fields are cleared.
+        A running worker is stopped if an operator has requested its stop. Every other running worker is
+        no longer recorded as due to start, as excluded from restarts, or as having reached its restart limit.
 
         Args:
             among: the workers to check, or None for all workers.
@@ -316,7 +316,7 @@ class DesiredState:
     # --- completion
 
     def completion(self, *, recovers: bool) -> Completion | None:
-        """Return the result of ``completion_of``, or None if there are no workers."""
+        """Return the workers' final result. None if a worker runs or will run, or if there are no workers."""
         states = self._workers.states()
         if not states:
             return None

@@ -1,7 +1,8 @@
 """The queue of reported failures, and the outcome of a recovery.
 
-A recovery takes all queued reports, including those that arrive while it runs, and all of these reports
-receive the same outcome. A report is ignored once the worker's process has been replaced.
+A *recovery* is the sequence in which the supervisor stops and restarts workers after a failure. It handles
+all queued failure reports, including those that arrive while it runs, and all of these reports receive the
+same outcome. A report is ignored once the worker's process has been replaced.
 
 Workers that restart after a clean exit get separate recoveries, which stop no other workers. Failures are
 never added to such a recovery.
@@ -114,7 +115,7 @@ class FailureQueue:
             self._waiting.append(report)
 
     def take(self, *, finished: bool = False) -> dict[str, Stop]:
-        """Take the queued failures, or the clean exits if ``finished``. Returns a stop reason by worker."""
+        """Take the queued failures, or the clean exits if ``finished``. Returns each worker's stop reason."""
         with self._lock:
             reports = [report for report in self._waiting if report.finished is finished]
             self._waiting = [report for report in self._waiting if report.finished is not finished]

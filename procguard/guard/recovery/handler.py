@@ -360,7 +360,7 @@ class FailureHandler:
         return self._start(self._checked(worker_ids), stop_first=True)
 
     def _start(self, requested: list[str], *, stop_first: bool) -> dict[str, bool]:
-        self._raise_if_closing()  # check first, because the next guard would execute a saved request
+        self._raise_if_closing()  # before the request is saved, or the next guard would execute it
         self._desired.mark_wanted(requested)
         errors: dict[str, str] = {}
 
@@ -441,8 +441,8 @@ class FailureHandler:
 
     def worker_started(self, worker_id: str) -> None:
         """Record that a worker's process has started."""
-        # If the previous guard's shutdown is unfinished, this worker was adopted only to be stopped. Keep its
-        # start pending.
+        # If the previous guard's shutdown is unfinished, this worker was adopted only to be stopped. The
+        # adoption must not clear the worker's pending start.
         if self._state.document.ending:
             return
         record = self._state.document.workers.get(worker_id)
@@ -586,7 +586,8 @@ class FailureHandler:
             self._waiting_threads.discard(threading.get_ident())
             yield
             queued = queue.take_added()
-        # Wait for dependencies without the lock, so that other workers can recover in the meantime.
+        # The queued workers wait for their dependencies. Release the recovery lock between polls, so that
+        # other workers can recover in the meantime.
         while queued:
             self._clock.sleep(POLL_S)
             with self._recovery_lock:

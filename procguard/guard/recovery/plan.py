@@ -1,12 +1,15 @@
 """Plans a recovery without I/O: which workers stop, where their tasks go, and when they restart.
 
+A **task** is a unit of work that is assigned to a worker. A **step** is one stage of a recovery, such as
+stopping the workers, and not a training step.
+
 Each recovery has a **journal** of its failures and its next step. A step's completion and its decisions are
 saved in one write, so after a guard crash the step is either pending or fully recorded. A step may begin
 twice but completes only once. That is safe because stops and starts are idempotent, and tasks move in the
 write that completes the step.
 
-Ordering keeps a task from running on two workers: every worker that loses or gains a task has exited before
-the move, and none starts until the move is saved. If another worker fails before the move is saved, the
+A task never runs on two workers, because every worker that loses or gains it has exited before the move.
+None of these workers starts until the move is saved. If another worker fails before the move is saved, the
 running recovery handles that failure too. A failure after that point begins the next recovery.
 """
 
@@ -48,7 +51,7 @@ class Step(str, Enum):
     RESTART = "restart"
     """Start the workers in dependency order."""
     READY = "ready"
-    """Wait until the adapter reports that the workers are ready."""
+    """Wait until the communication adapter reports that the workers are ready."""
     RESUME = "resume"
     """Notify the checkpoint adapter of the restarted workers."""
 
@@ -159,6 +162,7 @@ class Decision(NamedTuple):
     restarts: Mapping[str, RestartHistory]
     left_out: Mapping[str, str]
     exhausted: frozenset[str]
+    """The workers that stay stopped and have reached their restart limit."""
 
 
 def new_journal(

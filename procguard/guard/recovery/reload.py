@@ -260,7 +260,10 @@ def forget_removed_workers(
 
 
 def _living(worker_ids: Collection[str], state_dir: Path) -> set[str]:
-    """Return the workers that have a live process, identified by its record or its process tag."""
+    """Return the workers that have a live process.
+
+    A process is found by the PID that the process manager recorded, or by a tag in its environment.
+    """
     book = RecordBook(state_dir)
     keys = {book.key_of(worker_id): worker_id for worker_id in worker_ids}
     tagged = {keys[key] for key in find_by_token(keys.keys())}

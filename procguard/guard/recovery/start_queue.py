@@ -109,7 +109,10 @@ class StartQueue:
             self._calls.popleft()()
 
     def watch(self, worker_ids: Iterable[str]) -> None:
-        """Include these workers in the next ``take_added``, even if another thread queued them."""
+        """Count these workers as newly queued, even if another thread queued them.
+
+        The next ``take_added`` returns those that are still queued, so that the caller can wait for them.
+        """
         self._added.update(worker_ids)
 
     def take_added(self) -> set[str]:

@@ -1,12 +1,12 @@
-"""The guard's persistent state: the desired workers, task assignments and recovery progress.
+"""The guard's persistent state: which workers should run, task assignments and recovery progress.
 
 Thread-safe. The in-memory state and the file have separate locks, so that readers normally do not wait for
 the disk. Changes that arrive during a write are saved together in the next write. Each call returns once its
 change is saved, unless ``auto_save`` is off. No callback is notified while a lock is held.
 
 A full disk raises ``StateError`` once. The state then continues in memory, and each change retries the write.
-Some changes, such as task moves, must not be lost in a crash. They take effect only after they have been
-written.
+Some changes, such as moving a task to another worker, must not be lost in a crash. They take effect only
+after they have been written.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """The state file: the guard's persistent state as one JSON document, replaced atomically by each write.
 
-Workers, tasks, the queue and the recovery journal share one file, so that one rename both reassigns tasks and
-marks that recovery step done. The content is always synced before the rename. The rename is synced only on
-request, because syncing it makes a write twenty times as slow. Task assignments are synced, because they must
-survive a power failure. A recovery's progress is not synced, because a power failure also kills the workers.
+Workers, tasks, the task queue and a recovery's progress share one file. One rename therefore both reassigns
+tasks and records that the recovery has reassigned them.
+
+The content is always synced before the rename. The rename is synced only on request, because syncing it makes
+a write twenty times as slow. Task assignments are synced, because they must survive a power failure. A
+recovery's progress is not synced, because a power failure also kills the workers.
 
 An invalid file is renamed, never overwritten. A file from a newer version is left untouched. A separate lock
 file ensures that only one guard uses the state file. The state file itself cannot be locked, because each
@@ -35,9 +37,9 @@ from procguard.system.files import Locked, lock_file, replace_file
 VERSION = 1
 FILE_BYTES_MAX = 256 << 20
 LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
-"""Prefix of ``left_out`` for a worker that was not started. The dependency's ID follows."""
+"""The reason recorded for a worker that was not started. The failed dependency's ID is appended."""
 LEFT_OUT_FINISHED = "it has finished"
-"""The ``left_out`` value of a worker that exited cleanly.
+"""The reason recorded for not restarting a worker that exited cleanly.
 
 If this guard is killed, the next guard does not restart such a worker.
 """

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from procguard.errors import UsageError
 
 COMPLETED_COUNT_MAX = 10_000
-"""How many completed tasks are remembered. A remembered task does not run again, even if it is configured."""
+"""How many completed tasks are remembered. They do not run again, even if a worker's settings list them."""
 
 
 @dataclass(frozen=True, slots=True)

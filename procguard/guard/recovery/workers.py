@@ -144,7 +144,10 @@ class Workers:
     def views(
         self, document: Document | None = None, states: Mapping[str, WorkerState] | None = None
     ) -> dict[str, WorkerView]:
-        """Return the planning view of each worker. The arguments default to the current values."""
+        """Return the facts about each worker that are needed to plan a recovery.
+
+        ``document`` (the state file's content) and ``states`` default to their current values.
+        """
         document = document or self._state.document
         states = self.states() if states is None else states
         return {worker_id: self._view(worker_id, state, document) for worker_id, state in states.items()}
@@ -215,8 +218,8 @@ class Workers:
             while blockers or running:
                 ready = [worker_id for worker_id, dependents in blockers.items() if dependents <= exited]
                 blockers = {w: dependents for w, dependents in blockers.items() if w not in ready}
-                # ``stop`` returns only when its entire batch has exited, so a worker is stopped in a separate
-                # call if other workers wait for its exit.
+                # ``stop`` returns only when all workers passed to it have exited, so a worker is stopped in a
+                # separate call if other workers wait for its exit.
                 batches = [[w] for w in ready if w in blocking] + [[w for w in ready if w not in blocking]]
                 running |= {pool.submit(self.stop, batch, reason): batch for batch in batches if batch}
                 for future in wait(running, return_when=FIRST_COMPLETED).done:

@@ -1,7 +1,8 @@
 """``Launchers``: the guard's registry of launchers (``procguard-worker``), each running a remote worker.
 
-``session`` interprets each launcher's reports, and this module adds locking, timers and files. Effects are
-delivered in order on a dedicated thread, so that HTTP requests never wait for subscribers.
+``session`` turns each launcher's reports into *effects*: notifications such as a worker's failure or a
+command's result. This module adds locking, timers and files. It delivers the effects in order on a dedicated
+thread, so that HTTP requests never wait for subscribers.
 """
 
 from __future__ import annotations
@@ -229,7 +230,7 @@ class Launchers:
             number, effects = session.command(command)
             self._waiting[worker_id, number] = future
             self._perform(effects)
-            if session.lost:  # persist the command in case the guard restarts first
+            if session.lost:  # save the command, since the guard may restart before the launcher returns
                 self._save()
         for callback in self._command_callbacks:
             callback(worker_id)
@@ -268,7 +269,10 @@ class Launchers:
         )
 
     def _end_isolation(self) -> None:
-        """Give launchers that were lost while the guard could reach no worker time to reconnect."""
+        """Record that the guard can reach a worker again, after a period in which it could reach none.
+
+        Launchers that were lost during that period get one more heartbeat timeout to reconnect.
+        """
         now = self._clock()
         for session in self._sessions.values():
             session.isolation_ended(now)

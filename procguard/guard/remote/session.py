@@ -1,4 +1,4 @@
-"""The state of one remote worker as its launcher reports it, and its unconfirmed commands.
+"""The state of one remote worker as its launcher reports it, and the commands that await a result.
 
 This module does no I/O: it takes reports, commands and the time, and returns effects in event order. A
 launcher that misses the heartbeat timeout is *lost*, and its worker may or may not be running. Callers that
@@ -39,7 +39,7 @@ from procguard.process.remote_messages import (
 )
 
 COMMANDS_COUNT_MAX = 1_000
-"""The maximum number of unconfirmed commands per worker."""
+"""The maximum number of commands per worker for which the launcher has not reported a result."""
 _INACTIVE = frozenset({WorkerState.STOPPED, WorkerState.FINISHED, WorkerState.FAILED})
 _UNKNOWN_EXIT = Exit(ExitKind.UNKNOWN, text="exited with unknown status")
 
@@ -337,7 +337,7 @@ class RemoteSession:
         return (self.timeout_text,) if self.lost else self.worker.reasons
 
     def status(self, unix_now: float) -> WorkerStatus:
-        """Return the status in a process manager's format, without log files."""
+        """Return the status in the same form as a local worker's status, but without log files."""
         worker = self.worker
         due_s = worker.next_start_in_s
         status = WorkerStatus(

@@ -13,7 +13,7 @@ from procguard.wire.messages import STOP_DEADLINE_S, Excluded, Failure, QuorumId
 
 
 def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
-    """Abort a step that is stuck on a broken link, if the job can continue without the members at fault."""
+    """Abort a step stuck on a broken network link, if the job can continue without the members at fault."""
     blamed = explain(job, members, {}) if job.health.cut else {}
     cleared = [member for name in blamed for member in cleared_by(job, name)]
     if blamed and can_continue(job, [*[m for m in members if m.replica_id not in blamed], *cleared]):
@@ -21,7 +21,7 @@ def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
 
 
 def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outbox) -> bool:
-    """Abort the step if a member reported a local error at or before the time ``by``.
+    """Abort the step if a member reported an error of its own at or before the time ``by``.
 
     Return whether the step was aborted. The failed member has aborted its own process group, but not every
     backend notifies the peers of that.
@@ -42,7 +42,7 @@ def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Ou
     """Abort the step on members that are being drained and have waited too long for a busy peer.
 
     The peer may be saving a checkpoint, for example. The abort is needed only if an operator requested the
-    drain. A replica that requested its own stop enforces ``STOP_DEADLINE_S`` itself.
+    drain. A replica that requested its own stop waits at most ``STOP_DEADLINE_S`` for its peers anyway.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
     drained = [m for m in members if m.stops and m.watchdog.waited_s(now) >= limit_s]

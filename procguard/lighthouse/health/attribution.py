@@ -4,7 +4,7 @@ One fault makes the step fail on every replica, so most reports describe a conse
 therefore ranked, from strongest to weakest:
 
 1. A replica reported a local error.
-2. A link failed a probe.
+2. A test connection (a *probe*) between two replicas failed.
 3. A replica was still computing when its peers timed out.
 4. A replica did not respond to a peer.
 5. A replica failed to heal.

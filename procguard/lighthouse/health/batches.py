@@ -1,8 +1,8 @@
 """Determines whether a failure is caused by a batch or by a replica.
 
-After a local error, the next quorum rotates the batches among the replicas. If the batch also fails on its
-new replica while the first replica now succeeds, the data is at fault. If the batch succeeds on its new
-replica, the first replica is at fault.
+If a replica fails a step with an error of its own, the next quorum retries the step with the batches rotated
+among the replicas. If the failed batch also fails on its new replica while the first replica now succeeds,
+the data is at fault. If the batch succeeds on its new replica, the first replica is at fault.
 """
 
 from __future__ import annotations

@@ -67,8 +67,8 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
 def _update_healing_watchdogs(job: Job, now: float) -> None:
     """Update the watchdogs of the ranks that are in a state transfer.
 
-    While such a rank may be sending its state to another replica, it counts as waiting and cannot be
-    considered hung. Otherwise, its watchdog runs as usual.
+    Such a rank may be the sender if another replica in a transfer is at an earlier step, or has recently made
+    progress in its transfer. The rank then counts as waiting, not as hung. Otherwise, its watchdog runs.
     """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)

@@ -1,4 +1,9 @@
-"""Connects health tracking to the core: periodic checks, and the hooks around forming a quorum."""
+"""The lighthouse's health checks, which run periodically and whenever a quorum forms.
+
+The *data path* is the set of network links that the replicas use for collectives. To *probe* it, the
+lighthouse asks ranks to test whether they can reach their peers. A quarantined replica is kept out of the
+job's quorums. It runs *trial steps* alone, and these never commit.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +62,7 @@ OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
 ``BLOCKED_S`` alone is not enough, because a blocked rank appears busy while it waits for its GPU.
 """
 PROBE_ROUNDS_MAX = 8
-"""The maximum number of probe rounds per step.
+"""The maximum number of times that the data path is probed per step.
 
 A rank accepts no connections during a collective, so more probes could fill its listen backlog.
 """
@@ -113,7 +118,10 @@ class HealthMonitor:
     # --- forming a quorum
 
     def requested(self, job: Job, member: Member, participant: Participant, now: float) -> Participant:
-        """Record a quorum request, and return it without its report, which other replicas do not need."""
+        """Record a quorum request, which may include the replica's report about its last step.
+
+        Returns the request without that report, because other replicas do not need it.
+        """
         record, report = member.health, participant.report
         if report is not None:
             participant = Participant(*participant[:-1])
@@ -168,7 +176,11 @@ class HealthMonitor:
         ]
 
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
-        """Return the instructions for a quorum, or None if no member would understand them."""
+        """Return the instructions for a quorum: how to rotate the data batches, and which batches are bad.
+
+        A member that sends no step reports runs an earlier release, which cannot follow instructions. The
+        instructions are empty if the quorum has such a member, and None if it has only such members.
+        """
         reports = [
             job.members[participant.replica_id].health.report is not None for participant in participants
         ]
@@ -221,7 +233,7 @@ class HealthMonitor:
     # --- periodic checks
 
     def check(self, jobs: Sequence[Job], now: float) -> None:
-        """Update the health of these jobs. Called with each beacon."""
+        """Update the health of these jobs. The lighthouse calls this twice per second."""
         self._probes.repeat(now)
         for job in jobs:
             members = quorum_members(job)
@@ -232,7 +244,7 @@ class HealthMonitor:
             evict_hung(job, members, self._members, now)
 
     def refresh(self, job: Job, now: float) -> None:
-        """Recompute which replicas are stragglers, before a snapshot is taken."""
+        """Recompute which replicas are stragglers, before the lighthouse reports the job's status."""
         self._find_outliers(job, quorum_members(job), now)
 
     def _find_outliers(self, job: Job, members: Sequence[Member], now: float) -> None:
@@ -368,13 +380,13 @@ class HealthMonitor:
                 self._outbox.send(slot.listener_peer, Diagnose(STACK_REQUEST, ()))
 
     def vitals(self, peer: bytes, vitals: Vitals, now: float) -> None:
-        """Handle ``Vitals``."""
+        """Record a rank's health metrics, such as its compute time per step."""
         if (slot := self._members.by_token.get(vitals.token)) is not None:
             slot.compute_us, slot.nonfinite_steps = vitals.compute_us, vitals.nonfinite_steps
             slot.saved = (vitals.saved, now) if vitals.saved else None
 
     def diagnosed(self, peer: bytes, diagnosis: Diagnosis, now: float) -> None:
-        """Handle ``Diagnosis``."""
+        """Record a rank's probe result, or the stack trace that was requested during a stall."""
         slot = self._members.by_token.get(diagnosis.token)
         if slot is None or not slot.member.live:
             return

@@ -1,8 +1,8 @@
-"""Asks ranks to probe the data path to their peers, and collects the results.
+"""Asks ranks to probe the network connections to their peers, and collects the results.
 
 Rank N of a replica probes rank N of other replicas, because those are the connections that collectives use. A
-round counts only if every rank has answered and every member is still alive. Partial results could make the
-wrong end of a link look responsible.
+*round* is a set of probes that are requested together. Its results count only if every rank has answered and
+every member is still alive. Partial results could make the wrong end of a link look responsible.
 """
 
 from __future__ import annotations

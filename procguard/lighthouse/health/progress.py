@@ -1,7 +1,8 @@
 """Tracks a job's committed steps: their usual duration, the stall threshold, goodput and throughput history.
 
 Commits are seen through heartbeats and quorum requests, so each time is accurate to one heartbeat interval.
-A *gap* is the time between two observed commits, without declared pauses.
+A *gap* is the time between two observed commits, without pauses. A *pause* is a state transfer, or a period
+that a replica has declared as a pause. A *run* lasts until the job finishes or has no members left.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class Progress:
         self.end_run()
 
     def end_run(self) -> None:
-        """Forget the current run's pace and size. The totals remain."""
+        """Forget the current run's step times and replica counts. The totals remain."""
         self.has_committed = False
         self.failed_in_a_row = self.replicas = self.full_size = 0
         self._gap_start: float | None = None
@@ -115,7 +116,7 @@ class Progress:
         self._is_disturbed = True
 
     def pause(self, duration_s: float, now: float) -> None:
-        """Exclude a declared pause from the current gap."""
+        """Exclude a pause from the current gap."""
         if self._gap_start is not None:
             self._gap_start = min(now, self._gap_start + duration_s)
 
@@ -151,7 +152,7 @@ class Progress:
         return self.pace.limit_s(STALL_FLOOR_S if self.pace.steps >= FIRST_STEPS else WARM_UP_FLOOR_S)
 
     def gap_s(self, now: float) -> float:
-        """Time since the last commit or the run's first quorum, without declared pauses."""
+        """Time since the last commit or the run's first quorum, without pauses."""
         return 0.0 if self._gap_start is None else now - self._gap_start
 
     def goodput(self, now: float) -> float | None:

@@ -6,9 +6,9 @@ remaining replicas must number at least ``min_replicas`` and include one with th
 being true, the quarantine ends.
 
 A quarantined replica keeps requesting quorums and is told to run *trial steps*, which it runs alone and does
-not commit. The lighthouse decides on readmission from the reports about these steps and from a probe of the
-data path. Each failed probe doubles the wait for the next one. If the last allowed probe fails, the replica
-is told to exit.
+not commit. A *probe* is the test for readmission. The lighthouse first checks the reports about the trial
+steps, and then has the replica and its peers open TCP connections to each other. Each failed probe doubles
+the wait for the next one. If the last allowed probe fails, the replica is told to exit.
 
 A training loop may report errors to skip batches. A replica quarantined for errors therefore needs only one
 trial step without an error. If that replica fails its last allowed probe, it heals from a peer instead of
@@ -176,8 +176,9 @@ class Quarantines:
     def release(self, job: Job, member: Member, why: str, now: float) -> None:
         """Readmit a member.
 
-        Unless the member was quarantined for errors that it reported, its fault score stays just below the
-        limit. One or two further faults then quarantine it again.
+        The member's blame score, which rises when it makes a step fail, is set just below the threshold for
+        quarantine. One or two further faults then quarantine it again. The score is left unchanged if the
+        member was quarantined for errors that it reported.
         """
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
@@ -269,7 +270,10 @@ class Quarantines:
             self.release(job, member, "it passed a probe", now)
 
     def release_for_shared_error(self, job: Job, now: float) -> None:
-        """Readmit members that were quarantined for an error, if all other members now report that error."""
+        """Readmit members that were quarantined for an error at the job's current step.
+
+        Call this when the other members all fail with an error too.
+        """
         for member in in_quarantine(job):
             quarantine = member.health.quarantine
             assert quarantine is not None

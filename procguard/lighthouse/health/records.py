@@ -53,7 +53,11 @@ class HealthIncident:
 
 @dataclass(eq=False)
 class Quarantine:
-    """One quarantine period. The ``quarantine`` module explains trial steps and probes."""
+    """One period in which a member is kept out of quorums.
+
+    The member meanwhile runs *trial steps*, alone and without committing. Its readmission depends on these
+    steps and on a *probe*, which tests its connections to its peers. See the ``quarantine`` module.
+    """
 
     blame: Blame
     incident: HealthIncident
@@ -75,7 +79,7 @@ class Quarantine:
 
 @dataclass(eq=False)
 class MemberHealth:
-    """The record of one incarnation. A restarted replica starts with a clean one."""
+    """The health record of one member of a job. A restarted replica starts with a clean record."""
 
     request: Participant | None = None
     """The member's most recent quorum request."""
@@ -132,9 +136,12 @@ class MemberHealth:
 class Stall:
     incident: HealthIncident
     observed_s: float
-    """The value of ``CostView.observed_s`` when the stall began."""
+    """How long the job had run, counted from its first quorum, when the stall began."""
     seconds_lost: float
-    """The part of ``CostView.seconds_lost`` that was already final when the stall began."""
+    """The time that the job had lost to failures and departures when the stall was detected.
+
+    It includes only losses whose amount was already final.
+    """
     stack: str = ""
     stack_of: str = ""
 

@@ -91,7 +91,7 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
-            # A member that only healed is at ``first_step``, and has not committed a step itself.
+            # Healing alone brings a member to the quorum's first step, so only a later step proves a commit.
             has_committed = record.request is not None and record.request.step > first_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
@@ -141,7 +141,7 @@ class Review:
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed = last.quorum_id.packed, waiter
-        # If one member has healed, the others may have failed to heal only because the source was busy.
+        # If one member has healed, the others may have failed only because the peer they heal from was busy.
         if _has_healed_another(job, returned):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._describe(job, reports, blamed, now)

@@ -17,12 +17,12 @@ seconds are charged to every open incident, but count only once in the job's tot
 member that was not in the last quorum. Steps that are slower because a replica is healing or missing do not
 count as a loss.
 
-While a job has no members, its observed time does not advance. When the next quorum forms, the time without
-members is added as lost time. If all members left gracefully, however, the job had ended, so nothing is added
-and a new run begins.
+The *observed time* is the denominator of that ratio. It does not advance while the job has no members. When
+the next quorum forms, the time without members is added as lost time. If the last member left gracefully,
+however, the job had ended, so nothing is added and a new run begins.
 
-In a standing quorum, steps are reported by heartbeats, so times are accurate to one heartbeat interval.
-Nothing is persisted, so the counts start over when the lighthouse restarts.
+While a quorum is reused across steps, only heartbeats report steps, so times are accurate to one heartbeat
+interval. Nothing is persisted, so the counts start over when the lighthouse restarts.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ class Incident:
     hosts: tuple[str, ...]
     notified_at: float
     silent_s: float
+    """The time from the member's last heartbeat to the notification."""
     told_count: int
+    """The number of ranks that were notified."""
     costs: bool
     """Whether losses are charged to this incident, which requires that the member was in the last quorum."""
     quorum_at: float | None = None
@@ -110,19 +112,19 @@ class IncidentLog:
         """The last quorum that this lighthouse formed."""
         self._claim: QuorumClaim | None = None
         self._members: frozenset[tuple[str, Incarnation]] = frozenset()
-        """The members of ``_claim``."""
+        """A cache of the last quorum's members. ``_claim`` is the quorum that they were taken from."""
         self._first_step = 0
         """Steps that had been committed when the last quorum formed."""
         self._steps = 0
         """Steps that have been committed by now."""
         self._done = self._first_done = 0
-        """Like ``_steps`` and ``_first_step``, but including the steps repeated after a rollback."""
+        """Steps executed by now, and by the time the last quorum formed. Repeats after a rollback count."""
         self._progress_at = 0.0
         """When the last step was reported or the last quorum formed."""
         self._asked_at: float | None = None
         """When a member last requested the next quorum after committing a step in the current one."""
         self._discarded_step: int | None = None
-        """The highest step that a member of the last quorum discarded before requesting another."""
+        """The highest step that a member of the last quorum discarded before requesting a new quorum."""
 
         self._since: float | None = None
         """When the run's first quorum formed, or None if the job has not started or has ended."""
@@ -281,7 +283,7 @@ class IncidentLog:
     # --- queries
 
     def observed_s(self, at: float) -> float:
-        """Return the value that ``CostView.observed_s`` had at the time ``at`` in the current run."""
+        """Return the job's total observed time up to ``at``, which is a moment in the current run."""
         return self._observed_s + (0.0 if self._since is None else min(at, self._clock(at)) - self._since)
 
     def is_worth_keeping(self, now: float) -> bool:

@@ -1,4 +1,8 @@
-"""One launch of a job: its record, and which replicas hold its newest state. Does no I/O."""
+"""Tracks the progress of one launch of a job, and which replicas hold its newest state. Does no I/O.
+
+A *launch* is one run of a job, including all replica restarts. A *launcher* is the ``procguard-run
+--replicas`` process that starts and restarts the replica groups of one node.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ class Launch:
         return last is not None and last.reason is LeaveReason.FINISHED and last.attempt == attempt
 
     def is_holder(self, member: Member) -> bool:
-        """Return whether this replica was in the last quorum, and its processes may still have that state."""
+        """Return whether this replica was in the last quorum and may still hold the training state."""
         return self.holders.get(member.replica_id) is member and not member.has_exited
 
     def peer_step(self, member: Member) -> int:

@@ -1,4 +1,8 @@
-"""Answers the launchers of replica groups with the job's record, and names the groups they can stop. Pure."""
+"""Reports a job's progress and outcome to its launchers, and names the replica groups they can stop. Pure.
+
+A *launcher* starts and restarts the replica groups of one node. A *launch* is one start of the job, including
+all replica restarts. The launch's *record* holds the newest committed step and each group's last departure.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchRepor
 
 
 class Launchers:
-    """Handles ``LaunchReport``."""
+    """Handles the reports that launchers send about their replica groups."""
 
     def __init__(self, join_timeout_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
         self._join_timeout_s = join_timeout_s
@@ -36,7 +40,8 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            # If the script trains in phases, a running group's departure may be from the previous phase.
+            # A script may train in phases, and leave the job after each one. A departure that is reported for
+            # a running group may then belong to the previous phase.
             is_outdated = launch.previous_phase and group.exit_code is None
             record.report(group._replace(departure=None) if is_outdated else group)
             if (

@@ -1,8 +1,10 @@
-"""Assigns members and quorums to launches, and detects when a job rolls back. Pure.
+"""Assigns members and quorums to launches, and detects when a job rolls back. Does no I/O.
+
+A *launch* is one run of a job, including its restarts. Its *record* holds the step reached and the outcome.
 
 A member with an unknown launch ID is assigned to the job's latest launch, unless that launch has ended. The
-nodes of one launch therefore need not agree on an ID. A job that is relaunched after a failure also keeps its
-record, so that lost steps are detected.
+nodes of one launch therefore need not agree on an ID. A job that is started again after a failure also keeps
+its record, so that lost steps are detected.
 
 Without launch IDs, there is one ambiguous case. Suppose that a job has finished, and trainers that did not
 take part in its last steps request a quorum. They could be late trainers of the finished run, or the first
@@ -37,14 +39,20 @@ from procguard.wire.outcome_messages import Departure, JobOutcome
 JOBS_KEPT_MAX = 2_000
 IDS_KEPT_MAX = 20_000
 RECONNECT_S = 12.0
-"""How long a disconnected member may take to return. Its listener retries at least every 10 s."""
+"""How long a disconnected member may take to return. Its monitor process retries at least every 10 s."""
 _UNKNOWN = Provenance()
 _UNSTATED = (LeaveReason.FINISHED, LeaveReason.STOPPED, LeaveReason.JOB_STOPPED)
 """The default ``LeaveReason`` for each ``StopScope``, used if a replica leaves without giving a reason."""
 
 
 class Start(NamedTuple):
-    """How a quorum relates to the job's earlier progress. See the fields of ``Directive``."""
+    """How a quorum relates to the job's earlier progress.
+
+    Attributes:
+        lost_step: the step that the job had reached, if the quorum is late or starts at an earlier step.
+        is_late: whether the replicas are rejected because the job has already ended.
+        loss: a description of what happened, for messages.
+    """
 
     lost_step: int = 0
     is_late: bool = False
@@ -145,7 +153,7 @@ class Launches:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
             if not record.is_final and all(each.has_exited for each in ahead):
                 # A peer committed one more step and then exited. No other replica has that step, so the
-                # record goes back to this member's step.
+                # job's recorded step is lowered to this member's step.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
@@ -303,8 +311,9 @@ def _may_return(member: Member, now: float) -> bool:
 
 
 def _may_wait(launch: Launch, members: Sequence[Member], limit_s: float, now: float) -> bool:
-    """Return whether these members have waited for less than both ``limit_s`` and half of their quorum
-    timeout.
+    """Return whether these members may keep waiting for other replicas.
+
+    The wait ends after ``limit_s`` or after half of their quorum timeout, whichever comes first.
     """
     asked_at = min([member.health.asked_at for member in members])
     launch.waiting_since = max(asked_at, min(launch.waiting_since, now))

@@ -1,4 +1,4 @@
-"""Derives a job's outcome from the reasons for which its replicas left. Pure.
+"""Derives a job's outcome from the reasons for which its replicas left. This module does no I/O.
 
 A departure affects the outcome only until the job commits a later step. If a replica finishes early, the job
 therefore counts as finished only until its peers commit their next step.
@@ -19,7 +19,7 @@ GRACEFUL = STOPS | {LeaveReason.FINISHED}
 
 
 class JobRecord:
-    """The progress and the departures of one launch.
+    """The progress and the departures of one launch: a start of the job, including all replica restarts.
 
     Attributes:
         step: the newest committed step.
@@ -115,7 +115,12 @@ class JobRecord:
             self.last_loss = clipped(f"went back from step {step + lost} to step {step}: {why}")
 
     def restore(self, known: OutcomeView, *, has_trained: bool = False) -> None:
-        """Merge an earlier copy of the record. With ``has_trained``, keep the current step."""
+        """Merge an earlier copy of the record.
+
+        Args:
+            has_trained: whether this lighthouse has formed a quorum for the launch. If so, ``self.step``
+                stays unchanged.
+        """
         if not has_trained:
             self.step = max(self.step, known.step)
         if known.lost_steps > self.lost_steps:
@@ -149,7 +154,10 @@ class JobRecord:
         return self.replicas > 0 and self._is_stopped
 
     def awaits_exit_of(self, group: str) -> bool:
-        """Return whether this group is a finisher that has not exited, and no finisher has exited with 0."""
+        """Return whether this group finished the job but has not exited yet.
+
+        Returns False once any group that finished the job has exited with 0.
+        """
         exit_codes = {each.group: each.exit_code for each in self.finishers}
         return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()
 

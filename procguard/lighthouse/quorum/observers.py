@@ -44,7 +44,7 @@ class _Request(NamedTuple):
 class _Record:
     waiting: dict[Member, _Request] = field(default_factory=dict)
     answers: dict[Member, tuple[int, Quorum]] = field(default_factory=dict)
-    """Each member's last (request round, transfer quorum), kept to resend the quorum if it gets lost."""
+    """Each member's last (request number, transfer quorum), kept to resend the quorum if it gets lost."""
 
 
 class Observers:
@@ -52,7 +52,7 @@ class Observers:
 
     Args:
         wait_s: how long an observer waits for a step boundary. The wait is extended by ``WAIT_STEP_TIMES``
-            times the usual step time, and by any declared pauses.
+            times the usual step time, and by any pauses in training that the replicas have announced.
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
@@ -87,7 +87,7 @@ class Observers:
         return observes
 
     def repeat(self, member: Member, peer: bytes, round: int) -> None:
-        """Send the transfer quorum of this round again, if there was one."""
+        """Resend the transfer quorum that answered the member's request number ``round``, if any."""
         record = self._records.get(self._members.jobs[member.job_id])
         if record is not None and member in record.answers and record.answers[member][0] == round:
             self._outbox.send(peer, QuorumFormed(self._ids.epoch, record.answers[member][1]))
@@ -119,7 +119,8 @@ class Observers:
                 served.append(member)
                 sources |= ready
             elif not ahead or job.shrink_only or self._has_waited(job, request, now):
-                # List the busy replicas without their ranks, so that the observer only learns their step.
+                # The observer gets no state. List the replicas that are ahead without their ranks, so that it
+                # only learns their step.
                 busy = [each.health.request._replace(ranks=()) for each in ahead if each.health.request]
                 self._send(job, record, [member], {}, busy)
         newest = max([(each.step, each.committed_in) for each in sources.values()], default=None)

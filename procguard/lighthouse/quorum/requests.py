@@ -1,6 +1,8 @@
 """Tracks quorum requests, and answers all participants together when a quorum forms.
 
-This module applies ``rules`` to a job whenever the job has changed, and carries out the result.
+Whenever a job has changed, the ``rules`` module decides whether a quorum can form. This module then sends the
+quorum, or records what the job is waiting for. Each request has a *round* number, which identifies the
+member's attempt at a training step.
 """
 
 from __future__ import annotations
@@ -137,8 +139,7 @@ class QuorumRequests:
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
         """Drop a withdrawn quorum request, and acknowledge the withdrawal so that the sender can leave."""
         participant = request.participant
-        # Keep the wider stop: a member's request to stop only itself must not replace an operator's request
-        # to stop the whole job.
+        # A member's request to stop only itself must not replace an operator's request to stop the whole job.
         if participant.stops:
             stops, reason = max(
                 (member.stops, member.stop_reason), (participant.stops, participant.stop_reason)
@@ -155,7 +156,7 @@ class QuorumRequests:
             self.expire(member, now)
 
     def repeat_answer(self, peer: bytes, wanted: AnswerWanted, now: float) -> None:
-        """Handle ``AnswerWanted``: resend the answer for that round, if there was one."""
+        """Handle ``AnswerWanted``: resend the quorum of the given round, if one was sent."""
         slot = self._members.by_token.get(wanted.token)
         if slot is None or slot.member.incarnation != wanted.incarnation:
             return
@@ -239,7 +240,7 @@ class QuorumRequests:
             self._wait(job, admitted if isinstance(admitted, Waiting) else None, now)
 
     def answer_quarantined(self, job: Job, now: float) -> None:
-        """Tell quarantined members to run a trial step, or to exit."""
+        """Tell quarantined members (excluded from quorums) to run a trial step alone, or to exit."""
         for member in self._health.due_for_trial(job, now):
             assert member.request is not None
             directive = self._health.trial_directive(member)
@@ -259,7 +260,7 @@ class QuorumRequests:
         job.requests_missing = waiting.need - waiting.have if waiting else 0
 
     def notify_waiting(self, job: Job, now: float) -> None:
-        """Send waiting members the reason for the wait, and any stop that is scheduled for them."""
+        """Send waiting members the reason for the wait, and any stop request not yet sent to them."""
         requesting = [m for m in job.live() if m.request]
         if not requesting:
             return
@@ -275,8 +276,9 @@ class QuorumRequests:
     def invalidate_claimed(self, job: Job) -> None:
         """Invalidate a quorum that reached only some of its members before the lighthouse restarted.
 
-        The members that received the quorum block in a collective, while the other members block in a quorum
-        request. Invalidation is harmless if a member is not blocked but is between two steps.
+        The restarted lighthouse knows this quorum only because members report ("claim") it. Those members are
+        blocked in a collective, while the other members are blocked in a quorum request. Invalidation is
+        harmless if a member is not blocked but is between two steps.
         """
         assert job.previous is not None
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
@@ -374,7 +376,7 @@ class QuorumRequests:
             self._note_divergence(job, divergence, now)
 
     def _note_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
-        """Log and count a divergence of replica states. The caller skips one that is already logged."""
+        """Log and count a newly found divergence of replica states."""
         job.divergence, job.diverged_at = divergence, now
         self._outbox.counters["times that replicas had diverged"] += 1
         self._outbox.log(
@@ -393,7 +395,7 @@ def _sending_s(quorum: Quorum) -> float:
 
 
 def _can_stand(participants: Sequence[Participant]) -> bool:
-    """Return whether the quorum can be reused: all members support that, and none stops or needs to heal."""
+    """Return whether the quorum can be reused: all members support that, and none must stop or heal."""
     step, committed_in = participants[0].step, participants[0].committed_in
     for each in participants:
         if not each.can_stand or each.stops or each.step != step or each.committed_in != committed_in:

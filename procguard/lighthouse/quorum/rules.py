@@ -41,7 +41,7 @@ class Conditions(Struct, frozen=True):
     claimed: bool
     """The lighthouse has restarted, and knows the previous quorum only from what members reported."""
     join_timeout_expired: bool
-    """The job has had enough requests for a quorum for at least ``join_timeout``."""
+    """At least ``join_timeout`` has passed since there were enough requests to form a quorum."""
     quorum_stands: bool = False
     """The previous quorum's members may still be training in it, and none has requested a new one."""
 
@@ -105,7 +105,7 @@ def decide(
         return _formed(candidates, absent)
     if absent:
         return _missing(Reason.PREVIOUS_MEMBERS_MISSING, len(incumbents), absent)
-    if conditions.claimed:  # no member of the claimed quorum has reconnected yet
+    if conditions.claimed:  # no member of the previous quorum has reconnected to the restarted lighthouse
         return Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1)
     missing = _not_among(live, candidates)
     if missing:

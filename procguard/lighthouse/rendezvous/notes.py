@@ -1,8 +1,8 @@
 """Notes that the nodes of a run leave for each other, such as the states of their workers. Pure.
 
-Unlike the round's key-value store, notes remain readable after a round is canceled. A lighthouse restart
-loses the notes, but the nodes then write them again. Notes are sent as store requests with a reserved key
-prefix.
+Unlike the key-value store of a rendezvous round, notes remain readable after the round is canceled. A
+lighthouse restart loses the notes, but the nodes then write them again. A note is sent as a store request
+whose key has a reserved prefix. That key is the note's *topic*.
 """
 
 from __future__ import annotations

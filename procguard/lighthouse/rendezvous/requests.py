@@ -1,7 +1,10 @@
-"""Handles the messages of elastic agents. The run's state and decisions are in ``run``.
+"""Handles the messages of elastic agents. The ``run`` module holds a run's state and decisions.
 
-The lighthouse handles messages in batches. After each batch, this module checks every run whose job has
-changed: which nodes are gone, whether a round forms, and which nodes to notify.
+A *run* is the rendezvous of the agents that share a run ID. The lighthouse tracks these agents as the members
+of one job. A *round* is one attempt to run the workers on a fixed set of nodes.
+
+The lighthouse handles several messages at a time. This module then checks every run whose job has changed:
+which nodes are gone, whether a round forms, and which nodes to notify.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ class RendezvousRequests:
     # --- messages
 
     def report(self, peer: bytes, report: NodeReport, now: float) -> None:
-        """Handle ``NodeReport``."""
+        """Handle an agent's report of its node's full state."""
         slot = self._members.find(peer, report.token)
         if slot is None:
             return
@@ -102,7 +105,10 @@ class RendezvousRequests:
             self._outbox.send(peer, run.status(self._ids.epoch, report.serial))
 
     def store(self, peer: bytes, request: StoreRequest, now: float) -> None:
-        """Handle ``StoreRequest``. A node that has not reported since a lighthouse restart must retry."""
+        """Handle an operation on a round's key-value store.
+
+        A node that has not reported its state since a lighthouse restart must retry.
+        """
         slot = self._members.find(peer, request.token)
         run = self.runs.get(slot.member.job_id) if slot else None
         if slot is not None and run is not None and slot.member.replica_id in run.nodes:
@@ -283,7 +289,7 @@ def _change_messages(run: Run, before: RunStatus) -> list[str]:
 
 
 def _ended(job: Job, present: RoundAssignment | None) -> dict[str, Cause]:
-    """Return the cause for each node of the round ``present`` that is known to have failed or left."""
+    """Return the nodes of the given round that are known to have failed or left, each with the cause."""
     return {
         node.name: job.cause_of_end(node.name, node.incarnation)
         for node in (present.nodes if present else ())

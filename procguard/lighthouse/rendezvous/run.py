@@ -1,8 +1,8 @@
 """The rendezvous state of one run: its nodes, its current round, and why that round was canceled. No I/O.
 
 A round continues until one of its nodes is lost, a worker fails, or a new node can join the next round. It is
-then canceled, and its nodes are told why. They stop their workers and request to join the next round, which
-forms according to ``formation``.
+then canceled, and its nodes are told why. They stop their workers and request to join the next round. The
+``formation`` module decides when that round forms.
 
 The run succeeds only when the workers of every node in one round have succeeded. It also ends when a node
 aborts it or the restart limit is reached.
@@ -88,13 +88,14 @@ class Run:
         self.end_reason = ""
         self.waiting = NOT_WAITING
         self.wait_expired = False
-        """Whether the wait for more nodes has timed out. Applies to the next decision only."""
+        """Whether the wait for more nodes has timed out. Cleared by the next attempt to form a round."""
         self.unanswered: dict[str, int] = {}
         """The serial number of each node's unanswered report, by node name."""
         self.last_status: RunStatus | None = None
         """The last status that was broadcast."""
         self.store = Store(0)
         self.notes = Notes()
+        """Data that nodes share, such as worker states. It stays readable after a round is canceled."""
         self._last_number = 0
         """The highest round number known to any node.
 
@@ -290,7 +291,7 @@ class Run:
         return node.serial if node is not None and node.incarnation == incarnation else 0
 
     def status(self, epoch: int, answers: int = 0) -> RunStatus:
-        """Return the run's status."""
+        """Return the run's status. ``answers`` is the serial number of the report being answered, or 0."""
         return RunStatus(
             epoch,
             answers,

@@ -1,4 +1,4 @@
-"""Worker health statuses, and the events and effects of the health rules."""
+"""Worker health statuses, and the inputs (events) and outputs (effects) of the health rules."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Sampled:
-    """The result of ``Sample``. ``usage`` is None if it could not be read."""
+    """A measurement of the worker's resource usage. ``usage`` is None if it could not be read."""
 
     usage: Usage | None
     whole_tree: bool = False
@@ -162,7 +162,7 @@ class Sampled:
 
 @dataclass(frozen=True, slots=True)
 class UrlCheckStarted:
-    """The request with this number left the queue and is being sent."""
+    """The health URL request with this number left the queue and is being sent."""
 
     number: int
 

@@ -47,8 +47,9 @@ class FailureDetails:
     exit: Exit | None
     history: Sequence[dict[str, Any]]
     stack_signals: Sequence[tuple[int, int]] = ()
+    """A ``(pid, signal)`` pair for each process that dumps its stacks when it receives that signal."""
     status_text: str | None = None
-    """The worker's last ``STATUS=`` text."""
+    """The last status text that the worker sent to ``NOTIFY_SOCKET`` (``STATUS=...``)."""
     report: Mapping[str, Any] | None = None
     """The full report, if the callback requested it."""
 

@@ -6,7 +6,7 @@ applies the rules. The process manager reports exits immediately. If there is no
 opens its own pidfds.
 
 A stall of the monitor never causes a worker to be marked as failed. If the monitor wakes much later than
-planned, because the guard or the machine was suspended or overloaded, it processes pending messages first and
+planned, because its process or the machine was suspended or overloaded, it handles pending messages first and
 then resets every deadline.
 
 Slow work runs elsewhere: health URLs in ``url_checks``, and reports and the failure callback in
@@ -281,8 +281,8 @@ class ProcessMonitor:
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
         """Measure the CPU and memory usage of a worker's process tree. Returns None if unavailable.
 
-        CPU usage is averaged over the time since an earlier call that is at least one second old. If there is
-        no such call, it is averaged since the worker started.
+        CPU usage is averaged over the time since a call to this method made at least one second ago. If there
+        is no such call, it is averaged since the worker started.
         """
         return self._workers.usage(worker_id)
 

@@ -1,4 +1,4 @@
-"""The state of the monitored workers: applies messages to the health rules and performs their effects."""
+"""Tracks the monitored workers: passes their events to the health rules, and acts on the rules' decisions."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Inbox:
 class MonitoredWorkers:
     """The workers of one monitor. Thread-safe, and calls no user code.
 
-    With ``watches_exits``, it opens a pidfd for each process.
+    If ``watches_exits`` is True, this class detects exits itself, with a pidfd for each process.
     """
 
     def __init__(

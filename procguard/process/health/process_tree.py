@@ -80,7 +80,7 @@ def owner_of(pid: int, workers: Mapping[int, K]) -> K | None:
     """Return the worker that owns ``pid``, based on its ancestors, session, or start token.
 
     A descendant that left the tree, such as a daemon, is still in the worker's session, or at least has the
-    worker's start token in its initial environment.
+    worker's start token (a unique ID per start) in its initial environment.
     """
     for relative in ancestors(pid):
         if relative in workers:

@@ -1,8 +1,8 @@
 """The health rules: one ``WorkerHealth`` state machine per worker, without I/O.
 
-The monitor passes its observations to ``step(event, now)`` and performs the effects: take a sample, request
-the health URL, or report a failure. ``due`` returns when the next ``Tick`` is needed. Times are monotonic
-seconds.
+The monitor passes its observations to ``step(event, now)`` and performs the effects: sample resource usage,
+request the health URL, or report a failure. ``due`` returns the time of the next ``Tick``. Times are
+monotonic seconds. The *start period* is the time that a new process is given to become ready.
 
 ======================================  ============================================================
 Observation                             Result

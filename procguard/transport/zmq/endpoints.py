@@ -14,11 +14,11 @@ of ``drain``. libzmq buffers an unfinished message without a limit, so a peer co
 authentication, only a peer with a listed key can do so: libzmq buffers nothing until the handshake completes.
 
 Third, a peer can end another peer's subscription by unsubscribing from the same topic. To do so, it must know
-the topic, and each listener keeps its own topic private.
+the topic, and each listener (a trainer's monitor process) keeps its own topic private.
 
-With keys, all traffic is encrypted and only listed keys can connect (see ``authenticator``). The handshake
-checks a key only once, so frames are also checked against the current list. Looking up a frame's sender costs
-a third of a microsecond, so peers with the member role are cached until the list changes.
+With keys, all traffic is encrypted and only keys on the allow list can connect (see ``authenticator``). The
+handshake checks a key only once, so the key of each frame's sender is also looked up in the current list. A
+lookup costs a third of a microsecond, so peers with a member's key are cached until the list changes.
 
 Only ``wake`` is thread-safe. A forked child must not use an inherited transport, and ``close`` does nothing
 in the child.
@@ -348,6 +348,7 @@ class ZmqMemberTransport:
 
     Args:
         keys: None for a lighthouse without authentication.
+        is_lighthouse: False if the server is not a lighthouse. ``explain`` then does not query its version.
 
     Raises:
         UsageError: ``host`` or ``port`` is invalid. Resolution and connection failures are retried.

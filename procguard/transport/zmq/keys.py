@@ -5,8 +5,8 @@ advance, and the lighthouse accepts only public keys on its allow-list, so neith
 All traffic is encrypted.
 
 Keys are 32 bytes, stored as 64 hexadecimal digits in files and in memory. No ``repr`` includes a secret. File
-access is in a separate module, ``key_files``. A listener does not need that module, because the listener
-receives its key through an inherited pipe.
+access is in a separate module, ``key_files``. A listener (the process that monitors a trainer) does not need
+that module, because it receives its key through an inherited pipe.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The ZeroMQ server for the ranks of a replica group: a ROUTER, usually alongside rank 0's session.
+"""The ZeroMQ server for the ranks of a replica group: a ROUTER, usually in rank 0's listener.
 
 Ranks connect with ``ZmqMemberTransport``, as they would to a lighthouse. With authentication, all ranks hold
 their replica's key. The server uses that key and accepts no other.
@@ -49,7 +49,7 @@ class ZmqRankServer:
         port: the port to listen on, or 0 for any free port.
 
     Raises:
-        UsageError: the port is in use, or ``bind`` is not of this machine.
+        UsageError: the port is in use, or ``bind`` is not an address of this machine.
     """
 
     def __init__(

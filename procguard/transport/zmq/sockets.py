@@ -1,7 +1,7 @@
 """Opens and binds ZeroMQ sockets, and defines all of their options and limits.
 
 libzmq's defaults can drop messages silently, use unbounded memory or hang at exit, so every relevant option
-is set explicitly.
+is set explicitly. A *listener* is a client that subscribes to the lighthouse's failure notifications.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ def listen_together(servers: Sequence[Socket], reference: Socket, bind: str, por
     The kernel distributes connections among them. Port 0 picks a free one.
 
     Raises:
-        UsageError: the port is in use or not allowed. The message names ``bind``.
+        UsageError: the port is in use or not allowed. ``bind`` is used only in this message.
     """
     _check_port(port, LIGHTHOUSE_ADVICE)
     host = _last_endpoint(reference)[0]
@@ -213,7 +213,7 @@ def endpoint(host: str, port: int | str) -> str:
 
 
 def endpoint_from_shared_port(host: str, port: int) -> str:
-    """Return a connect endpoint whose local port does not prevent a server from binding that port.
+    """Return a connect endpoint for an outgoing connection whose local port a server can still bind.
 
     While a lighthouse is down, the kernel may assign its port to an outgoing connection. Normally, the next
     lighthouse could then not bind the port until a minute after that connection closed. libzmq makes the

@@ -1,4 +1,4 @@
-"""ASGI middleware that enforces ``Admission`` and limits the size of request bodies."""
+"""ASGI middleware that rejects unauthorized requests and limits the size of request bodies."""
 
 from __future__ import annotations
 

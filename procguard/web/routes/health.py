@@ -26,7 +26,7 @@ class HealthRoutes:
     """The health routes of a guard or a standalone lighthouse.
 
     Args:
-        snapshots: The guard's snapshots, or None without a guard.
+        snapshots: Provides the status of the guard and its workers. None without a guard.
         has_started: Returns whether the guard has taken control of its workers.
     """
 

@@ -111,7 +111,7 @@ class LauncherRoutes:
     ) -> LogEnd:
         """Append raw worker output that starts at byte `offset`."""
         content = await request.body()
-        assert len(content) <= LOG_PART_BYTES_MAX  # enforced by Gate
+        assert len(content) <= LOG_PART_BYTES_MAX  # the ``Gate`` middleware rejects larger bodies
         call = partial(self._remote.append_log, worker_id, launcher_id, stream, offset, content)
         return LogEnd(end=await self._pools.use_files(call))
 

@@ -51,7 +51,7 @@ class ReplicaKilled(BaseModel):
 
 
 class SnapshotResult(NamedTuple):
-    """A lighthouse snapshot, or the reason that there is none."""
+    """A snapshot of the lighthouse's status, or the reason that there is none."""
 
     snapshot: Snapshot | None
     error: str

@@ -1,4 +1,4 @@
-"""Ordinary training loops whose replicas must not diverge, with two replicas in one process.
+"""Ordinary training loops whose replicas must not diverge, with all replicas in one process.
 
 A replica heals by loading the training state of a peer. A step commits if the replicas apply its update.
 """

@@ -1,5 +1,6 @@
 """Copies a training state into snapshots, and resumes from them.
 
-``snapshotter`` is the core. ``TrainingManager`` drives it for ``prepare`` and the frameworks, and
-``Checkpointer`` for scripts without a Manager. ``procguard.snapshots`` has the buffers and the files.
+``Snapshotter`` is the main class. ``TrainingManager`` calls it for scripts that use ``prepare`` or a training
+framework. ``Checkpointer`` calls it for scripts without a Manager. ``procguard.snapshots`` manages the
+snapshots' buffers and files.
 """

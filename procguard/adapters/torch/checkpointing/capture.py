@@ -68,7 +68,7 @@ class Capture(NamedTuple):
     """One state, read at a step boundary."""
 
     structure: Any
-    """Everything but the contents of arrays, as ``procguard.snapshots.format.decode`` reads it."""
+    """The state without its array contents, encoded as nested lists (see ``procguard.snapshots.format``)."""
     forms: list[Form]
     sources: dict[str, Source]
 
@@ -82,7 +82,7 @@ class Capturer:
         self._described: dict[KeyPath, _Described] = {}
 
     def capture(self, state: dict[str, Any]) -> Capture:
-        """Split a state into its structure and tensors. Raises ``UnsupportedState`` for other values."""
+        """Split a state into its structure and tensors. Raises ``UnsupportedState`` if it cannot be saved."""
         self._forms: list[Form] = []
         self._sources: dict[str, Source] = {}
         self._seen: dict[Any, Form] = {}
@@ -178,7 +178,7 @@ class Capturer:
 
 
 def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
-    """Return the chunks that this rank holds, and the offset in the slot at which the last one ends.
+    """Return the chunks that this rank holds, and the offset in its snapshot buffer at which they end.
 
     If several ranks have the same tensor, one rank per node keeps it in memory, and only one node writes it
     to disk. The ranks compute this assignment without communicating, because they all process the same

@@ -1,4 +1,7 @@
-"""``Checkpointer``: snapshots, checkpoints and automatic resume for a script without a Manager."""
+"""``Checkpointer``: snapshots, checkpoints and automatic resume for a script without a Manager.
+
+A snapshot is a copy of the training state in shared memory. A checkpoint is written to disk from a snapshot.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
 """The names of parts in a checkpoint. Other parts keep the key under which they were registered."""
 OPTIONAL = "discovered"
-"""The name of the part that ``DiscoveredState`` registers. Checkpoints omit that part if it is empty."""
+"""The name of the part with automatically discovered schedulers and scalers. It is not saved if empty."""
 
 _log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class ManagerState:
         }
 
     def load(self, resumed: Resumed) -> None:
-        """Apply the result of ``read_saved``."""
+        """Load the model, the registered parts, the counters and the optimizer from the resumed state."""
         self._resumed = resumed
         self.model.load_model(resumed.state)
         self._load_parts(resumed)  # loading a part may add parameter groups to the optimizer

@@ -79,7 +79,7 @@ class ModelState:
     def difference(self, own: dict[str, Any], saved: dict[str, Any]) -> str | None:
         """Describe a mismatch in keys, shapes or optimizer class between two states, or return None.
 
-        ``own`` is the result of ``read``, and ``saved`` is the checkpoint's state without its tensor data.
+        ``own`` is the current state, and ``saved`` is the checkpoint's state without its tensor data.
         """
         ours, theirs = own["model"], saved["model"]
         if name := min(ours.keys() ^ theirs.keys(), default=None):

@@ -34,7 +34,7 @@ class Resumed(NamedTuple):
     reader: Reader
     state: dict[str, Any]
     slot: Slot | None
-    """This rank's slot, if the state came from memory."""
+    """This rank's snapshot buffer, if the state came from memory."""
     damaged: list[int]
     """The steps of newer checkpoints that could not be read."""
 
@@ -43,7 +43,7 @@ class Resumption:
     """Selects and reads the state to resume. All ranks make the same calls and raise the same errors.
 
     Args:
-        slots: the slots of all ranks on this node.
+        slots: the in-memory snapshot buffers of all ranks on this node.
     """
 
     def __init__(self, directory: CheckpointDirectory, ranks: RankGroup, slots: list[Slot]) -> None:

@@ -135,7 +135,7 @@ class Snapshotter:
         self._own_vote = Vote()
         self._rounds = 0
         self._committed_round = 0
-        """The number of ``vote`` calls up to the last commit. All ranks use it as the ID of that state."""
+        """The number of ``vote`` calls up to the last commit. All ranks name the committed state by it."""
         self._cost_s: float | None = None
         self._disk = DiskStatus(self.directory, STALL_S)
 
@@ -179,10 +179,10 @@ class Snapshotter:
     # --- the start ----------------------------------------------------------------------------------
 
     def resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
-        """Load the newest intact state, if there is one, and claim the directory.
+        """Load the newest intact state, if there is one, and mark the directory as in use by this job.
 
         Args:
-            read: reads the saved form of the state that the constructor's ``read`` argument returns.
+            read: reads the saved state other than the model, the optimizer and the random number generators.
             load: applies the state, including the model and the optimizer.
 
         Raises:
@@ -286,7 +286,7 @@ class Snapshotter:
     def save_soon(self) -> None:
         """Write the newest snapshot to disk now, and another checkpoint after the next step. Thread-safe."""
         self._schedule.request_checkpoint()
-        with suppress(OSError):  # the slots were closed meanwhile
+        with suppress(OSError):  # another thread may have closed the snapshot buffers
             complete = filter(None, (buffer.slot.content() for buffer in self._buffers))
             if held := max(complete, key=lambda each: each.contents.part.step, default=None):
                 write = Write(self.directory, held.contents.part.step, self._options.keep_checkpoints)
@@ -388,8 +388,8 @@ class Snapshotter:
                 later.append((view, data))
             else:
                 now.append((view, data))
-        # Copy everything now for a new buffer, because the tensors that the forward pass changes may not be
-        # known yet.
+        # On a buffer's first use, copy nothing in the background. It may not be known yet which tensors the
+        # forward pass changes.
         if blocks or is_new:
             now, later = now + later, []
         Copy(now).run()
