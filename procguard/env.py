@@ -131,7 +131,7 @@ def parse_seconds(text: str) -> timedelta:
         seconds = float(text)
     except ValueError:
         seconds = -1.0
-    if not TIMEOUT_S_MIN <= seconds <= TIMEOUT_S_MAX:  # false for NaN too
+    if not TIMEOUT_S_MIN <= seconds <= TIMEOUT_S_MAX:  # also rejects NaN
         raise UsageError(
             f"{_shown(text)} is not a valid duration; expected seconds, such as 60 or 0.5, from "
             f"{TIMEOUT_S_MIN} to {TIMEOUT_S_MAX}"
@@ -219,7 +219,7 @@ def _variable(name: str, parse: Callable[[str], T]) -> T | None:
 
 
 GUARD_SOCKET = Variable("PROCGUARD_GUARD_SOCKET", parse_path)
-"""The path of the guard socket that ``procguard`` subcommands connect to."""
+"""The socket at which ``procguard`` subcommands connect to the guard (the process supervisor)."""
 HEAL_IFNAME = Variable("PROCGUARD_HEAL_IFNAME", str)
 """The network interfaces over which replicas heal, in the syntax of ``NCCL_SOCKET_IFNAME``."""
 RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
@@ -261,6 +261,7 @@ class TrainerSettings:
     stop_at: int | None = _variable("PROCGUARD_STOP_AT", integer_parser(0))
     """The time at which to stop training, in Unix seconds."""
     keys: Path | None = _variable("PROCGUARD_KEYS", parse_path)
+    """The key file or key directory for authenticating to the lighthouse."""
     manager_port: int | None = _variable("PROCGUARD_MANAGER_PORT", parse_port)
 
     replica_id: str | None = _variable("REPLICA_ID", parse_name)
@@ -278,7 +279,9 @@ class TrainerSettings:
 
     on_nonfinite: OnNonfinite | None = _variable("PROCGUARD_ON_NONFINITE", parse_on_nonfinite)
     launch_id: str | None = _variable("PROCGUARD_LAUNCH_ID", parse_name)
+    """Identifies one deliberate start of the job, including all restarts of its replicas."""
     departure_file: Path | None = _variable("PROCGUARD_DEPARTURE_FILE", parse_path)
+    """The file in which the trainer records, for its launcher, why it left the job."""
 
     @property
     def group(self) -> str:

@@ -52,7 +52,7 @@ class QuorumForgone(LighthouseError):
     """The replica was asked to stop training, so it canceled its wait for a quorum.
 
     Attributes:
-        stops: The requested ``StopScope``.
+        stops: What was asked to stop, as a ``StopScope`` value: this replica or the whole job.
         reason: The operator's reason for the stop, if any.
         all_wait: Whether all other live replicas were also waiting for the quorum.
     """
@@ -101,7 +101,7 @@ class Conflict(GuardError):
 
 
 class NotRegistered(GuardError):
-    """The remote agent must register with the guard before it sends this request."""
+    """The remote agent (``procguard-worker``) must register with the guard before it sends this request."""
 
 
 class AgentError(ProcGuardError):

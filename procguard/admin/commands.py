@@ -1,7 +1,7 @@
-"""Operator commands for a lighthouse, which authorizes them by the key of the connection.
+"""Sends operator commands to a lighthouse, which accepts them only from a client with an operator key.
 
-Each command targets one incarnation of a replica. If the replica restarts, a retried command therefore does
-not affect the new incarnation.
+Each command targets one incarnation (one start) of a replica. If the replica restarts, a retried command
+therefore does not affect the new incarnation. A member's *view* is its entry in the lighthouse's status.
 """
 
 from __future__ import annotations

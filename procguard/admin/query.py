@@ -57,7 +57,7 @@ class Observer:
     def __init__(self, transport: MemberTransport, reconnect_s: float = 3.0) -> None:
         self.transport, self._reconnect_s = transport, reconnect_s
         self.unanswered_since = self._reconnect_at = inf
-        """When the oldest unanswered request was sent, in monotonic seconds."""
+        """``unanswered_since`` is when the oldest unanswered request was sent, in monotonic seconds."""
 
     def send(self, message: Message) -> None:
         """Send a request without blocking."""
@@ -104,7 +104,8 @@ def read_snapshot(frame: bytes) -> Snapshot | None:
 def find(flag: str | None, keys: str | None = None) -> Target:
     """Resolve the address and keys from options, then environment variables, then defaults.
 
-    Raises ``UsageError`` for an invalid value.
+    ``flag`` is the value of ``--lighthouse``, and ``keys`` is the value of ``--keys``. Raises ``UsageError``
+    for an invalid value.
     """
     member_keys = _keys(keys)
     if flag:

@@ -1,4 +1,4 @@
-"""The agent's state machine: decides when this node's workers start and stop, and how the run ends. Pure.
+"""The agent's state machine: decides when this node's workers start and stop, and how the run ends. No I/O.
 
 A *round* is one rendezvous of the nodes, together with the run of the workers that follows it.
 
@@ -44,7 +44,7 @@ class Ending(Enum):
     FAILED = auto()
     """Workers failed, and there are no restarts left."""
     UNFIT = auto()
-    """This node is unfit for the job, which continues without it."""
+    """The node check or a worker found this node unusable. The job continues without the node."""
     SIGNALED = auto()
     NOT_STARTED = auto()
     """The workers cannot be started, and a restart would not help."""
@@ -68,7 +68,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The agent is ready."""
+    """The agent has started without adopting any workers, and can join its first round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,7 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """The workers of a crashed agent were adopted. ``running`` holds the local ranks yet to succeed."""
+    """The workers of a crashed agent were adopted. ``running`` holds the unfinished local ranks."""
 
     round: Round
     running: frozenset[int]

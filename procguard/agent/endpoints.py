@@ -36,6 +36,7 @@ class RendezvousOptions(NamedTuple):
 
     run_id: str
     nodes: tuple[int, int]
+    """The minimum and the maximum number of nodes."""
     local_world_size: int
     max_restarts: int
     endpoint: str = ""
@@ -59,7 +60,10 @@ class Plan(NamedTuple):
 
 
 def resolve(job: RendezvousOptions, *, has_keys: bool = False) -> Plan:
-    """Apply torchrun's precedence rules, assuming that no lighthouse is listening at the endpoint yet."""
+    """Apply torchrun's precedence rules, assuming that no lighthouse is listening at the endpoint yet.
+
+    ``has_keys`` means that lighthouse credentials are configured, which suggests an external lighthouse.
+    """
     least, most = job.nodes
     if job.backend == "c10d":
         host, port = split(job.endpoint or "localhost", C10D_PORT)

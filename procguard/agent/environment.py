@@ -1,6 +1,6 @@
-"""Builds a worker's environment variables: its ranks, rank 0's address, and the restart count. Pure.
+"""Builds a worker's environment variables: its ranks, rank 0's address, and the restart count. No I/O.
 
-The variables are the same as torchrun's.
+The variables are the same as torchrun's. A ``Round`` is the result of one rendezvous of the job's nodes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""Finds the first failure, and formats the report at the end of a run. Pure.
+"""Finds the first failure, and formats the report at the end of a run. No I/O.
 
-Unless the diagnosis names another rank, the first failure is the root cause. Failures are ordered by the time
-at which each worker wrote its error file. The exit time is used only if there is no error file. Exit order is
-unreliable: the worker that raised first may exit last, or may keep running until the agent terminates it.
+The first failure is the root cause, unless the analysis across all nodes (``Diagnosis``) blames another rank.
+
+Failures are ordered by the time at which each worker wrote its error file. The exit time is used only if
+there is no error file. Exit order is unreliable: the worker that raised first may exit last, or may keep
+running until the agent terminates it.
 """
 
 from __future__ import annotations

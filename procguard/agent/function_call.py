@@ -47,6 +47,7 @@ class FunctionCall:
 
     Args:
         directory: a directory that is private to the user.
+        arguments: the function's positional arguments for each local rank.
     """
 
     def __init__(

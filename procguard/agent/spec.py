@@ -93,13 +93,17 @@ class AgentOptions(NamedTuple):
     barrier_timeout_s: float
     shutdown_timeout_s: float
     restart_timeout_s: float
+    """The time between SIGTERM and SIGKILL when workers are restarted."""
     stuck_timeout_s: float | None
+    """How long a worker may stay in uninterruptible sleep."""
     prefix: str | None
+    """The template for the prefix of each teed line of worker output."""
     on_agent_death: OnAgentDeath
     signal_names: str
     diagnoses: bool
+    """Whether Python workers report their collectives, stacks and exceptions."""
     preload: tuple[str, ...] | None
-    """Additional packages to preload for warm restarts. None disables warm restarts."""
+    """Additional packages to import in the standby process from which workers restart. None: no standby."""
 
 
 @dataclass

@@ -51,7 +51,7 @@ class StoreHost:
         self._thread.start()
 
     def end_round(self) -> None:
-        """Close the store. Call it before any node can restart its workers."""
+        """Close the current rendezvous round's store. Call this before any node can restart its workers."""
         while not self._lock.acquire(timeout=BUSY_TIMEOUT_S):
             self._kill()
         try:

@@ -1,6 +1,7 @@
 """Enables the worker hook through environment variables, and queries it.
 
-The *hook* is code that ``procguard-run`` loads into each Python worker before the script starts.
+The *hook* is code that ``procguard-run`` loads into each Python worker before the script starts. A *round*
+lasts from a start of the workers until they are stopped or restarted.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class WorkerHook:
             path.unlink(missing_ok=True)
 
     def repair(self) -> None:
-        """Create the directory again if it was deleted. The workers then restore their files."""
+        """Recreate the directory if it was deleted. Each hook then recreates its socket and other files."""
         if self._directory:
             with suppress(OSError):
                 self._directory.mkdir(0o700, parents=True)

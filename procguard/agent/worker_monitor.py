@@ -30,7 +30,10 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 NOTE = struct.Struct(">Qd?")
-"""A node's message to the others: the round number, its idle time, and whether it requests theirs."""
+"""A node's message: the round number, its idle time, and whether it requests the other nodes' idle times.
+
+A node's *idle time* is the time since one of its workers last made progress or paused the progress timeout.
+"""
 INTERVALS = 2
 """The time between exchanges with the other nodes, in multiples of ``StepWatch.interval_s``."""
 
@@ -41,7 +44,8 @@ class WorkerMonitor:
     Args:
         directory: The run directory, if there is one.
         share: Exchanges data with the other nodes. None if the rendezvous does not support that.
-        post: Passes a ``Hang`` or ``Stall`` to the main thread, which then calls ``on_hang`` or ``on_stall``.
+        post: Passes an event to the main thread. That thread calls ``on_hang`` for a ``Hang`` (one process's
+            timeout) and ``on_stall`` for a ``Stall`` (the progress timeout of the whole round).
     """
 
     def __init__(

@@ -52,6 +52,7 @@ class WorkerRunner:
             closing(Workers(preparation.directory, post, options.on_agent_death))
         )
         self._standby = None
+        """Manages the process that preloads packages and forks the workers. None if preloading is off."""
         if options.preload is not None:
             self._standby = stack.enter_context(
                 closing(Standby(preparation.hook, events.write, options.preload))
@@ -92,7 +93,10 @@ class WorkerRunner:
         _log.info("Round %d: starting ranks %s%s", round_.number, ranks, where)
 
     def start(self, from_rendezvous: Mapping[str, str], from_monitor: Mapping[str, str]) -> None:
-        """Start the round's workers with these environment variables. Post ``NotStarted`` if that fails."""
+        """Start the round's workers. Post ``NotStarted`` if that fails.
+
+        The arguments are the environment variables that the rendezvous and the liveness monitor provide.
+        """
         # If the user set a lighthouse or a job ID in the environment, use none of the rendezvous's variables.
         if any(name in os.environ for name in from_rendezvous):
             from_rendezvous = {}

@@ -61,6 +61,9 @@ class Workers:
     def start(self, starts: Iterable[WorkerStart], forker: Forker | None = None) -> None:
         """Start all workers. Any workers that were started earlier must have exited.
 
+        Args:
+            forker: a function that tries to start a worker by forking, without exec.
+
         Raises:
             UsageError: a worker cannot be started. Others may already be running.
             NodeUnfit: this node lacks the resources for another process.
@@ -99,6 +102,7 @@ class Workers:
         """Begin terminating all workers and their descendants.
 
         Args:
+            stop: the reason for stopping the workers.
             timeout_s: the time between the signal and SIGKILL.
             stopped: called on completion, with the local ranks that have surviving processes.
             signal: sent instead of SIGTERM.

@@ -94,7 +94,7 @@ class FailureData(NamedTuple):
     failures: list[dict[str, Any]] | None
     """The failures of the guard's workers, newest first."""
     at: float
-    """Unix seconds."""
+    """When the sources were queried, in Unix seconds."""
     errors: list[ProcGuardError]
     """The errors from sources that did not respond."""
 

@@ -98,7 +98,10 @@ def _show_report(guard: FailureSource | None, which: str, json_wanted: bool) -> 
 
 
 def _as_json(failure_data: FailureData) -> dict[str, Any]:
-    """Return ``jobs`` and the guard's ``failures``, newest first, omitting sources without results."""
+    """Return the lighthouse's ``jobs`` and the guard's ``failures``, newest first, as JSON values.
+
+    A key is omitted if its source was not queried or did not respond.
+    """
     result: dict[str, Any] = {}
     if failure_data.jobs is not None:
         result["jobs"] = [

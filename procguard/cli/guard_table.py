@@ -59,6 +59,7 @@ _STATE_WORDS = {"exhausted": "gave up", "gave_up": "gave up"}
 class _Column(NamedTuple):
     title: str
     right: bool
+    """Whether the column is right-aligned."""
     drop_order: int
     """On a narrow terminal, the column with the highest value is dropped first. 0 means required."""
 

@@ -87,6 +87,8 @@ def _report(
     """Print one line per worker, and exit with code 1 if the command failed for any of them.
 
     Args:
+        done: The text for a worker on which the command succeeded.
+        not_done: The text for a worker on which the command failed.
         remarks: Text to append to a worker's success line, by worker ID.
     """
     remarks = remarks or {}
@@ -103,7 +105,10 @@ def _report(
 
 
 def _change(verb: str, done: str, not_done: str, options: dict[str, Any], **how: object) -> None:
-    """Send a command and print the results. ``options`` selects the workers, guard and output format."""
+    """Send the command ``verb`` with the arguments ``how``, and print ``done`` or ``not_done`` per worker.
+
+    ``options`` selects the workers, guard and output format.
+    """
     ids = _selected_workers(verb, options["names"], options["all_workers"])
     with _client(find_guard(options["config"], options["socket"]), options["timeout"]) as client:
         asked_at = time.time()

@@ -47,7 +47,10 @@ def row(incident: IncidentView, now: float) -> tuple[str, ...]:
 def table_lines(
     headings: Sequence[str], rows: Sequence[Sequence[str]], right: Container[int], width: int | None
 ) -> list[str]:
-    """Return a table if it fits into ``width`` columns, and otherwise a block of lines per row."""
+    """Return a table if it fits into ``width`` columns, and otherwise a block of lines per row.
+
+    ``right`` holds the indices of the table's right-aligned columns.
+    """
     lines = list(table([headings, *rows], right, indent="")) if rows else []
     if width is None or all(display_width(line) <= width for line in lines):
         return lines

@@ -35,14 +35,14 @@ HINT_S = 30.0
 
 
 class DrainTarget(NamedTuple):
-    """The incarnation of a replica that is being drained."""
+    """A replica that is being drained. ``incarnation`` is an ID that changes whenever the replica rejoins."""
 
     job_id: str
     replica_id: str
     incarnation: Incarnation
 
     def seen_in(self, snapshot: Snapshot) -> MemberView | None:
-        """Return this incarnation's entry in the snapshot, or None if it was removed or replaced."""
+        """Find this incarnation in the lighthouse's status. Return None if it was removed or replaced."""
         for job in snapshot.jobs:
             for member in job.members:
                 if (job.job_id, member.replica_id, member.incarnation) == self:

@@ -215,7 +215,10 @@ def _notice_row(view: NoticeView) -> tuple[str, ...]:
 def show(
     lighthouse: str | None, job: str, keys: str | None, timeout: str, *, watch: bool, json_wanted: bool
 ) -> None:
-    """Run ``procguard status`` against a lighthouse. The arguments are unparsed command-line values."""
+    """Run ``procguard status`` against a lighthouse. The arguments are unparsed command-line values.
+
+    ``keys`` specifies the authentication keys.
+    """
     target = find(lighthouse, keys)
     job_id = parsed("--job", parse_name, job) if job else ""
     timeout_s = timeout_of(timeout)

@@ -18,8 +18,8 @@ from procguard.cli.incidents import clock, counted
 from procguard.system.text import align, printable
 from procguard.wire.snapshot_messages import IncidentView, JobView, MemberState
 
+# To stay short, the report shows only the last lines of a worker's stack dump and of its stderr.
 STACK_LINES, STDERR_LINES = 60, 15
-"""The number of trailing lines to show, which keeps the report short."""
 MOST_FREQUENT_MAX = 10
 """The number of replicas, and of machines, in the list of most frequent failures."""
 

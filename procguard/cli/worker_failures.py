@@ -14,7 +14,7 @@ from procguard.system.text import amount, printable, span
 
 HEADINGS = ("When", "Worker", "Cause", "Report")
 STACK_LINES, STDERR_LINES = 200, 30
-"""The number of trailing lines to show. ``--json`` includes everything that was recorded."""
+"""How many trailing lines of the stack traces and of stderr to show. ``--json`` shows all recorded lines."""
 
 Failure = Mapping[str, Any]
 

@@ -1,6 +1,8 @@
 """Determines why a trainer leaves its job, and records that in a file for ``procguard-run --replicas``.
 
-The launcher uses the file to report the reason later, in case the trainer could not reach the lighthouse.
+That command (the *launcher*) uses the file to report the reason later, in case the trainer could not reach
+the lighthouse. The launcher runs one *agent* per replica group, which starts and stops the group's trainers.
+Each start of the trainers is an *attempt*.
 """
 
 from __future__ import annotations
@@ -29,7 +31,10 @@ def stop_reason(scope: StopScope) -> LeaveReason:
 def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
     """Return why the script has called ``shutdown``.
 
-    A script may call it from a ``finally`` block, so a pending exception is taken into account.
+    Args:
+        finished: whether training is complete, according to the script. If None, the reason is inferred. A
+            pending exception then counts, because a script may call ``shutdown`` from a ``finally`` block.
+        agreed_stop: whether a graceful stop was agreed for this replica group, for the job, or not at all.
     """
     if finished is not None:
         return LeaveReason.FINISHED if finished else stop_reason(agreed_stop)

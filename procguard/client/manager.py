@@ -11,8 +11,9 @@
             optimizer_step(gradients)
     manager.shutdown()
 
-The constructor accepts torchft's arguments. ``replica`` implements the step; this module connects it to the
-lighthouse, the listener (the trainer's monitor process) and the checkpoint transport.
+The constructor accepts torchft's arguments. The base class ``Replica`` implements the training step. This
+module connects that class to the lighthouse, the listener (the trainer's monitor process) and the checkpoint
+transport.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Manager(Replica):
 
     Args:
         pg: the process group that reduces across replicas. It is reconfigured for each quorum.
-        load_state_dict: loads a peer's training state.
+        load_state_dict: loads a peer's training state, which is called healing.
         state_dict: returns the training state, which may contain None, bool, int, float, str, bytes, lists,
             tuples, dicts with str or int keys, arrays, tensors and DTensors. It is called in each of the
             first two steps, whenever replicas compare their states, and whenever a replica heals or is
@@ -212,7 +213,11 @@ class Manager(Replica):
 
     @property
     def expected_replicas(self) -> int:
-        """How many replicas contribute in a healthy job: ``NUM_REPLICA_GROUPS`` or ``min_replica_size``."""
+        """How many replicas contribute in a healthy job.
+
+        This is the larger of ``NUM_REPLICA_GROUPS`` and ``min_replica_size``. With ``FIXED_WITH_SPARES``, it
+        is always ``min_replica_size``.
+        """
         has_spares = self._options.world_size_mode is WorldSizeMode.FIXED_WITH_SPARES
         return max(self._options.min_replica_size, 0 if has_spares else self._expected_replicas)
 
@@ -233,14 +238,14 @@ class Manager(Replica):
 
 
 def device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
-    """Checksum tensors on their device. Only called for torch tensors, so torch is installed."""
+    """Checksum torch tensors on their device, treating each tensor's data as rows of ``row_bytes`` bytes."""
     from procguard.client.checkpoint.tensor_sums import device_sums as torch_device_sums  # imports torch
 
     return torch_device_sums(tensors, row_bytes)
 
 
 def join(options: ManagerOptions, advertised: str, observer: FailureObserver) -> Membership:
-    """Join the lighthouse over ZeroMQ.
+    """Join the lighthouse over ZeroMQ. ``advertised`` is the address at which peers reach this machine.
 
     Raises:
         LighthouseUnreachable, LighthouseRejected: joining failed within ``connect_timeout``.

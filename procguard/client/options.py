@@ -50,6 +50,7 @@ class ManagerOptions:
     group_rank: int
     group_world_size: int
     group_run: str
+    """An ID that all ranks of the replica group share. Where possible, a restart changes it."""
     min_replica_size: int
     timeout: timedelta
     quorum_timeout: timedelta
@@ -58,6 +59,7 @@ class ManagerOptions:
     max_retries: int | None
     progress_timeout: timedelta | Literal["auto"] | None
     proactive: bool
+    """Whether a failure notification aborts collectives, without waiting for their own error or timeout."""
     hostname: str | None
     keys: MemberKeys | None
     """This replica's keys, or None if the lighthouse does not require any."""
@@ -67,7 +69,9 @@ class ManagerOptions:
     """The Unix time at which to request a stop, if any."""
     on_nonfinite: OnNonfinite = "ignore"
     provenance: Provenance | None = None
+    """How the launcher started this trainer, such as its group and attempt."""
     departure_file: Path | None = None
+    """The file in which this trainer records why it left the job."""
 
     @property
     def progress_timeout_s(self) -> float:

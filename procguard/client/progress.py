@@ -42,12 +42,13 @@ INTERVAL_S = 0.1
 REPEAT_S = 1.0
 """The interval for repeating the report that this process is paused or waiting, in case a report is lost."""
 COMPILATION_S_MAX = 600.0
+"""The longest time for which ``torch.compile`` may pause hang detection."""
 
 _log = logging.getLogger(__name__)
 
 
 def report_progress(step: int | None = None) -> None:
-    """Report progress to whichever supervisors are present. Without one, the call does nothing.
+    """Report progress to whichever supervisors are present. If there are none, the call does nothing.
 
     This resets a Manager's ``progress_timeout``, ``procguard-run --progress-timeout`` and the guard's
     ``heartbeat_timeout``. It never blocks, and is safe in any thread, in a signal handler and after a fork.
@@ -124,6 +125,13 @@ class Reporter:
         starts_agent: bool = False,
         starts_guard: bool = False,
     ) -> None:
+        """Report progress, which resets the hang timeouts that are already running.
+
+        Args:
+            only: the Manager that made progress, or None for all Managers of this process.
+            starts_agent: whether to start the timeout of ``procguard-run`` even if ``step`` is None.
+            starts_guard: whether to start the guard's timeout.
+        """
         for manager in self._managers(only):
             manager.phases.progressed()
         if self.is_done:

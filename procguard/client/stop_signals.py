@@ -85,6 +85,7 @@ _previous_handlers: dict[int, Any] = {}
 """The handler that each signal had before the first ``install``."""
 _relays: list[SignalRelay] = []
 _handled: set[int] = set()
+"""The signals for which the Python handler has run, so that the background thread can skip them."""
 
 
 def _received(number: int, frame: FrameType | None) -> None:

@@ -58,7 +58,7 @@ def _print_and_exit(kind: type[BaseException], error: BaseException, traceback: 
         with suppress(RuntimeError):  # no thread can be started
             _watch_exit(error, code)
     if code != FAILED:
-        raise SystemExit(code)  # Python takes the exit code from a hook that raises this
+        raise SystemExit(code)  # if sys.excepthook raises SystemExit, Python exits with its code
 
 
 def _watch_exit(error: BaseException, code: int) -> None:

@@ -64,7 +64,7 @@ def _host(text: str) -> str:
 
 
 def token_text(text: str) -> str:
-    """Validate that a token is safe in a header, a cookie, and a URL. Raises ``ValueError``."""
+    """Validate that an API token is safe in a header, a cookie, and a URL. Raises ``ValueError``."""
     if not _TOKEN.fullmatch(text):
         raise ValueError(
             "must be 16 to 200 letters, digits, or - . _ ~; generate one with `openssl rand -hex 32`"
@@ -380,7 +380,10 @@ def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: li
 
 
 def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int]) -> Iterator[Broken]:
-    """Yield each dependency cycle once. Workers that only depend on a cycle are not reported."""
+    """Yield each dependency cycle once. Workers that only depend on a cycle are not reported.
+
+    ``first`` maps each worker ID to the index of the first worker in the file that has this ID.
+    """
     waits_for = {worker.worker_id: set(worker.depends_on) for _, worker in workers}
     while True:
         try:

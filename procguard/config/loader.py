@@ -304,7 +304,8 @@ class ConfigLoader:
     ) -> None:
         """Expand the string at ``path``, if there is one.
 
-        Its parent mappings are copied first, because YAML aliases may share them with other keys.
+        Its parent mappings are copied first, because YAML aliases may share them with other keys. ``above``
+        is the key path of ``content`` in the file, for error messages.
         """
         for part in path[:-1]:
             inner = content.get(str(part))

@@ -1,4 +1,4 @@
-"""Checks that the failures recorded by the lighthouse match the journals of the surviving replicas.
+"""Checks that the failures recorded by the lighthouse match the surviving replicas' event logs (journals).
 
 The lighthouse and the replicas use the same clock, but the lighthouse learns of each step slightly later. The
 checks therefore compare only the order of events and the number of lost steps, so they also pass on a slow
@@ -70,6 +70,8 @@ def _times(
 
     The lighthouse must send its notification after the fault and before a survivor receives it. It also must
     not report the next step or the heal earlier than the journals do.
+
+    ``proactive`` is whether the replicas subscribed to failure notifications.
     """
     earliest, latest = (
         final_snapshot.requested_at - reported.age_s - SLACK_S,

@@ -28,6 +28,7 @@ class Notified(NamedTuple):
     name: str
     at: float
     about: str
+    """The ID of the replica that failed or left."""
     left: bool
     """Whether the replica left gracefully."""
 
@@ -40,6 +41,7 @@ class Ended(NamedTuple):
     step: int
     accuracy: float
     digest: str
+    """A hash of the final weights."""
 
 
 Entry = Stepped | Notified | Ended

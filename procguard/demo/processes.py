@@ -81,6 +81,7 @@ class Processes:
     """A context manager that runs the demo's processes in ``directory``.
 
     Args:
+        proactive: Whether the replicas abort a step on a failure notification, instead of timing out.
         port: The lighthouse's port. 0 picks a free one, but then the lighthouse cannot be restarted.
     """
 

@@ -219,7 +219,7 @@ def closing_sentence(result: Result) -> str:
 
 
 def comparison(proactive: Result, other: Result) -> str:
-    """Compare the recovery times with and without proactive recovery."""
+    """Compare the recovery times of a run with proactive recovery and a run without it (``other``)."""
     pairs = zip(proactive.history.incidents, other.history.incidents, strict=True)
     costs = [
         f"{_duration(without.next_step_ms)} instead of {_duration(with_it.next_step_ms)} after the "

@@ -39,7 +39,9 @@ class DemoOptions(NamedTuple):
     kills: int
     seed: int
     proactive: bool
+    """Whether failure notifications are enabled."""
     ranks: int = 1
+    """The number of processes per replica."""
     outage_s: float = 0.0
     """The duration of the lighthouse outage, or 0 for none."""
 

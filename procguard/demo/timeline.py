@@ -36,6 +36,7 @@ class Incident:
     quorum: int
     """The ID of the quorum in which the fault was injected."""
     notified: dict[str, float] = field(default_factory=dict)
+    """When each survivor detected the fault."""
     resumed: dict[str, float] = field(default_factory=dict)
     """When the first step without the victim was committed."""
     steps_without_victim: Counter[str] = field(default_factory=Counter)
@@ -154,6 +155,7 @@ class RunHistory:
         self.proactive = proactive
         self._quorums: dict[str, int] = dict.fromkeys(self.names, 0)
         self._unexplained_losses: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        """Uncommitted attempts that belong to no incident, by step number and then by process."""
 
     # --- queries ---
 
@@ -180,6 +182,7 @@ class RunHistory:
 
     @property
     def _open(self) -> Incident | None:
+        """The incident in progress, if any."""
         last = self.incidents[-1] if self.incidents else None
         return last if last is not None and last.healed_at is None else None
 

@@ -115,6 +115,7 @@ class LiveView(LineView):
         self._live.refresh()
 
     def _render(self, job: JobView | None, present: str) -> RenderableType:
+        """``present`` is the timeline's last line: the elapsed time and what the demo is waiting for."""
         members = job.members if job else ()
         lines_max = self._console.height - LINES_AROUND_TIMELINE - len(members)
         milestones = timeline(self._milestones, self._began_at)

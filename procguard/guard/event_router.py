@@ -1,6 +1,7 @@
 """Routes events between the process manager, monitor, adapter, recovery and event log.
 
-Failures from the monitor or the adapter start a recovery. All callbacks run on threads that must not block.
+The *adapter* is the pluggable channel between the guard and its workers. Failures from the monitor or the
+adapter start a recovery. All callbacks run on threads that must not block.
 """
 
 from __future__ import annotations

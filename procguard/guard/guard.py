@@ -398,7 +398,7 @@ class ProcGuard:
         config, launchers = self._loaded(), self.remote_workers.launchers
         directory, has_started = self.process_manager.state_dir, self._has_adopted.is_set
         self.web_server = guard_server(config, self._commands, launchers, directory, has_started)
-        launchers.start()  # as late as possible, because heartbeat timeouts start now
+        launchers.start()  # as late as possible, because this starts the remote agents' heartbeat timeouts
         try:
             self.web_server.start()
         except ConfigError as error:

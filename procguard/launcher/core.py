@@ -69,8 +69,9 @@ class LauncherRecord(BaseModel):
     results: tuple[CommandResult, ...] = ()
     """Command results that the guard has not confirmed."""
     environment: dict[str, str] = {}
-    """``environment`` and ``tasks`` come from the guard's last start command."""
+    """The worker's environment variables, from the guard's last start command."""
     tasks: tuple[dict[str, object], ...] = ()
+    """The worker's assigned tasks, from the guard's last start command."""
     restarts_due: tuple[float, ...] = ()
     """The scheduled times of recent restarts, in monotonic seconds. A reboot invalidates them."""
     failures_in_a_row: int = 0
@@ -174,6 +175,7 @@ class StopWorker:
 
     reason: StopReason
     because: str
+    """A human-readable explanation of the stop."""
     force: bool = False
     epoch: int = 0
     number: int | None = None
@@ -233,6 +235,7 @@ class LauncherCore:
         self._jitter = jitter
         self._guard: Registered | None = None
         self._recovers = False
+        """Whether the guard has recovery enabled, which means that it restarts failed workers."""
         self._timeout_s = 0.0
         """The most recent heartbeat timeout from the guard."""
         self._last_response_at = -inf

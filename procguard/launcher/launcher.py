@@ -1,4 +1,4 @@
-"""``Launcher``: runs one worker and communicates with the guard.
+"""``Launcher``: runs one worker and communicates with the guard, the remote process that supervises it.
 
 Three threads each have their own connection: one long-polls for commands, one reports events immediately, and
 one uploads the worker's output. No thread can block the other threads or the worker. The state machine in
@@ -135,6 +135,7 @@ class Launcher:
         self._report_due = threading.Event()
         self._last_error = ""
         self._replaced_since = inf
+        """When the guard began to report that another launcher has this worker ID, or ``inf``."""
         self._exit_code = 0
 
     def run(self) -> int:
@@ -279,6 +280,7 @@ class Launcher:
             self._jobs.call(lambda: self._step(core.WorkerChanged(event)))
 
     def _report_result_when_done(self, future: Future[bool], epoch: int, number: int | None) -> None:
+        """Report the result of the guard's command ``number``. ``epoch`` changes with each guard restart."""
         if number is None:
             return
 

@@ -1,8 +1,8 @@
 """Reports the worker's exit to the lighthouse in ``PROCGUARD_LIGHTHOUSE``, if that is set.
 
 A trainer's listener (its monitor process) reports the exit sooner, so this module is a fallback for when the
-listener dies together with the trainer. The lighthouse identifies the member by its process, and ignores the
-report if there is no match.
+listener dies together with the trainer. The lighthouse looks for a member with the same host and process,
+and ignores the report if there is none.
 """
 
 from __future__ import annotations

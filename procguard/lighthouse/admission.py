@@ -1,7 +1,8 @@
 """Admission rules: decide the result of a Hello from its sender and the current holder of its ID. No I/O.
 
 An *incarnation* lasts from when a replica joins until it fails or leaves. A member is *suspect* if the
-lighthouse has lost contact with it but has not declared it failed yet.
+lighthouse has lost contact with it but has not declared it failed yet. A *listener* is the helper process or
+thread that sends a trainer's heartbeats. The *epoch* increases with every start of the lighthouse.
 
 A Hello may carry a *claim*, which names the incarnation that the sender already has. A Hello without a claim
 is a request to join, and may get a new incarnation. A Hello with a claim never gets a new one. A listener
@@ -41,7 +42,7 @@ class Admission(Enum):
     and is rejoining, and the sender is a newly started process for one of the group's missing ranks.
     """
     SUPERSEDE_AND_ADOPT = auto()
-    """Fail the holder, which is an earlier incarnation of the sender, and accept the claim.
+    """Mark the holder, which is an earlier incarnation of the sender, as failed, and accept the claim.
 
     The lighthouse learned of the holder from other members' claims or from a delayed Hello.
     """

@@ -1,5 +1,7 @@
 """The ``procguard-lighthouse`` command: loads settings, stores the epoch, binds the ports and runs the loop.
 
+The epoch is the lighthouse's generation number, which increases with each restart.
+
 It exits with code 0 on SIGINT and SIGTERM. On an error, it prints one message to stderr that names the
 setting and the fix, and exits with code 2.
 

@@ -1,5 +1,7 @@
 """The lighthouse's state machine: ``step(event, now) -> effects``. No clock, socket, file or randomness.
 
+An *effect* describes I/O for the caller to perform, such as sending a message.
+
 A message only updates the state of its sender. The consequences for other members are decided at the end of
 the message batch: for each job, the core publishes all failures in one notification and evaluates the quorum
 rules once, regardless of the number of requests. Deadlines are checked only at the end of a turn (one loop

@@ -131,7 +131,8 @@ class EpochFile:
                 f"{VERSION}); upgrade ProcGuard, or use a different --state-dir"
             )
         epoch = stored.get("epoch") if version == VERSION else None
-        # The maximum epoch cannot be incremented. Only a corrupt file or a false claim by a peer produces it.
+        # The maximum epoch cannot be incremented. It can only come from a corrupt file, or from a replica
+        # that falsely reported having seen a very high epoch.
         return epoch if type(epoch) is int and 0 < epoch < EPOCH_MAX else None
 
     def _renamed(self, wall_clock_ms: int) -> Path:

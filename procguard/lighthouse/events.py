@@ -24,6 +24,7 @@ class LighthouseOptions(NamedTuple):
     settings: Settings
     min_replicas: int
     notice_port: int
+    """The port on which failure notifications are published."""
     restarted: bool
     """Whether an earlier lighthouse used the same state directory, so that its members may reconnect."""
     health: HealthOptions = HealthOptions()
@@ -39,13 +40,13 @@ class MessageReceived(Struct, frozen=True):
 
 
 class TopicSubscribed(Struct, frozen=True):
-    """The topic has a subscriber now."""
+    """A pub/sub topic on the notification socket now has a subscriber."""
 
     topic: bytes
 
 
 class TopicUnsubscribed(Struct, frozen=True):
-    """The topic has lost its last subscriber."""
+    """A pub/sub topic on the notification socket has lost its last subscriber."""
 
     topic: bytes
 
@@ -138,7 +139,7 @@ class Outbox:
         level: int = logging.WARNING,
         **more: str,
     ) -> None:
-        """Log an incident and post it to the webhook."""
+        """Log an incident and post it to the webhook. ``more`` adds fields to the webhook's payload."""
         fields = {"event": event, "job_id": job_id, "replica_id": replica_id, "step": step, "text": text}
         self.effects.append(Log(level, text, job_id, replica_id, {**fields, **more}))
 

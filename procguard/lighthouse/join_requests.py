@@ -1,11 +1,12 @@
 """Handles the Hello with which a process joins, resumes, or reconnects after a lighthouse restart.
 
 This module applies the rules in ``admission`` to the member list. A listener is the monitor process that runs
-next to a trainer.
+next to a trainer. It subscribes to notifications under its own publish/subscribe topic. A member is one
+incarnation of a replica, and has one slot for each of its ranks.
 
 A restarted lighthouse knows no members. Each member reports ("claims") its incarnation and its last quorum,
-and the lighthouse adopts both. The other members of that quorum are suspect until they reconnect, and are
-marked as failed unless they do so in time.
+and the lighthouse adopts both. The other members of that quorum are suspect (possibly failed) until they
+reconnect. They are marked as failed unless they reconnect in time.
 """
 
 from __future__ import annotations
@@ -176,8 +177,9 @@ class JoinRequests:
     def _update(self, slot: Slot, hello: Hello, peer: bytes) -> None:
         """Record the listener that represents a rank. A new listener replaces the previous one.
 
-        A Hello from a listener that has exited may still be in flight on its own connection. Accepting it
-        would direct the group's other ranks to an address that no longer serves the group.
+        Each listener has its own connection, so the Hello of an exited listener can arrive after its
+        replacement's Hello. The late Hello is ignored, because it would direct the group's other ranks to an
+        address that no longer serves the group.
         """
         if hello.topic:
             is_subscribed, current_is_subscribed = (
@@ -278,7 +280,10 @@ class JoinRequests:
                 self._learn_member(job, replica_id, incarnation, claimant, now)
 
     def _learn_standing(self, job: Job, quorum: QuorumClaim, now: float) -> None:
-        """Record a claimed quorum as the job's last one. Restore it if it is standing (reused each step)."""
+        """Record a claimed quorum as the job's last quorum, and restore it if it is a standing quorum.
+
+        Members reuse a standing quorum in each step instead of requesting a new quorum.
+        """
         job.previous, job.standing = quorum, None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)

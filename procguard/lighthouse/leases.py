@@ -26,7 +26,7 @@ _SUSPECT = MemberState.SUSPECT
 RETURN_S_MAX = 12.0
 """The maximum extra time that a rank gets to reconnect after a network outage.
 
-A listener that receives nothing reconnects at least every 10 s.
+A rank's listener (its monitor process) reconnects at least every 10 s while it receives nothing.
 """
 INTERVALS_TOGETHER = 2
 """Members count as going silent together if their last heartbeats are at most this many intervals apart."""
@@ -210,7 +210,8 @@ class Leases:
     def _recover(self, slot: Slot, trigger: Trigger, now: float) -> None:
         """Mark a rank as no longer suspect.
 
-        Its member is alive again once none of its ranks is suspect or missing.
+        The member is alive again once no rank is suspect. After a lighthouse restart, all of the member's
+        ranks must also have reconnected.
         """
         member = slot.member
         standing = self._members.jobs[member.job_id].standing
@@ -231,7 +232,10 @@ class Leases:
         member.transition(trigger, now)
 
     def _progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
-        """Record the rank's progress. With a fixed progress timeout, also time its compute phase."""
+        """Record the rank's progress.
+
+        With a fixed progress timeout, also restart the stall timer, which runs only in the compute phase.
+        """
         if heartbeat.phase is not slot.phase:
             slot.member.watchdog.step(PHASE_SIGNALS[heartbeat.phase], now, slot.group_rank)
         elif heartbeat.phase is Phase.HEAL:

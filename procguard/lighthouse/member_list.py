@@ -1,8 +1,8 @@
 """Stores the members of all jobs, records their failures and departures, and eventually forgets them.
 
 A *member* is a replica, and an *incarnation* lasts from when it joins until it fails or leaves. Each rank
-registers with a ``Hello`` message, and is identified by a *token*, the unique ID of its process. A rank's
-*listener* is its monitor process, which subscribes to a ZeroMQ *topic* of its own.
+registers with a ``Hello`` message, is stored as a ``Slot``, and is identified by a *token*, the unique ID of
+its process. A rank's *listener* is its monitor process, which subscribes to a ZeroMQ *topic* of its own.
 
 Every exit from membership goes through ``end``, so an incarnation ends exactly once, with one notification.
 This module handles the messages that end an incarnation: ``Leave`` from the member, ``Obituary`` (an exit
@@ -100,7 +100,7 @@ class MemberList:
         self.changed_jobs[job_id] = None
 
     def send_rejoin(self, peer: bytes, slot: Slot, claimed: Incarnation) -> None:
-        """Notify a process that it must rejoin, because the incarnation that it still uses has ended."""
+        """Notify a process that it must rejoin, because ``claimed``, the incarnation it uses, has ended."""
         cause = self.jobs[slot.member.job_id].cause_of_end(slot.member.replica_id, claimed)
         self._outbox.send(peer, Rejoin(slot.token, claimed, cause))
 
@@ -118,7 +118,7 @@ class MemberList:
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
-                # Peers interpret a departure whose cause has no text as the end of training.
+                # The text must not be empty, or peers would conclude that training is complete.
                 text = text or "before the end of training"
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
         elif slot is not None and not slot.member.live:  # the member was evicted after its last step
@@ -247,7 +247,10 @@ class MemberList:
             self._outbox.alert("replica_failed", text, member.job_id, member.replica_id, step)
 
     def note_incidents(self, job: Job, batch: NoticeBatch, last: QuorumClaim | None, now: float) -> None:
-        """Open an incident for each published notification. ``last`` is the job's quorum at that time."""
+        """Open an incident (an entry in the job's failure history) for each notification in ``batch``.
+
+        ``last`` is the job's quorum when the notifications were published.
+        """
         live = [member for member in job.members.values() if member.live]
         told_count = sum(bool(slot.topic) and not slot.suspect for m in live for slot in m.slots.values())
         for notice in batch.notices:

@@ -89,8 +89,8 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
     (_SUSPECT, Trigger.STOPPED): _FAILED,
     (_ALIVE, Trigger.STALLED): _FAILED,
     (_SUSPECT, Trigger.STALLED): _FAILED,
-    # A member is superseded when a later incarnation claims its replica ID. A rejoining group is also
-    # superseded when a newly started process sends a Hello for one of its missing ranks.
+    # A member is superseded when a later incarnation joins with the same replica ID. A rejoining group is
+    # also superseded when a newly started process sends a Hello for one of its missing ranks.
     (_ALIVE, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.NOT_RETURNED): _FAILED,
@@ -142,6 +142,7 @@ class Slot:
         self.member = member
         self.group_rank = hello.group_rank
         self.token = hello.token
+        """The unique ID of the rank's process."""
         self.process = hello.process
         self.progress_timeout_s = hello.progress_timeout_s
         self.listener_peer = b""
@@ -152,7 +153,9 @@ class Slot:
         self.min_timeout_s = self.min_grace_s = 0.0
         """Lower bounds for this rank's heartbeat timeout and disconnect grace period."""
         self.threaded = True
+        """Whether the heartbeats come from a thread of the trainer instead of a separate process."""
         self.stopped = False
+        """Whether the last heartbeat reported the rank's process as suspended, as by SIGSTOP."""
         self.phase = Phase.STARTING
         self.progress = 0
         self.step = 0
@@ -254,15 +257,17 @@ class Member:
         self.longest_step_s = 0.0
         """The member's longest step time, excluding the time that it spent waiting for a quorum."""
         self.answered_round = 0
+        """The sequence number of the quorum request that ``answer`` responds to."""
         self.answer: Quorum | None = None
         self.answered_at = now
         self.answered_to = b"", 0
         """The connection on which ``answer`` was last sent, and the lighthouse's epoch at that time.
 
-        A member that has seen a later epoch ignores that answer.
+        The epoch is the lighthouse's generation number. A member that has seen a later one ignores the
+        answer.
         """
         self.stops = StopScope.NONE
-        """What stops after the next step: nothing, this member, or the whole job.
+        """The scope of the graceful stop that follows the next step: none, this member, or the whole job.
 
         The member or an operator can request a stop.
         """
@@ -274,10 +279,10 @@ class Member:
         """
         self.health = MemberHealth()
         self.watchdog = Watchdog(now)
-        self.has_auto_timeout = False
+        self.has_auto_timeout = False  # whether the member's progress_timeout is "auto"
         self.request_expires_at = inf
         self.rounds = 0
-        """The number of quorum requests that the first rank to join had made before its ``Hello``."""
+        """The count of earlier quorum requests in the member's first ``Hello``. 0 for a new process."""
         self.provenance: Provenance | None = None
         self.launch: Launch | None = None
         self.has_exited = False
@@ -364,14 +369,14 @@ class Job:
         self.incidents = IncidentLog()
         self.health = JobHealth(Progress(stall_timeout_s))
         self.launch: Launch | None = None
-        """The latest launch."""
+        """The latest launch. A launch is one run of the job, including all replica restarts."""
         self.previous: QuorumClaim | None = None
         """The last quorum."""
         self.claimed = False
         """Whether ``previous`` was reported by a member after a lighthouse restart, not formed here."""
         self.claim_invalidated = False
-        """Whether the members of ``previous`` without a pending request were told that this quorum is
-        invalid.
+        """Whether the lighthouse has declared ``previous`` invalid. It notifies only the members that have no
+        pending request.
         """
         self.formed_at = 0.0
         """When ``previous`` was formed, or when a restarted lighthouse learned of it from a member."""

@@ -63,7 +63,13 @@ class NoticeLog:
         return batch
 
     def since(self, seq: int, epoch: int, same_epoch: bool, asked_at: float = 0.0) -> NoticeBatch:
-        """Return one batch with everything that a listener has missed after batch ``seq``."""
+        """Return one batch with everything that a listener has missed after batch ``seq``.
+
+        Args:
+            epoch: the lighthouse's current epoch, which increases with every start of the lighthouse.
+            same_epoch: whether ``seq`` is from the current epoch. If not, ``seq`` is ignored.
+            asked_at: the time at which the listener sent its request. It is echoed in the batch.
+        """
         kept_from = self.seq - len(self._recent)
         if same_epoch and kept_from <= seq <= self.seq:
             missed = [batch for _, batch in self._recent if batch.seq > seq]

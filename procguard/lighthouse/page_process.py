@@ -23,7 +23,7 @@ MODULE = "procguard.web.lighthouse_page"
 BACKLOG = 128
 RESTART_DELAY_S = 1.0
 PORT_WAIT_S = 2.0
-"""How long to wait for the dashboard of a killed lighthouse to release the port."""
+"""How long to wait for the HTTP port. If the previous lighthouse was killed, its dashboard may hold it."""
 
 
 @contextlib.contextmanager

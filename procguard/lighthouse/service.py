@@ -90,7 +90,7 @@ DESCRIPTORS_LOW = (
     "nofile= in Docker) and restart the lighthouse; training continues during the restart"
 )
 NO_PEER = b""
-"""The peer of a frame that came on a one-way connection."""
+"""Stands in for the sender of a frame from a one-way connection, on which the lighthouse cannot reply."""
 
 logger = logging.getLogger(__name__)
 
@@ -183,8 +183,8 @@ class Service:
     def _handle_first_frame(self, now: float, deadline: float) -> bool:
         """Process the first frame of a turn, send its effects, and return whether the turn is complete.
 
-        Normally that frame is a heartbeat that changes nothing. Then nothing needs checking before the next
-        deadline, and the next turn reads any further frames.
+        Normally that frame is a heartbeat that has no effects. If ``deadline`` has not been reached either,
+        the turn is complete, and the next turn reads any further frames.
         """
         is_heartbeat = False
         batch = self._transport.drain(1)
@@ -257,7 +257,7 @@ class Service:
         return False
 
     def _negotiate(self, frame: Frame | OperatorFrame, message: Message, now: float) -> bool:
-        """Record the sender's capability level. Returns False if its release is unsupported."""
+        """Record which protocol level the sender supports. Returns False if its release is unsupported."""
         if type(message) is Hello and is_legacy(frame.payload):
             rejected = reject_legacy("replica", message)
             self._counters["version mismatches"] += 1

@@ -1,6 +1,8 @@
 """The lighthouse's timers: each rank's lease (its heartbeat timeout), and all other timeouts.
 
 Every heartbeat renews a lease, so leases are stored separately, where renewal is cheap.
+
+A *member* is a replica group that has joined a job. A *slot* is one rank of a member.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class Timer(IntEnum):
     NODES_AWAITED = auto()
     """An elastic run has enough nodes for a rendezvous round and waits for more nodes."""
     RESTART_LIMIT = auto()
-    """A worker failure would exceed the restart limit. The run waits in case a lost node caused it."""
+    """A worker failure would exceed the restart limit. The run waits, as a lost node may be the cause."""
     NODES_RETURN = auto()
     """After a lighthouse restart, a run waits for the nodes of its last round to reconnect."""
     SETTLE = auto()

@@ -1,4 +1,7 @@
-"""Finds the workers that a previous supervisor with the same state directory left running."""
+"""Finds the workers that a previous supervisor with the same state directory left running.
+
+Each worker has a *record*, a file that is written before its process starts. The PID is added afterward.
+"""
 
 from __future__ import annotations
 

@@ -73,12 +73,13 @@ class StopRequested:
 
     command: int
     stop: Stop
+    """Why the worker is being stopped."""
     force: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Spawned:
-    """``Spawn`` succeeded, or a running worker was adopted from a previous guard."""
+    """``Spawn`` succeeded, or a running worker was adopted from a previous guard (supervisor process)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -164,13 +164,14 @@ class LogFile:
                     backup(self.path, number).unlink()
                 return
 
-    # --- with the lock held
+    # --- with ``_lock`` held
 
     @property
     def _unfinished(self) -> Path:
         return self.path.with_name(f"{self.path.name}.tmp")
 
     def _settled(self, *, is_final: bool = False) -> Position:
+        """Return the log's up-to-date offsets and rotation state. ``is_final`` means the run is ending."""
         if self._position is None:
             self._position = read_position(self.path)
         if self._position.stage is not Stage.IDLE:
@@ -224,7 +225,10 @@ class LogFile:
             self._cut_copied(source)
 
     def _mark(self, source: int, cut: int = 0) -> None:
-        """Overwrite the file's first bytes with a unique mark. The caller makes any backup beforehand."""
+        """Overwrite the file's first bytes with a unique mark. The caller makes any backup beforehand.
+
+        ``cut`` is the number of bytes that this rotation discards, or 0 if it keeps a backup.
+        """
         assert self._position is not None
         mark = f"[{secrets.token_hex(16)}]\n"
         marking = self._position._replace(stage=Stage.MARKING, mark=mark, cut=cut)

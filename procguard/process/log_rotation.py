@@ -52,7 +52,9 @@ class LogFiles:
         """Log directories whose disk was full at the last check."""
 
     def open(self, path: Path, *, bytes_max: int, backups: int) -> int:
-        """Open a file for a new run to append to, and start rotating it. The caller closes the descriptor.
+        """Open a file for a worker's next process (a new *run*) to append to, and start rotating the file.
+
+        The caller closes the returned descriptor.
 
         Raises:
             UsageError: The file cannot be written.
@@ -130,7 +132,7 @@ class LogFiles:
         return self._file(path).read(offset, bytes_max)
 
     def advance(self, path: Path, offset: int) -> None:
-        """If the log ends before ``offset``, assume it was recreated, and make ``offset`` its start."""
+        """If the log ends before ``offset``, assume it was recreated and number its bytes from ``offset``."""
         self._file(path).advance(offset)
 
     def close(self) -> None:

@@ -10,6 +10,8 @@ the workers' pidfds, so exits are detected immediately.
 
 ``ProcessManager`` does not restart workers automatically, assign tasks, or check health. It installs no
 signal handlers and never waits for children that belong to the host program.
+
+To *adopt* a worker is to resume watching it after a restart of the *guard*, ProcGuard's process supervisor.
 """
 
 from __future__ import annotations
@@ -284,7 +286,11 @@ class ProcessManager:
         return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
 
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
-        """If the log ends before ``offset``, assume it was recreated, and give its first byte that offset."""
+        """Keep the log's offsets from going backward after the log was deleted and recreated.
+
+        ``offset`` is a position that the log is known to have reached. If the log now ends before that
+        position, its bytes are renumbered to start at ``offset``.
+        """
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
@@ -443,6 +449,8 @@ class ProcessManager:
     def _begin_stop(
         self, stops: Mapping[Worker, Stop], force: bool, *, with_all: bool = False
     ) -> dict[str, Future[bool]]:
+        """Request the stops. ``with_all`` means that they are part of stopping all workers."""
+
         def ask(worker: Worker, stop: Stop) -> Callable[[Future[bool]], None]:
             def stop_one(future: Future[bool]) -> None:
                 runs = worker.lifecycle.state in (*_RUNNING, WorkerState.WAITING)
@@ -507,5 +515,6 @@ class OrphanSweeper:
         context.loop.call_at("orphans", context.clock() + ORPHANS_INTERVAL_S, self.reap)
 
     def _own_pids(self) -> list[int]:
+        """Return the PIDs of the workers' main processes and of the reaper process, which are not orphans."""
         main_pids = [worker.main_pid for worker in self._workers()]
         return [pid for pid in (*main_pids, self._context().reaper.pid) if pid is not None]

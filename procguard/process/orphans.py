@@ -39,11 +39,13 @@ from procguard.wire.guard_messages import LISTENER, START_VARIABLE
 _log = logging.getLogger(__name__)
 
 EXEC_ATTEMPTS_MAX = 6
+"""How many times a search runs while some process has an empty environment, and so may be in exec."""
 LISTINGS_MAX = 10
 """How many times one search may list processes. If a worker keeps forking, the next search finds the rest."""
 EXEC_PAUSE_S = 0.0005
 """The pause between reads of an empty environment. A process's environment is briefly empty during exec."""
 WITHOUT_ENVIRONMENT_MAX = 10_000
+"""The size above which the cache of processes whose environment stayed empty is cleared."""
 LISTENERS_PAUSE_S = 0.01
 
 _KTHREADD = 2
@@ -105,7 +107,7 @@ TokenCarriers = dict[str, list[tuple[str, ProcessId]]]
 
 
 def find_by_token(keys: Collection[str]) -> TokenCarriers:
-    """Find all live processes on this machine whose token starts with one of ``keys``."""
+    """Find all live processes on this machine that have a start token with one of the prefixes ``keys``."""
     for _ in range(EXEC_ATTEMPTS_MAX):
         carriers: TokenCarriers = {}
         in_exec = False

@@ -24,8 +24,8 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""A process whose ``PROCGUARD_START`` ends with this token is a trainer's listener (its monitor process).
-``carries`` ignores a listener, which exits on its own after reporting the trainer's exit."""
+"""A process whose ``PROCGUARD_START`` ends with this word is a trainer's listener (its monitor process).
+The reaper ignores a listener's tokens, because a listener exits after it reports the trainer's exit."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """The signals that a terminal or a scheduler sends to every process of a job. The reaper ignores them."""
@@ -35,11 +35,12 @@ POLL_INTERVAL_MS = 50
 """The polling interval without pidfds. This program cannot import psutil, so it reads /proc directly."""
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
-"""Enough kill rounds for ten seconds. A process that survives this long is stuck in an uninterruptible system
-call."""
+"""Enough kill rounds (scans of /proc that kill what they find) for ten seconds. A process that survives this
+long is stuck in an uninterruptible system call."""
 TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
+"""The command line of multiprocessing's resource tracker, which removes shared memory."""
 TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")
-"""The command lines of processes that remove shared memory. See ``procguard.process.orphans``."""
+"""The command line of PyTorch's helper that removes shared memory. See ``procguard.process.orphans``."""
 CLEANER_ROUNDS = 250
 """The number of kill rounds (five seconds) that skip the processes that remove shared memory."""
 

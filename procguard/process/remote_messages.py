@@ -1,5 +1,7 @@
 """The JSON-over-HTTP messages between a launcher (``procguard-worker``) and the guard.
 
+The guard is the process supervisor. A launcher runs one worker for the guard, usually on another machine.
+
 A launcher registers at startup, and registers again after the guard restarts (which changes the ``epoch``).
 It then sends two kinds of heartbeats on separate connections: a long poll for commands (``wait_s``), and an
 immediate heartbeat for each worker event.

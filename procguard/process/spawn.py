@@ -1,5 +1,7 @@
 """Starts a worker's main process in its own session, or adopts it, and signals and reaps it.
 
+The *guard* is ProcGuard's supervisor process, which runs this code.
+
 This module does not use ``preexec_fn``, because running Python between fork and exec is unsafe. It does not
 use PR_SET_PDEATHSIG either, because that signal is sent when the parent *thread* exits. The child inherits
 only the standard streams. An exited main process is reaped only after its orphans (the descendants that
@@ -81,7 +83,7 @@ class MainProcess:
         return not self._is_child
 
     def has_ended(self) -> bool:
-        """Whether the process has exited. ``status`` returns how."""
+        """Whether the process has exited. ``status`` returns its wait status."""
         return proc.has_ended(self.pidfd)
 
     def status(self) -> int | None:
@@ -158,7 +160,10 @@ class MainProcess:
 
 
 Forker = Callable[[Sequence[str], Mapping[str, str], Sequence[int]], MainProcess | None]
-"""Forks a worker without exec, given its command, environment and standard streams, or returns None."""
+"""Forks a worker without exec, given its command, environment and standard streams.
+
+If it returns None, ``spawn`` starts the worker with ``Popen`` instead.
+"""
 
 
 def spawn(

@@ -26,7 +26,9 @@ def stop_signals(
     *,
     although_ignored: Collection[int] = (),
 ) -> Iterator[None]:
-    """Call ``told`` on a helper thread for each signal in ``numbers``. Does nothing off the main thread.
+    """Call ``told`` on a helper thread with the number of each signal in ``numbers`` that arrives.
+
+    This context manager does nothing unless it is entered on the main thread.
 
     Signals that were already ignored stay ignored, unless they are in ``although_ignored``.
 

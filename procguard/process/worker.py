@@ -1,5 +1,8 @@
 """Runs one worker on the event loop: feeds events to its ``Lifecycle`` and performs the effects.
 
+An *orphan* is a process that the worker's main process left behind. A *record* describes a worker's process
+on disk, so that a restarted *guard* (ProcGuard's process supervisor) can find the process again.
+
 Other threads may read only ``status``. It is replaced atomically before subscribers learn of a change.
 """
 
@@ -71,14 +74,20 @@ class Output:
     stdout: Path | int
     stderr: Path | int
     foreground: bool = False
-    """Inherit stdin, and send the stop signal to the process group if the main process is a wrapper."""
+    """Inherit stdin, and send the stop signal to the process group unless the main process is Python."""
     forker: Forker | None = None
     """Starts a foreground worker by forking. If it returns None, the command is executed normally."""
 
 
 @dataclass
 class WorkerContext:
-    """State shared by a ``ProcessManager``'s workers. ``end_orphans(worker, kill)`` schedules a sweep."""
+    """State shared by a ``ProcessManager``'s workers.
+
+    Attributes:
+        book: Stores the workers' records.
+        end_orphans: Schedules a search for a worker's orphans. They receive SIGKILL if the second argument is
+            True, and otherwise the stop signal.
+    """
 
     loop: EventLoop
     book: RecordBook
@@ -360,7 +369,7 @@ class Worker:
         self._watch(process, record)
 
     def _spawn_recorded(self) -> tuple[MainProcess, Record]:
-        """Start the process, writing its record before and after. Raises ``UsageError``."""
+        """Write a record without a PID, start the process, then record its PID. Raises ``UsageError``."""
         config, book = self.config, self._context.book
         pid_file = self._named_pid_file()
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
@@ -456,9 +465,9 @@ class Worker:
     ) -> MainProcess | None:
         """Return the recorded main process if it is running.
 
-        Otherwise, the previous guard may have started a new process without recording its PID. In that case,
-        return the oldest process in ``carriers`` that is not from the recorded PID's run, provided that it is
-        a session leader.
+        Otherwise, the previous guard may have started a new process without recording its PID. Look for it
+        in ``carriers``, the live processes with one of this worker's tokens. If the record has a PID, skip
+        the processes with the record's token. Return the oldest remaining process if it is a session leader.
         """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):

@@ -1,6 +1,7 @@
 """Decides when to submit each replica's job, and which nodes to exclude.
 
-A replica has one job at a time. When that job ends, the outcome determines what happens next:
+The *runner* is the process that submits and polls the Slurm jobs. A replica has one job at a time. When that
+job ends, the outcome determines what happens next:
 
 - Success: training is complete, and no more jobs are submitted.
 - Exit code 2 (usage error) or 93 (do not retry), or cancellation: the replica is never restarted.
@@ -71,7 +72,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Polled:
-    """The result of a poll: all jobs with this name, including tracked ones that Slurm no longer lists.
+    """A poll's result: all jobs with the run's job name, and tracked jobs that Slurm no longer lists.
 
     ``chance`` is a random number in [0, 1) for backoff jitter.
     """

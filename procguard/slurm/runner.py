@@ -1,4 +1,7 @@
-"""``Runner``: polls Slurm and submits the replicas' jobs until training ends. ``core`` decides when."""
+"""``Runner``: polls Slurm and submits the replicas' jobs until training ends.
+
+The ``core`` module decides when to submit a job.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ class Runner:
     """Keeps a job alive for each replica.
 
     Args:
+        name: the prefix of the Slurm job names, which are ``NAME-0``, ``NAME-1`` and so on.
         command: the batch script and its arguments.
         variables: the environment for all replicas. Each also gets ``REPLICA_GROUP_ID`` and
             ``NUM_REPLICA_GROUPS``.

@@ -31,6 +31,7 @@ class Stored(NamedTuple):
     """The fields of a ``Chunk`` that locate and verify it on disk."""
 
     start: int
+    """The file offset of the chunk's data."""
     crc32: int
     record: tuple[int, int]
     """The start and length of the archive that contains the chunk."""
@@ -61,7 +62,8 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
 def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
     """Write the values that are not tensors, and return the content of ``.metadata``.
 
-    DCP has one value per key. If the ranks' values differ, that of the lowest rank is written.
+    Each of ``parts`` is one rank's share of the snapshot. DCP has one value per key. If the ranks' values
+    differ, that of the lowest rank is written.
     """
     chunks = chunks_by_tensor(parts)
     described: dict[str, Any] = {}

@@ -185,8 +185,8 @@ class CheckpointDirectory:
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
         """Delete the unpublished files of steps before ``before_step``.
 
-        A file is deleted only if its snapshot ID starts with ``prefix``, or if it has not changed for
-        ``ABANDONED_AFTER_S``.
+        A staged file or directory is named after its step and the ID of the state snapshot being written. It
+        is deleted only if that ID starts with ``prefix``, or if it has not changed for ``ABANDONED_AFTER_S``.
         """
         for name in _names(self._staging):
             if (match := _STAGED.fullmatch(name)) and int(match[1]) < before_step:

@@ -44,12 +44,17 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
 
     key: str
     group: int
-    """The lowest of the ranks that share the tensor. Other ranks may use ``key`` for a different tensor."""
+    """The lowest rank that has any part of the tensor.
+
+    A tensor is identified by ``(key, group)``, because other ranks may use ``key`` for a different tensor.
+    """
     dtype: str
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]
     start: int
+    """The byte offset at which the chunk's data is stored."""
     length: int
+    """The size of the chunk's data in bytes."""
     is_spare: bool = False
     """Whether this copy is redundant, because another node writes the chunk to disk. Set only in memory."""
     crc32: int = 0
@@ -124,9 +129,10 @@ def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
 
 
 def _is_container(value: Any, has_mappings: bool = True) -> bool:
-    """Whether DCP flattens the value instead of storing it as one object.
+    """Whether ``torch.distributed.checkpoint`` flattens the value instead of storing it as one object.
 
     A list is flattened if it contains tensors or mappings. A tuple is flattened only if it contains tensors.
+    ``has_mappings`` is False inside a tuple, where a mapping without tensors does not count.
     """
     if isinstance(value, TensorNode):
         return True

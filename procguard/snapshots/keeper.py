@@ -40,13 +40,16 @@ CONNECT_TIMEOUT_S = 60.0
 GRACE_S = 3.0
 """How long the keeper waits for trainers to exit, and for other nodes to write their checkpoint parts."""
 STALL_S = 60.0
+"""The keeper abandons the last checkpoint if writing it makes no progress for this long."""
 POLL_S = 0.05
 
 _log = logging.getLogger(__name__)
 
 
 class SnapshotKeeper:
-    """Runs in the agent. It holds no memory until a trainer with a ``checkpoint_dir`` connects.
+    """Runs in the agent (``procguard-run``).
+
+    The keeper holds no memory until a trainer with a ``checkpoint_dir`` connects.
 
     Attributes:
         stop_requested: whether a trainer has announced that it exits on request.

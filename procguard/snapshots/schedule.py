@@ -27,8 +27,10 @@ class Vote(NamedTuple):
     """No snapshot is due: it would exceed ``OVERHEAD``, or ``snapshot_every`` does not select this step."""
     wants_checkpoint: bool = False
     is_writing: bool = False
+    """This rank is still writing a checkpoint to disk."""
     copy_failed: bool = False
     lacks_memory: bool = False
+    """This rank had too little memory for the last snapshot."""
     stops: bool = False
     """This rank votes to stop training."""
     is_discarded: bool = False
@@ -110,7 +112,7 @@ class Schedule:
         last, release = self._last, None
         if last.copy_to is not None and (agreed.copy_failed or agreed.lacks_memory):
             self.buffers.remove(last.copy_to)
-            if agreed.lacks_memory:  # the buffers that were never allocated would not fit either
+            if agreed.lacks_memory:  # also drop the unallocated buffers, which would not fit either
                 release = last.copy_to
                 self.buffers = [each for each in self.buffers if each not in self._unallocated]
                 self._unallocated.clear()

@@ -56,7 +56,10 @@ class Slot:
         self.descriptor = os.memfd_create("procguard-snapshot") if descriptor is None else descriptor
 
     def reserve(self, size: int, spare_bytes: Callable[[], int]) -> None:
-        """Allocate memory now, or raise ``MemoryError``. A memory shortage during a copy causes SIGBUS."""
+        """Allocate ``size`` bytes now, because running out of memory during a copy would cause SIGBUS.
+
+        ``spare_bytes`` returns how much more memory may be used. Raises ``MemoryError`` if it is too little.
+        """
         while (present := os.fstat(self.descriptor).st_size) < size:
             # Check in every iteration, because other processes allocate memory concurrently.
             if size - present > (spare := spare_bytes()):
@@ -71,7 +74,7 @@ class Slot:
         os.pwrite(self.descriptor, bytes(_HEADER.size + _RESUMES.size), 0)
 
     def seal(self, index: Index, start: int) -> None:
-        """Write the index after the chunks, and mark the slot as complete."""
+        """Write the index at byte offset ``start``, after the chunks, and mark the slot as complete."""
         content = msgspec.json.encode(index)
         if os.pwrite(self.descriptor, content, start) != len(content):
             raise MemoryError("the index of the snapshot does not fit")

@@ -3,8 +3,8 @@
 A fork copies every descriptor regardless of ``O_CLOEXEC``, and a DataLoader worker can live for hours. Its
 copy would keep a socket open after the parent closes it or exits, so the peer would never see end of file.
 
-A fork can still happen between creating a descriptor and calling ``own``. Code must therefore not rely on a
-close alone: use a pidfd to detect an exit, and shut sockets down explicitly.
+A fork can still happen between creating a descriptor and registering it with ``own``. Code must therefore not
+rely on a close alone: use a pidfd to detect an exit, and shut sockets down explicitly.
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ class Deadlines(Generic[K]):
     def __init__(self) -> None:
         self._ends: dict[K, float] = {}
         self._queued: dict[K, float] = {}
+        """The time in each key's current heap entry, which may be earlier than the key's deadline."""
         self._heap: list[tuple[float, int, K]] = []
         self._order = count()
 
@@ -116,7 +117,7 @@ class Suspensions:
 
     def __init__(self, now: float, turn_s_max: float = 5.0) -> None:
         self._last_iteration_at, self.turn_s_max = now, turn_s_max
-        """The longest gap between two iterations of the loop that does not count as a suspension."""
+        # A gap between two iterations counts as a suspension if it is longer than ``turn_s_max``.
 
     def since_last(self, now: float) -> float:
         """Record an iteration. Returns how long the loop was suspended since the previous one, or 0."""

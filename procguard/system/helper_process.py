@@ -64,7 +64,10 @@ class HelperProcess:
             raise
 
     def keep_running(self, name: str, delay_s: float, *, only_if_killed: bool = False) -> None:
-        """Restart the helper ``delay_s`` after each exit, until ``close``. ``name`` is for log messages."""
+        """Restart the helper ``delay_s`` after each exit, until ``close``. ``name`` is for log messages.
+
+        With ``only_if_killed``, restart the helper only if a signal terminated it.
+        """
 
         def restart_after_exits() -> None:
             earliest = 0.0

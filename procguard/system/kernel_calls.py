@@ -24,9 +24,9 @@ P_PIDFD: int = getattr(os, "P_PIDFD", 3)
 _MFD_CLOEXEC = 1
 _FALLOC_FL_COLLAPSE_RANGE = 0x08
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+# System call numbers. Calls as new as these two have the same number on all architectures.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
-"""Newer system calls have the same number on all architectures."""
 
 
 def memfd_create(name: str) -> int:

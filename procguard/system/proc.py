@@ -59,6 +59,7 @@ class ProcStat:
     """
 
     letter: str
+    """The state as ``ps`` shows it, such as R (running) or Z (zombie)."""
     parent: int
     session: int
     flags: int

@@ -1,4 +1,6 @@
-"""Hang detection shared by the lighthouse, ``procguard-run`` and the guard. Times are monotonic seconds.
+"""Hang detection shared by the lighthouse, ``procguard-run`` and the guard (the process supervisor).
+
+Times are monotonic seconds.
 
 A ``Watchdog`` measures how long a *world* has been idle: the ranks of a replica, the workers of a node, or
 the processes of a guard's worker. A ``Pace`` learns a timeout from step times. Neither performs I/O.
@@ -157,5 +159,8 @@ class Pace:
         return median(times) if len(times) > 2 else min(times, default=None)
 
     def limit_s(self, floor_s: float) -> float:
-        """Return the learned timeout: the longest time without progress that is not treated as a hang."""
+        """Return the learned timeout: the longest time without progress that is not treated as a hang.
+
+        The result is at least ``floor_s``.
+        """
         return max(floor_s, STEP_TIMES * (self.step_s or 0.0), GAP_TIMES * self._regular_s)

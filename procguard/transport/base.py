@@ -31,7 +31,7 @@ class OneWayFrame(NamedTuple):
 
 
 class OperatorFrame(NamedTuple):
-    """Bytes from a connection that authenticated with the key of ``operator``."""
+    """Bytes from a connection that authenticated with an operator key. ``operator`` is the key's name."""
 
     peer: bytes
     payload: bytes
@@ -60,6 +60,7 @@ class DescriptorsLow(NamedTuple):
     """The process is close to its file descriptor limit, so new connections will soon fail."""
 
     files: int
+    """The number of open file descriptors."""
     files_max: int
 
 
@@ -101,7 +102,7 @@ class LighthouseTransport(Protocol):
 
     @property
     def notice_port(self) -> int:
-        """The port that listeners subscribe to."""
+        """The port on which failure notifications are published."""
         ...
 
     def wait(self, timeout_s: float) -> None:
@@ -194,7 +195,8 @@ class MemberTransport(Protocol):
     def receive(self, count_max: int) -> list[bytes]:
         """Return frames from the lighthouse, oldest first. Never blocks.
 
-        If the socket has connected to itself, the member's own frames are not returned.
+        A TCP socket can connect to itself if nothing listens on a local port. The member then receives its
+        own frames, which this method discards.
         """
         ...
 

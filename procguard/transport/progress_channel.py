@@ -12,7 +12,12 @@ from procguard.wire.progress_messages import PIPE_VARIABLE, PREFIX, VARIABLE, Re
 
 
 class ProgressChannel:
-    """Sends reports without blocking or raising. It holds no connection, so the supervisor may restart."""
+    """Sends reports without blocking or raising. It holds no connection, so the supervisor may restart.
+
+    Attributes:
+        is_present: whether the environment names a supervisor to report to.
+        has_agent: whether that supervisor is the ``procguard-run`` agent.
+    """
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._path, self._pipe = environ.get(VARIABLE, ""), environ.get(PIPE_VARIABLE, "")
@@ -26,7 +31,7 @@ class ProgressChannel:
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
                     sender.setblocking(False)
                     sender.sendto(PREFIX.encode() + line, self._path)
-            elif self._pipe and report.state:  # procguard-run of an earlier release
+            elif self._pipe and report.state:  # earlier releases of procguard-run provide only a pipe
                 with open(os.open(self._pipe, os.O_RDWR | os.O_NONBLOCK), "wb", buffering=0) as pipe:
                     pipe.write(b'%s,"paused":%d}\n' % (line[:-1], report.paused))
         except OSError:

@@ -75,6 +75,7 @@ class EventStream:
         """Yield past events, and then new events as they occur.
 
         The past events are those after ``last_id``. Without a valid ID, they are the last ``count`` events.
+        If ``status`` is true, also yield the guard's full status once, and then each change to it.
         """
         reader = _Reader(self._seq_of(last_id), count, status)
         self._readers.add(reader)

@@ -21,6 +21,7 @@ def guard_server(
     """Return a server that has not been started yet.
 
     Args:
+        remote: The guard's API for the ``procguard-worker`` processes that run remote workers.
         directory: The guard's state directory.
         has_started: Returns whether the guard has taken control of its workers.
 

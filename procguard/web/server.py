@@ -52,7 +52,7 @@ class WebServer:
         guard: The guard to show and control, or None for a standalone lighthouse.
         remote: The API for launchers. If None, they cannot register.
         lighthouse: The lighthouse to show, if any.
-        directory: Where to save a generated token.
+        directory: Where to save the API token, if the server generates one.
         has_started: Returns whether the guard is ready. Called frequently from the server's thread.
         listener: A socket that is already listening, to use instead of binding one.
         logs_to_console: False if the log goes to a file. A generated token is then also printed to stderr.

@@ -24,7 +24,7 @@ M = TypeVar("M", bound=tuple[Any, ...])
 
 
 class _Head(Struct, array_like=True):
-    """The first two items of a frame. Decoding it skips the others."""
+    """The first two items of a frame. Decoding a frame as this type skips the remaining items."""
 
     version: int
     kind: int
@@ -59,6 +59,7 @@ _ANOTHER_LENGTH = "Expected `array` of length"
 _HEAD = 2
 """The number of items before a message's fields: the version and the kind."""
 _CLAIM = _HEAD + Hello._fields.index("claim")
+"""The index of the *claim* in a ``Hello`` frame: the sender's request to continue its existing membership."""
 _QUORUMS_CACHED = 4
 _quorum_of = lru_cache(_QUORUMS_CACHED)(Decoder(QuorumClaim | None).decode)
 _unpack = Decoder().decode
@@ -225,7 +226,7 @@ def _field_types(record: Any) -> tuple[Any, ...]:
 
 
 class _UnreadClaim(NamedTuple):
-    """A member's request to keep its incarnation (a ``Claim``), with its last quorum still undecoded."""
+    """A ``Claim`` whose ``quorum`` field, the sender's last quorum, has not been decoded yet."""
 
     incarnation: Incarnation
     quorum: Raw

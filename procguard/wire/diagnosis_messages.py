@@ -2,6 +2,8 @@
 
 Peers of earlier releases never receive these messages. A replica shows that it supports them by including a
 ``StepReport`` in its quorum requests. A lighthouse does so by including a ``Directive`` in its quorums.
+
+A ``token`` field holds the unique ID of the process that sends the message.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The group server combines the ranks' quorum requests into one request, and their
 
 A round consists of the quorum and the commit vote of one step. All ranks go through the same rounds, and each
 sends one request and one vote per round. A replacement server therefore needs no history, only the
-incarnation and the round number.
+round number and the group's *incarnation*, a number that increases each time the group rejoins the job.
 """
 
 from __future__ import annotations
@@ -36,10 +36,11 @@ class CommitDecision(NamedTuple):
 
 
 class StandingId(NamedTuple):
-    """Identifies one period in which a quorum is reused across steps (see ``Quorum.formation``)."""
+    """Identifies one period in which a quorum is reused across steps."""
 
     quorum_id: QuorumId
     formation: UInt63
+    """The number of the period. It increases if the same members form a quorum again."""
 
 
 class RankRequest(NamedTuple):

@@ -43,5 +43,5 @@ def version_mismatch(peer: str) -> str:
 
 
 def reject_legacy(role: str, hello: Hello) -> Rejected:
-    """Return a rejection that release b3093b4 can decode and show to its user."""
+    """Return a rejection that release b3093b4 can decode and show. ``role`` is "replica" or "worker"."""
     return Rejected(Rejection.UNSUPPORTED, version_mismatch(f"{role} {hello.replica_id!r}"), "", 0)

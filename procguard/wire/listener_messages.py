@@ -1,7 +1,8 @@
-"""Messages between a trainer and its listener process.
+"""Messages between a trainer and its listener, the process that monitors it and sends its heartbeats.
 
 Both run on the same machine and the same version. Messages are still validated, because a trainer may crash
-while writing one. An ``epoch`` is the lighthouse's generation number, which increases with every start.
+while writing one. An ``epoch`` is the lighthouse's generation number, which increases with every start. An
+*incarnation* of a replica lasts from when it joins until it fails or leaves.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Joined(NamedTuple):
     seq: UInt63
     settings: Settings
     serve_at: Text
-    """The address for the replica group's server, or empty if this listener runs none."""
+    """The address at which to open the server that the replica group's ranks connect to. Empty for none."""
 
 
 class InQuorum(NamedTuple):
@@ -56,7 +57,7 @@ class UncaughtError(NamedTuple):
 
     text: Text
     exit_code: UInt63 | None = None
-    """The exit code, set only if other threads delay the exit. The listener then reports it immediately."""
+    """The exit code, set only if other threads delay the exit. The listener then reports the exit early."""
 
 
 class StopListener(NamedTuple):
@@ -89,7 +90,7 @@ class ExcludedFromQuorum(NamedTuple):
 
 
 class RegroupPublished(NamedTuple):
-    """From the listener: a standing quorum has ended or is scheduled to end."""
+    """From the listener: a standing quorum (one that is reused across steps) has ended or is due to end."""
 
     regroup: Regroup
 

@@ -2,7 +2,9 @@
 
 A *member* is a replica that has joined a job. Its *listener* is a helper process or thread that sends its
 heartbeats and receives failure notifications. A *token* is a random ID of one registered process. The *epoch*
-is a number that increases with every start of the lighthouse, and is unrelated to training epochs.
+is a number that increases with every start of the lighthouse, and is unrelated to training epochs. A
+*round* is one quorum request of a member. A *standing quorum* is a quorum that its members reuse for many
+steps, and a *formation* is one uninterrupted period of that reuse.
 
 Messages for elastic agents and dashboards are in separate modules, and ``protocol`` lists them all. Every
 message is a ``NamedTuple``: immutable, without a ``__dict__``, and already an array of fields for msgpack.
@@ -174,7 +176,7 @@ class Cause(NamedTuple):
 
     @property
     def is_suspicion(self) -> bool:
-        """Whether the member's processes may all be alive. If so, the member can rejoin without a restart."""
+        """Whether the failure is only suspected. A member that is alive can rejoin without a restart."""
         return self.kind not in (CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED)
 
     def __str__(self) -> str:
@@ -215,7 +217,7 @@ class QuorumClaim(NamedTuple):
     quorum_id: QuorumId
     members: tuple[tuple[Name, Incarnation], ...]
     formation: UInt63 = 0
-    """Numbers the period in which the quorum is reused, or 0 if the quorum is valid for only one step."""
+    """The standing quorum's formation number, or 0 if the quorum is valid for only one step."""
     lease_s: Seconds = 0.0
     """How long a member reuses the quorum without hearing from the lighthouse."""
 
@@ -235,7 +237,7 @@ class Provenance(NamedTuple):
     group: Text = ""
     """The launcher's name for the replica group. Unlike a replica ID, it survives restarts."""
     attempt: Text = ""
-    """Equal on all ranks of one start of the group, and different after a restart."""
+    """Identifies one start of the group. All of its ranks share the value, and a restart changes it."""
     is_restart: bool = False
     exited_attempt: Text = ""
     """The last attempt whose script exited deliberately, rather than by a signal or an exception."""
@@ -300,6 +302,7 @@ class Heartbeat(NamedTuple):
     """Whether the trainer is stopped by a signal (process state T), as opposed to a debugger (state t)."""
     phase: Phase
     progress: UInt63
+    """A counter that increases whenever the trainer makes progress. It is used to detect hangs."""
     step: UInt63
     stops: StopScope = StopScope.NONE
     """The stop that the trainer requests, for example after a signal."""
@@ -333,7 +336,10 @@ class StepReport(NamedTuple):
     accepts_probes: bool = False
     """Whether the handle of the replica's process group is a TCP address that accepts test connections."""
     quorum: UInt63 = 0
-    """Packed ID of the step's quorum. 0 before the first step, or after a quarantine or observer quorum."""
+    """The ID of the step's quorum, as returned by ``QuorumId.packed``.
+
+    0 before the first step, and after a quorum that was formed for a quarantined replica or for observers.
+    """
     failure: Failure = Failure.NONE
     error: Text = ""
     silent_peers: tuple[Name, ...] = ()
@@ -345,8 +351,9 @@ class StepReport(NamedTuple):
     """Consecutive steps in which the replica's gradients were excluded as non-finite."""
     has_healed: bool = False
     batch: UInt63 | None = None
-    """The batch's job-wide number. Set if the step failed and a data loader reported its samples."""
+    """The batch's job-wide number. Set if the step failed and a data loader reported the batch's indices."""
     samples: Text = ""
+    """The first sample indices of the batch, for display. Set only if ``failure`` is ``LOCAL``."""
     serves_observers: bool = False
     """Whether the replica can send its state to observers: starting replicas that are not in a quorum yet."""
     observes: bool = False
@@ -368,9 +375,11 @@ class Participant(NamedTuple):
     """Packed id of the quorum in which ``step`` was committed; 0 before the first commit."""
     world_size: UInt63
     address: Text
+    """The replica's host. A torchft ``LighthouseClient`` sends a manager address instead."""
     shrink_only: bool
     commit_failures: UInt63
     data: Opaque
+    """Data for the other members, such as a description of the replica's model and data."""
     ranks: tuple[Rank, ...]
     can_stand: bool = False
     """Whether the member supports standing quorums, which are reused without a request per step."""
@@ -542,7 +551,7 @@ class Rejoin(NamedTuple):
 
 
 class HelloWanted(NamedTuple):
-    """Requests a Hello with a claim, because the token is unknown, as after a lighthouse restart."""
+    """Requests a Hello with a claim, because the lighthouse does not know the token, as after a restart."""
 
     epoch: UInt63
 
@@ -575,7 +584,7 @@ class Directive(NamedTuple):
     is_late: bool = False
     """Whether the job ended at ``lost_step`` without this quorum's members. If so, they must not train."""
     loss: Text = ""
-    """A human-readable explanation of the rollback (``lost_step``) or the rejection (``is_late``)."""
+    """A message that explains why the job rolled back, or why the members must not train (``is_late``)."""
     observers: tuple[Name, ...] = ()
     """The starting replicas that fetch the other members' state. If not empty, the quorum runs no step."""
 
@@ -587,7 +596,7 @@ class Quorum(NamedTuple):
     participants: tuple[Participant, ...]
     """Sorted by replica_id; the index is the replica rank."""
     formation: UInt63 = 0
-    """Numbers the period in which a standing quorum is reused. 0 if the quorum is valid for only one step.
+    """The standing quorum's formation number, or 0 if the quorum is valid for only one step.
 
     Members reuse a standing quorum until it is invalidated. If the same members then form a quorum again,
     ``quorum_id`` stays the same and ``formation`` increases.
@@ -614,8 +623,8 @@ class Quorum(NamedTuple):
 class Regroup(NamedTuple):
     """Ends one formation of a standing quorum: members request a new quorum after ``at_step`` commits.
 
-    A formation is one period of reuse, numbered by ``Quorum.formation``. All earlier formations end too,
-    regardless of their step.
+    A formation is one period of reuse, numbered by ``Quorum.formation``. A member that is still in an earlier
+    formation must request a new quorum too, whichever step it has reached.
     """
 
     quorum_id: QuorumId

@@ -78,6 +78,7 @@ class LaunchReport(NamedTuple):
     serial: UInt63
     """Increases with each change of ``groups``."""
     replicas: UInt63
+    """The number of replicas that the launcher was configured with, across all nodes."""
     node_rank: UInt63
     may_be_late: bool
     """Whether each node generated its own ``launch_id``.
@@ -96,7 +97,9 @@ class LaunchStatus(NamedTuple):
     """The answer to a ``LaunchReport``."""
 
     epoch: UInt63
+    """The generation number of the lighthouse that answers."""
     serial: UInt63
+    """The ``serial`` of the report that is answered."""
     record: OutcomeView | None
     """The launch's outcome.
 

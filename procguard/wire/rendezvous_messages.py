@@ -3,6 +3,9 @@
 A run is the set of nodes that rendezvous with each other. Each node's agent reports its state. From these
 reports the lighthouse forms a round, which is one assignment of group ranks to the nodes.
 
+A ``token`` is the unique ID of an agent's process. An ``incarnation`` lasts from when a node joins until it
+fails or leaves. An ``epoch`` distinguishes one start of the lighthouse from the next.
+
 Like all messages, these are ``NamedTuple`` classes with bounded fields. See ``messages``.
 """
 
@@ -151,6 +154,7 @@ class StoreRequest(NamedTuple):
     values: tuple[Opaque, ...]
     """For SET, one value per key."""
     amount: UInt63
+    """For ADD, the number to add."""
 
 
 class RoundReason(IntEnum):
@@ -170,7 +174,9 @@ class RoundReason(IntEnum):
 class RoundWaiting(NamedTuple):
     reason: RoundReason
     have: UInt63
+    """The number of nodes that are ready to join the next round."""
     need: UInt63
+    """The number of nodes that the lighthouse is waiting to reach, or 0 with ``GOES_ON``."""
     missing: tuple[Name, ...]
 
 
@@ -204,6 +210,7 @@ class StoreAnswer(NamedTuple):
     serial: UInt63
     values: tuple[Opaque, ...]
     amount: UInt63
+    """For ADD, the sum. For SET, see ``NOTES_PREFIX``."""
     problem: Text
     """The error message, or empty on success."""
     round_over: bool

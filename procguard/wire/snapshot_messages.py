@@ -38,6 +38,7 @@ class SnapshotRequest(NamedTuple):
     job_id: Annotated[str, Meta(max_length=255)]
     """Empty selects all jobs."""
     capability_level: UInt63 = CAPABILITY_LEVEL
+    """Tells the lighthouse which enum values the sender's release can decode."""
 
 
 class MemberState(IntEnum):
@@ -93,6 +94,7 @@ class MemberView(NamedTuple):
     ranks: tuple[RankView, ...]
     """The ranks that have sent a Hello, sorted by group rank."""
     waiting: bool
+    """Whether the member has a pending quorum request."""
     cause: Cause | None
     stop_reason: Text = ""
     """Why the member is scheduled to stop after its next step, or empty."""
@@ -170,7 +172,7 @@ class CostView(NamedTuple):
     steps_lost: UInt63
     seconds_lost: Seconds
     observed_s: Seconds
-    """Time since the first quorum, excluding periods in which the job had ended gracefully."""
+    """Time since the first quorum, excluding the time from a graceful end of the job to its next quorum."""
     training_ratio: Share | None
     """The effective training time ratio, ``1 - seconds_lost / observed_s``; None before the first quorum."""
     seconds_settled: Seconds | None = None
@@ -278,9 +280,11 @@ class JobView(NamedTuple):
     job_id: Name
     min_replicas: UInt63
     seq: UInt63
+    """The sequence number of the job's latest batch of failure notifications."""
     members: tuple[MemberView, ...]
     quorum: QuorumView | None
     waiting: QuorumWaiting | None
+    """Why the next quorum has not formed yet."""
     notices: tuple[NoticeView, ...]
     divergence: DivergenceView | None = None
     """The most recent divergence."""
@@ -304,9 +308,13 @@ class Counter(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The lighthouse's state for dashboards and scripts. It contains no tokens or checkpoint addresses."""
+    """The lighthouse's state for dashboards and scripts.
+
+    It contains neither checkpoint addresses nor the tokens (unique IDs) that identify the ranks' processes.
+    """
 
     epoch: UInt63
+    """The lighthouse's generation number, not a training epoch."""
     uptime_s: Seconds
     settings: Settings
     jobs: tuple[JobView, ...]

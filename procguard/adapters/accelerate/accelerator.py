@@ -47,9 +47,9 @@ class Accelerator(accelerate.Accelerator):
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines ``len()`` of the training loader. With
-            ``replicas > 1``, each ``scheduler.step()`` counts once per replica that contributed to the step
-            (see ``replicas_in_step``). This applies only to schedulers that are prepared before the replica
-            joins the job.
+            ``replicas > 1``, each ``scheduler.step()`` is repeated once for each replica that contributed to
+            the step (see ``replicas_in_step``). This applies only to schedulers that are prepared before the
+            replica joins the job.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -118,7 +118,7 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether the training loop is in an epoch that the job has already completed."""
+        """Whether this replica's loop is still in an epoch that the job as a whole has already completed."""
         return self._data is not None and self._data.is_catching_up
 
     @property
@@ -332,7 +332,7 @@ class Accelerator(accelerate.Accelerator):
             )
 
     def _stateful(self) -> dict[str, list[Any]]:
-        """Return the objects whose state a healing replica loads from a peer.
+        """Return the objects whose state a replica loads from a peer when it is behind (healing).
 
         The model and the first optimizer are left out, because ProcGuard's ``prepare`` registers them.
         """
@@ -384,6 +384,7 @@ class Accelerator(accelerate.Accelerator):
     # --- the main process ---------------------------------------------------------------------------
 
     def _set_writer_rank(self, replicas_ahead: int) -> None:
+        """Make this replica the writer of checkpoints and logs if no replica precedes it in the election."""
         self._writes = replicas_ahead == 0
 
     @property

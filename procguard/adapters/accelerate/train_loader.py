@@ -17,6 +17,10 @@ class TrainLoader:
     A restarted replica runs its ``for epoch in range(...)`` loop from the beginning. The passes for epochs
     that the job has completed are empty, so the loop catches up and ends together with the other replicas.
 
+    Args:
+        replicas: the expected number of replicas, from which ``len()`` is computed.
+        moves_batches: whether to move each batch to the accelerator's device.
+
     Attributes:
         source: the ``DataLoader`` that was prepared.
         is_catching_up: whether the last pass was for an epoch that the job had completed.
@@ -32,7 +36,7 @@ class TrainLoader:
         """Whether the training loop calls ``epochs()``. Such a loop expects batches in every pass."""
 
     def connect(self, elastic: ElasticLoader) -> None:
-        """Take batches from this loader."""
+        """Use ``elastic`` as the source of batches."""
         self._elastic = elastic
 
     @property

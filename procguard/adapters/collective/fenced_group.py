@@ -38,6 +38,7 @@ class Place:
     quorum_id: int
     rank: int
     handles: tuple[str, ...]
+    """The address of each rank, in rank order."""
     secret: bytes = field(default=b"", repr=False)
 
     @property
@@ -68,6 +69,7 @@ class GroupQuorum:
         self.place = place
         self.timeout_s = timeout_s
         self.forming = Task()
+        """The task that connects the ranks."""
         self.error: CollectiveError | None = None  # once it is set, there are no tasks
         self._on_end = on_end
         self._tasks: OrderedDict[Task, None] = OrderedDict({self.forming: None})
@@ -113,7 +115,7 @@ class GroupWork(Generic[Q]):
     def __init__(self, group: FencedGroup[Q], quorum: Q, future: Future[Any]) -> None:
         self._group = group
         self._quorum = quorum
-        self._future = future  # not the task, so that its buffer copy can be freed when it is done
+        self._future = future  # holding the task instead would keep its buffer copy alive
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the result is in the buffers and return True, or raise the collective's error.
@@ -143,6 +145,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
     """
 
     accepts_probes = True
+    """Peers may open and close TCP connections to ``handle()`` to test the network."""
 
     def __init__(self, timeout: timedelta | None, host: str | None) -> None:
         self._timeout_s = None if timeout is None else seconds(timeout)
@@ -317,6 +320,7 @@ class BufferPool(Generic[M]):
         self._lock = threading.Lock()
         self._free: dict[tuple[Hashable, int], list[M]] = {}
         self._wanted_at: dict[tuple[Hashable, int], int] = {}
+        """For each kind and size, the number of the ``take`` call that last requested it."""
         self._count = 0
 
     def take(self, kind: Hashable, size: int) -> M:

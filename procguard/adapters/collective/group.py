@@ -52,7 +52,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
     Quorum IDs must increase, and each is configured once. A forked child cannot use the group.
 
     Args:
-        timeout: for each collective. Default: the Manager's ``timeout``.
+        timeout: the time limit for each collective. Default: the Manager's ``timeout``.
         host: the address at which peers reach this rank.
         port: the port to listen on. 0 selects a free one, within ``PROCGUARD_PORT_RANGE`` if that is set.
     """
@@ -83,7 +83,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         self._secret = secret
 
     def handle(self) -> str:
-        """``host:port`` (``[host]:port`` for IPv6), for the peers' ``configure``."""
+        """This rank's address, which peers pass to ``configure``: ``host:port`` (IPv6: ``[host]:port``)."""
         return f"[{self._host}]:{self._port}" if ":" in self._host else f"{self._host}:{self._port}"
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:

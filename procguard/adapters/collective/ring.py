@@ -88,9 +88,11 @@ class Payload:
 
 
 class Announcement(NamedTuple):
-    """Describes a collective that another backend, such as Gloo, performs, so that mismatches are detected.
+    """Describes a collective that runs on another backend, such as Gloo.
 
-    Each rank compares its announcement only with that of its predecessor.
+    To detect mismatched collectives, each rank compares its announcement with its predecessor's only.
+    ``step`` is the training step, ``digest`` is a checksum of the tensors' dtypes and sizes, and ``size`` is
+    their total number of elements.
     """
 
     step: int

@@ -16,6 +16,9 @@ healthy.
 A lighthouse does not relay commands, so ``send_command`` returns False. Notifications can be lost, so the
 adapter also reads recent notifications from each status snapshot that it polls. A worker's replica ID is its
 worker ID, unless ``replica_ids`` overrides it.
+
+An *incarnation* identifies one membership of a replica, so a restarted replica has a new one. A member is
+*suspect* if the lighthouse has lost contact with it but has not declared it failed yet.
 """
 
 from __future__ import annotations
@@ -224,7 +227,7 @@ class LighthouseAdapter(CommunicationAdapter):
             seen = self._answer_count
             self._wake()
             try:
-                while True:  # only snapshots received after this call count
+                while True:  # ignore snapshots that were received before this call
                     left_s = until - time.monotonic()
                     if self._closing or left_s <= 0:
                         return False
@@ -342,7 +345,7 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._joined[member.replica_id] = member.incarnation, job.quorum.quorum_id
 
     def _note_alive(self, snapshot: Snapshot) -> None:
-        """Update ``_last_alive``. After a lighthouse restart, keep members that may still reconnect."""
+        """Record the live members. After a lighthouse restart, also keep those that may still reconnect."""
         members = self._members()
         may_reconnect = snapshot.uptime_s < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
         self._last_alive = {

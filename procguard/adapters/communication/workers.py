@@ -40,6 +40,7 @@ class WorkerConnections:
 
     Args:
         epoch: a number that identifies this run of the guard. It must be greater than in all earlier runs.
+        notice_port: the port on which notifications are published.
         settings: the settings to send to workers.
     """
 
@@ -48,6 +49,7 @@ class WorkerConnections:
         self._notice_port = notice_port
         self._settings = settings
         self._numbers = count(1)
+        """Generates the incarnation number of each new process."""
         self._workers: dict[str, OrderedDict[bytes, None]] = {}
         """The tokens (unique IDs) of each worker's processes. The latest sender of ``Hello`` is last."""
         self._by_token: dict[bytes, Connection] = {}

@@ -38,7 +38,7 @@ TRAINED = ("state_dict", "optimizer_states")
 NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "datamodule_hyper_parameters")
 """Checkpoint entries that stay local to each replica."""
 METRICS = "callback_metrics"
-"""The key of the latest metrics, which may come from a validation that the healing replica missed."""
+"""The state key of the latest metrics. A healing replica needs them if it missed a validation."""
 VALIDATED = "validation_metrics"
 """The key of the metric names that validations have logged."""
 REPLACED = "replaced_weights"
@@ -164,7 +164,10 @@ class TrainingLoops:
         return self._validation_metrics
 
     def monitors_training(self, reader: Any, is_plateau: bool) -> bool:
-        """Whether a plateau scheduler or ``EarlyStopping`` would read a value that training logged."""
+        """Whether a plateau scheduler or ``EarlyStopping`` would read a value that training logged.
+
+        ``reader`` is the scheduler's config if ``is_plateau`` is True, and the callback otherwise.
+        """
         metric, trainer = reader.monitor, self._trainer
         trained = _logged(self._epoch._results, metric)
         after_validation = not is_plateau and not reader._check_on_train_epoch_end
@@ -211,7 +214,7 @@ class TrainingLoops:
         return self._resumed is not None
 
     def resume(self, state: dict[str, Any]) -> None:
-        """Load the result of ``resuming_state`` or ``healing_state`` before the first epoch."""
+        """Before the first epoch, load the state from a ProcGuard checkpoint or from a peer."""
         self._at_step = self._counters()
         self.load(state)
         epochs = state[MANAGER_KEY][EPOCHS]["total"]
@@ -233,14 +236,14 @@ class TrainingLoops:
     def call_batch_start_hooks(self, batch: Any, ahead: int) -> None:
         """Call the ``on_train_batch_start`` hooks for a batch of a retried step.
 
-        ``ahead`` is the number of batches by which Lightning's ``batch_idx`` is ahead of this batch.
+        The batch's index is Lightning's current ``batch_idx`` minus ``ahead``.
         """
         arguments = "on_train_batch_start", batch, self._epoch.batch_idx - ahead
         call._call_callback_hooks(self._trainer, *arguments)
         call._call_lightning_module_hook(self._trainer, *arguments)
 
     def load(self, state: dict[str, Any]) -> None:
-        """Load the result of ``resuming_state`` or ``healing_state``, and call no hook."""
+        """Load the state from a ProcGuard checkpoint or from a peer, without calling epoch start hooks."""
         if "state_dict" not in state:
             live = self._trainer.strategy.lightning_module_state_dict()
             live.update(state.get(REPLACED, {}))
@@ -275,8 +278,10 @@ class TrainingLoops:
     ) -> None:
         """Make the time limit, and the choice and names of checkpoints, the same on all replicas.
 
-        ``is_taken(path, exists)`` returns whether a checkpoint path is already in use. ``average`` averages
-        metrics over the replicas before the best checkpoints are chosen.
+        Args:
+            stop_all: asks all replicas to stop. It is called when the time limit is reached.
+            is_taken: returns whether a checkpoint path is in use, given the path and whether it exists.
+            average: averages metrics over the replicas before the best checkpoints are chosen.
         """
 
         def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
@@ -343,7 +348,7 @@ class TrainingLoops:
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     def accumulate(self, batch: Any, ahead: int, optimizer: Any) -> None:
-        """Run ``training_step`` and ``backward`` on a batch. See ``call_batch_start_hooks`` for ``ahead``."""
+        """Run ``training_step`` and ``backward`` on a batch, whose index is ``batch_idx`` minus ``ahead``."""
         batch_idx = self._epoch.batch_idx - ahead
         arguments = self._epoch._build_kwargs({}, batch, batch_idx)
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()

@@ -26,8 +26,8 @@ def average_metrics(
     """
     used = {callback.monitor, *re.findall(r"\{(.*?)[:}]", callback.filename or "")}
     names = sorted(used - {None, *COUNTERS, *identical})
-    # A replica that is stopping ends its epoch early. Its peers are still training and would not take part in
-    # this collective.
+    # Skip the averaging if this replica is stopping. It ends its epoch early, so its peers are still training
+    # and would not take part in the collective.
     if not names or manager.should_stop():
         return
     own = [float(metrics.get(name, math.nan)) for name in names]

@@ -73,7 +73,10 @@ class ReplicaStrategy(BaseStrategy):
 
     @property
     def is_global_zero(self) -> bool:
-        """Whether this process writes checkpoints and logs. Another replica replaces a failed writer."""
+        """Whether this process writes checkpoints and logs.
+
+        The value can change: if the replica that writes them fails, another replica takes global rank 0.
+        """
         return self.global_rank == 0
 
     @property

@@ -381,7 +381,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         return loss
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run a validation step. This replica writes the logs if it is now the quorum's first live member."""
+        """Run a validation step. The quorum's first live replica acts as rank 0, which writes the logs."""
         if self._manager is not None and WriterElection(self._manager).is_first_alive():
             self._take_rank(0)
         return super().validation_step(*args, **kwargs)
@@ -477,7 +477,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         return is_written(filepath, self.manager.state_dict())
 
     def on_train_end(self) -> None:
-        """Verify the final weights, and wait until the last checkpoint is written."""
+        """Check that all replicas have the same final weights, and wait for the last checkpoint write."""
         self.manager.verify_final_weights()
         self._writer.finish(self._replica.arguments.get("timeout", DEFAULT_TIMEOUT))
         self.checkpoint_io.teardown()  # finish background writes before peers learn that this replica left

@@ -14,7 +14,8 @@ class TrainLoader:
     Args:
         loader: provides the batches and starts the steps.
         begin: called when a loop begins to iterate.
-        before, after: called around each batch.
+        before: called before each batch is taken from ``loader``.
+        after: called after each batch is taken, before Lightning receives it.
     """
 
     def __init__(

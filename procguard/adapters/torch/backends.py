@@ -103,7 +103,7 @@ def _gloo_problem(
     for future in futures:
         try:
             future.value()
-        except Exception as error:  # noqa: BLE001  # any Gloo error fails the quorum
+        except Exception as error:  # noqa: BLE001  # any Gloo error means that the operation failed
             if "Timed out" in str(error):
                 return timeout_error(place, timeout_s)
             return RuntimeError(first_line(error))

@@ -95,6 +95,10 @@ class ReadAhead:
 
     The ``DataLoader`` returns batches in the order requested. If a batch is not the one that the caller needs
     now, the caller stores it for later or drops it.
+
+    Args:
+        samples: returns the dataset indices of the batch at a position.
+        after: returns the next batch's position, given the current position and the number of replicas.
     """
 
     def __init__(self, samples: Callable[[Place], list[int]], after: Callable[[Place, int], Place]) -> None:

@@ -20,8 +20,8 @@ SEED_MAX = 2**32 - 1
 PLACEHOLDERS = 16
 """The number of different placeholder batches.
 
-A rank that skips a failing batch computes a placeholder instead, and its gradients are ignored. Each retry of
-the step uses the next placeholder.
+A rank that skips a failing batch still needs a backward pass. It runs that pass on a *placeholder*: another
+batch, whose gradients are ignored. Each retry of the step uses the next placeholder.
 """
 
 _log = logging.getLogger(__name__)
@@ -54,14 +54,18 @@ class Steps(Protocol):
 class BatchSchedule:
     """Tracks the batches of the current step, independently of where their samples come from.
 
-    A *share* is the samples that one replica trains on in one step; see ``batch_order``.
+    The samples are divided into consecutively numbered *shares*. A replica trains on one share per step. With
+    a fixed global batch, it may get several shares or none.
+
+    Args:
+        data: text that describes the data beyond ``order``. It must be the same on all replicas.
 
     Attributes:
         order: the dataset size, batch size, seed and other parameters of the sample order.
         global_batch: how a fixed global batch is divided, or None if it grows with the number of replicas.
         step_places: the positions of this rank's batches in the latest step.
-        step_shares: the shares of all replicas in the latest step.
-        own_shares: the shares of this replica in the latest step.
+        step_shares: the share numbers of all replicas in the latest step.
+        own_shares: the share numbers of this replica in the latest step.
         skips_bad_batches: leave out batches on which steps keep failing, instead of raising an error.
         is_abandoned: the step in progress was abandoned, so taking the next batch starts a new step.
         requested_epoch: the argument of ``set_epoch``, until the next loop over the data begins.
@@ -88,7 +92,9 @@ class BatchSchedule:
         self._step = 0
         """The Manager's ``steps_begun()`` when the latest step's batches were assigned."""
         self._taken = 0
+        """The number of batches that this rank has taken in the latest step."""
         self._committed_before = 0
+        """The number of batches that the job had committed before the latest step."""
 
     @property
     def epoch(self) -> int:
@@ -175,13 +181,13 @@ class BatchSchedule:
             )
 
     def take(self) -> Place:
-        """Call ``begin``, and return the position of the next batch."""
+        """Start a step if none is in progress, and return the position of the next batch."""
         self.begin()
         self._taken += 1
         return self.step_places[self._taken - 1]
 
     def after(self, place: Place, participants: int) -> Place:
-        """Predict the next batch of this rank, assuming that membership does not change."""
+        """Predict this rank's batch after ``place``, assuming the same ``participants`` replicas remain."""
         if self.global_batch is None:
             return self.order.after(place, participants)
         return Place(self.global_batch.after(place.share, participants))

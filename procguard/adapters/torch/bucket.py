@@ -23,7 +23,10 @@ from procguard.errors import UsageError
 LARGEST_BLOCK_BYTES = (32 << 20) - 8192
 """The size of the block that ``keep_freed_memory`` allocates: under 32 MiB, including malloc's overhead."""
 ALIGNMENT = 8
-"""The alignment of each rank's part, in elements. Kernels are fastest at multiples of 16 bytes."""
+"""``pad`` makes each rank's equal share of a bucket a multiple of this many elements.
+
+Kernels are fastest at multiples of 16 bytes.
+"""
 
 
 class Bucket:
@@ -62,7 +65,8 @@ class Bucket:
     def take(self, index: int, scale: float, *, gives_frozen: bool = False) -> None:
         """Copy a parameter's gradient into the bucket, multiplied by ``scale``, or zeros if it has none.
 
-        A frozen parameter gets no gradient, so that optimizers skip it, unless ``gives_frozen`` is set.
+        ``parameter.grad`` then becomes a view of the bucket. A frozen parameter without a gradient keeps
+        ``grad=None``, so that optimizers skip it. With ``gives_frozen``, it gets the view too.
         """
         parameter = self.parameters[index]
         gradient = parameter.grad
@@ -196,6 +200,8 @@ def buckets_of(
     Args:
         first_bytes: size of the first bucket, which is small so that communication starts early.
         cap_bytes: size of the other buckets. A larger parameter gets its own bucket.
+        notes: the number of extra elements in each bucket, for values that the caller reduces with the
+            gradients.
     """
     buckets: list[list[torch.Tensor]] = []
     free_bytes = 0.0
@@ -213,8 +219,8 @@ def buckets_of(
 def pad(buckets: Sequence[Bucket], ranks: int) -> None:
     """Pad each bucket so that it divides evenly among the ranks and has a unique size.
 
-    Process groups check that all ranks reduce the same size. If replicas send their buckets in different
-    orders, the step therefore fails instead of summing the gradients of different layers.
+    Process groups check that all ranks reduce the same size. With unique sizes, that check fails the step if
+    replicas send their buckets in different orders. Otherwise, gradients of different layers could be summed.
     """
     multiple = ranks * ALIGNMENT
     taken: set[int] = set()

@@ -3,7 +3,8 @@
 A Python thread waits for each operation in short intervals. PyTorch's callbacks are not used, because they
 run on C++ threads that take the GIL, which aborts the process during interpreter shutdown ("terminate called
 without an active exception"). That case is common here: the survivors of a failure exit together, and each
-exit fails the abandoned operations of the others.
+exit makes the other survivors' *abandoned* operations fail. An operation is abandoned if it is still pending
+when its backend is closed.
 
 A backend is kept alive until all its operations have completed, because its destructor waits for them (with
 Gloo, up to the operation's timeout, even after ``abort``). During interpreter shutdown, no backend is
@@ -58,9 +59,9 @@ class Operation(NamedTuple):
     """Returns the error of a finished operation, or None."""
     on_complete: OnComplete
     is_free: Callable[[], bool]
-    """Whether the backend has released the tensors. After a timeout, ``has_ended`` becomes True first.
+    """Whether the backend has released the tensors. Must not release the GIL.
 
-    Must not release the GIL.
+    An operation that has timed out counts as ended before the backend releases its tensors.
     """
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
@@ -150,7 +151,10 @@ class CompletionWatcher:
 
 
 def release_when(is_free: Callable[[], bool], held: list[Any]) -> None:
-    """Keep a backend in ``held`` until its abandoned operations have ended, then destroy it. Blocks."""
+    """Block until ``is_free()`` reports that a backend's abandoned operations have ended, then destroy it.
+
+    ``held`` contains the references that keep the backend alive. This function clears that list.
+    """
     while not is_free():
         time.sleep(ABANDONED_POLL_S)
     with interpreter_exit.delay():
@@ -161,7 +165,7 @@ def _report_result(operation: Operation) -> None:
     with interpreter_exit.delay():
         try:
             problem = operation.problem()
-        except Exception as error:  # noqa: BLE001  # any PyTorch error fails the quorum
+        except Exception as error:  # noqa: BLE001  # any PyTorch error means that the operation failed
             problem = without_frames(error)
         operation.on_complete(problem)
 

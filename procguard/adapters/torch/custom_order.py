@@ -19,10 +19,10 @@ from procguard.adapters.torch.seeding import derived_seed, seeded
 from procguard.errors import UsageError
 
 ENDLESS, LENGTH_MAX = 1 << 28, 1 << 32
-"""Limits on the samples per epoch.
+"""Thresholds for ``len(sampler)``.
 
-A ``RandomSampler`` with replacement that is longer than ``ENDLESS`` is sampled on demand instead of one epoch
-at a time. Any other sampler is rejected if it is longer than ``LENGTH_MAX``.
+``ENDLESS``: above this length, a ``RandomSampler`` with replacement is sampled on demand, not epoch by epoch.
+``LENGTH_MAX``: above this length, other samplers are rejected, because every rank holds an epoch in memory.
 """
 BLOCK = 1 << 12
 

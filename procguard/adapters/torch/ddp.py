@@ -45,7 +45,7 @@ BUCKET_CAP_MB = 25.0
 is small, so that its reduction overlaps with most of the backward pass.
 """
 BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
-"""The target number of buckets, and the smallest bucket size that ``prepare`` uses to reach that number.
+"""``prepare`` shrinks the buckets to get ``BUCKETS_WANTED`` of them, but not below ``SMALL_BUCKET_MB``.
 
 The last bucket is sent only after the backward pass, so it should be a small part of the model.
 """
@@ -110,7 +110,7 @@ class DistributedDataParallel(nn.Module):
         self._local_group: Any = whole_replica.local_group if whole_replica else None
         self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
         parameters = list(module.parameters())
-        self._known = [weakref.ref(parameter) for parameter in parameters]
+        self._known = [weakref.ref(parameter) for parameter in parameters]  # all parameters at wrap time
         self._frozen = [weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad]
         """The initially frozen parameters. Weak references let the model free a parameter that it drops."""
         self._reduced = [parameter for parameter in parameters if parameter.requires_grad]
@@ -135,14 +135,14 @@ class DistributedDataParallel(nn.Module):
         """
         self._backward = NO_BACKWARD
         """The last backward pass that produced a gradient. Reset when its reduction ends."""
-        self._arrived: set[int] = set()
+        self._arrived: set[int] = set()  # IDs of the parameters that got a gradient since the last check
         self._stale = _StaleGradients()
         self._torch_wrappers = ddp_modules(module)
         self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
         """Whether a gradient is final when its hook runs. torch's DDP writes gradients after backward."""
         self._ranks_verified = self._spans_replica
         self._reduced_in = 0
-        """The last step whose gradients were reduced. This count includes steps that did not commit."""
+        """The last step whose gradients were reduced. Steps that did not commit also get a number."""
         self._begun_in = 0
         """The last step in which a reduction began."""
         self._gave_gradients_to_frozen = False
@@ -203,7 +203,7 @@ class DistributedDataParallel(nn.Module):
         if self._begun_in != self._manager.steps_begun():
             self._abandon_reduction()
         elif self._reduction is None:
-            return  # it is unknown which collectives have run
+            return  # a reduction began but is gone, so it is unknown which collectives have run
         self._backward = NO_BACKWARD
         self._finish()
 

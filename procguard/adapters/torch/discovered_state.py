@@ -1,8 +1,8 @@
 """Finds the schedulers and gradient scalers of the optimizers passed to ``prepare()``, and heals them.
 
 An optimizer does not know its schedulers, so they are looked up among the objects of the process. The
-training loop still steps the schedulers and scalers itself. If a step is discarded, this module undoes their
-updates.
+training loop still steps the schedulers and scalers itself. If a step is discarded (not committed), this
+module undoes their updates. When a replica heals, it loads their state from a peer.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class _Mark(NamedTuple):
     schedulers: dict[str, Any]
     groups: list[dict[str, Any]]
     given_positions: list[Any]
-    """The ``last_epoch`` of each scheduler that was passed to ``DiscoveredState`` as ``given``."""
+    """The ``last_epoch`` of each scheduler that the script passed to ``prepare()``."""
 
 
 class DiscoveredState:
@@ -68,8 +68,11 @@ class DiscoveredState:
         """Loaded states of objects that were not found yet."""
         self._mark: _Mark | None = None
         self._scaler_marks: list[Any] = []
+        # _undoes is set after a discarded step or a resume, when schedulers must be reset to _mark.
         self._undoes = self._has_stepped = False
         self._agreed: dict[str, int] = {}
+        """Each scheduler's ``last_epoch`` when its state was last loaded or synchronized across replicas."""
+        # _changes counts the learning rate changes that no known scheduler made.
         self._changes, self._search_at = 0, 1
         manager.register_state_dict_fn(KEY, self._load, self._state)
         manager.loop_state = self
@@ -169,6 +172,7 @@ class DiscoveredState:
             self._claim(name, each)
 
     def _claim(self, name: str, each: Any) -> bool:
+        """Load the state that is pending for a scheduler or scaler. Return whether there was any."""
         if name not in self._unclaimed:
             return False
         each.load_state_dict(self._unclaimed.pop(name))

@@ -61,7 +61,7 @@ class ElasticLoader:
         original: the wrapped ``DataLoader``, for passes over the data that do not train.
 
     Raises:
-        UsageError: replicas could not agree on the order of the data, or an argument is invalid.
+        UsageError: the loader's sample order could differ between replicas, or an argument is invalid.
     """
 
     def __init__(
@@ -112,7 +112,9 @@ class ElasticLoader:
         self._has_checked = False
         self._seeds = seed_micro_batches
         self._peeked: dict[Place, Any] = {}
+        """Batches of the current step that were read ahead or may be read again."""
         self._peeked_in = 0
+        """How many steps had begun when those batches were read."""
 
     @property
     def dataset(self) -> Any:
@@ -142,7 +144,8 @@ class ElasticLoader:
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch of the next loop over this loader.
 
-        That loop yields no batches if the job completed that epoch without this process.
+        That loop yields no batches if the job has completed the epoch without this process, for example
+        before a restart.
         """
         self.sampler.set_epoch(epoch)
 
@@ -189,9 +192,10 @@ class ElasticLoader:
     def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
         """Like ``enumerate(loader)``, but the index is the step's position in the job's epoch.
 
-        The index is the same on all replicas, even after a restart or a discarded step. While a replica is
-        missing, an epoch takes more steps, so consecutive steps can have the same index. For a stream, the
-        index counts from the start of the job.
+        The index is the same on all replicas, even after a restart or a discarded step. It is computed from
+        the samples consumed so far, as if no replica were missing. While a replica is missing, each step
+        consumes fewer samples, so consecutive steps can have the same index. For a stream, the index counts
+        from the start of the job.
         """
         return self._batches(start)
 

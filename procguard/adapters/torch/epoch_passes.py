@@ -45,8 +45,8 @@ class EpochPasses:
     """The iterators of one loader.
 
     Attributes:
-        is_counted: the script's epoch loop iterates over ``loader.epochs()``.
-        has_looped: a ``for`` loop has taken a batch.
+        is_counted: whether ProcGuard counts the epochs, because the script loops over ``loader.epochs()``.
+        has_looped: whether a ``for`` loop, as opposed to a ``next()`` call, has taken a batch.
     """
 
     def __init__(self, schedule: BatchSchedule) -> None:
@@ -54,8 +54,10 @@ class EpochPasses:
         self._manager: Any = schedule.manager
         self._loop = loop_of(schedule.manager)
         self._follows_job = isinstance(schedule.manager, TrainingManager)
+        """Whether passes are aligned with the job's epochs. Only a ``TrainingManager`` supports that."""
         self.is_counted = self.has_looped = False
         self._counts_from_zero: bool | None = None
+        """Whether the script's loop counts epochs from 0, even after a restart. None until that is known."""
         self._missed = 0
         """The number of the job's epochs for which this process has made no pass."""
         self._possible_peek: tuple[int, object, bool] | None = None
@@ -179,11 +181,16 @@ class EpochPasses:
         if current.abstains and self._loop.commits > current.last_commit:
             self._manager.abstains = current.abstains = False
             if current.is_in_later_epoch:
-                # Only this replica will now run the script's end-of-epoch code, so it must heal afterward.
+                # Only this replica will now run the script's end-of-epoch code, which may change its state.
+                # It must therefore load a peer's state afterward.
                 self._manager.distrust_state()
 
     def undo_peek(self, *, is_loop: bool) -> None:
-        """Serve the step's batches again if the script only peeked at them."""
+        """Serve the step's batches again if the script only peeked at them.
+
+        Args:
+            is_loop: whether the script now loops over batches, as opposed to taking a single batch.
+        """
         schedule, manager = self._schedule, self._manager
         peek, self._possible_peek = self._possible_peek, None
         if peek is None or peek[0] != manager.steps_begun() or not schedule.is_serving_step():

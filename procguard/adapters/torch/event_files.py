@@ -1,4 +1,4 @@
-"""Removes the TensorBoard run that a replica opened before it learned the job's directory."""
+"""Removes the TensorBoard run that a replica opened before it learned which log directory the job uses."""
 
 from __future__ import annotations
 

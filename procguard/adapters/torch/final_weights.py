@@ -18,13 +18,15 @@ from procguard.adapters.torch.state_difference import tolerance
 from procguard.client.checkpoint.shards import local
 
 BLOCK = 1 << 18
+"""How many elements of a tensor are projected at a time."""
 SAMPLE = 8
 """How many values of the first and of the last trained parameter are recorded after each optimizer step."""
 CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
 """Used to detect that the script loaded other weights after the last optimizer step.
 
-The first few steps measure the largest change that the loop makes to the weights between optimizer steps.
-A change of more than ``USUAL_CHANGE_FACTOR`` times that amount means that weights were loaded.
+The first ``CALIBRATION_STEPS`` steps measure the largest change that the loop makes to the weights between
+optimizer steps. A change of more than ``USUAL_CHANGE_FACTOR`` times that amount means that weights were
+loaded.
 """
 NONFINITE = 1e30
 """The value that replaces infinity or NaN in the comparison."""
@@ -65,6 +67,7 @@ class FinalWeights:
         Args:
             maximize: returns the elementwise maximum over all replicas, or None if that failed.
             compares: returns whether to compare the parameter with this name.
+            steps: the number of optimizer steps over which rounding errors may have accumulated.
         """
         named = {
             self._names.get(id(each), f"parameter {i}"): each for i, each in enumerate(self._parameters())

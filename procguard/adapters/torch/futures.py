@@ -27,7 +27,7 @@ class ManagedFuture(torch.futures.Future[Any]):
         """Return the value. The Manager counts this as a wait in a collective, and limits its duration."""
         awaited = self._awaited
         if awaited is not None:
-            with suppress(Exception):  # PyTorch's wait raises the same error below
+            with suppress(Exception):  # if ``awaited`` does fail, ``super().wait()`` raises its error
                 awaited.result()
         return super().wait()
 
@@ -44,7 +44,8 @@ def torch_future(awaited: Future[Any], value: Any) -> ManagedFuture:
     """Wrap a future of the Manager as a PyTorch future.
 
     Args:
-        value: the future result, or a value on the same devices. PyTorch needs the CUDA devices in advance.
+        value: the result that ``awaited`` will have, or any value on the same devices. PyTorch needs to know
+            the CUDA devices in advance.
     """
     return ManagedFuture(awaited, sorted(_cuda_devices(value), key=str))
 

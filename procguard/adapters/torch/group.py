@@ -107,6 +107,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     """
 
     _stages_cuda = False
+    """Whether CUDA tensors are accepted and reduced as copies in host memory."""
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
         super().__init__(timeout, host)
@@ -301,7 +302,8 @@ class ProcessGroupNCCL(TorchProcessGroup):
     """
 
     device_type = "cuda"
-    confirms_steps = True  # an aborted kernel can skip data and still signal its peers
+    # Run the ``confirm`` barrier before a commit: an aborted kernel can skip data and still signal its peers.
+    confirms_steps = True
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
         if not dist.is_nccl_available() or not torch.cuda.is_available():

@@ -72,7 +72,8 @@ def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
 def _optimizer_state(optimizer: Any, parameters: Sequence[torch.Tensor], first_groups: int) -> dict[str, Any]:
     """Return the optimizer's state, plus the parameter groups that were added since ``prepare``.
 
-    Their parameters are identified by their index in the model.
+    ``first_groups`` is the number of groups that the optimizer had when ``prepare`` was called. Each
+    parameter of an added group is identified by its index in the model.
     """
     state: dict[str, Any] = optimizer.state_dict()
     if added := optimizer.param_groups[first_groups:]:

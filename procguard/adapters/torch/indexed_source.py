@@ -41,6 +41,10 @@ class IndexedSource:
         self._restarts_workers = loader.num_workers > 0 and not loader.persistent_workers
         self._has_generator, self._root_seed = loader.generator is not None, torch.initial_seed()
         self._started_for: tuple[int, int | None] = 0, None
+        """The epoch and shuffling seed that the iterator was created for. A change recreates the iterator.
+
+        The epoch stays 0 if the loader has no workers or persistent ones.
+        """
         self._seeds = seeds
         self._ahead = ReadAhead(self._request, self.sampler.after)
         copied = {name: getattr(loader, name) for name in COPIED}
@@ -50,7 +54,7 @@ class IndexedSource:
         self._kept: dict[Place, Any] = {}
 
     def read(self, wanted: Place) -> Any:
-        """Return a batch of the current step."""
+        """Return a batch of the current step. ``wanted`` is the batch's position in the job's data."""
         epoch, step = self.sampler.epoch if self._restarts_workers else 0, self.sampler.manager.current_step()
         if self._started_for != (epoch, self.sampler.order_seed):
             self._started_for = epoch, self.sampler.order_seed
@@ -76,7 +80,10 @@ class IndexedSource:
         return self._kept.pop(wanted)
 
     def begin_pass(self) -> None:
-        """Stop the workers unless they are persistent, so that new ones see any changes to the dataset."""
+        """Prepare for a new loop over the loader.
+
+        Stop the workers unless they are persistent, so that new ones see any changes to the dataset.
+        """
         if self._restarts_workers:
             self._stop()
 

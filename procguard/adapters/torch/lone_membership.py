@@ -26,7 +26,8 @@ class LoneMembership:
     """Stands in for ``Membership``. Every quorum forms immediately, and the ranks vote over Gloo."""
 
     incarnation = Incarnation(0, 1)
-    # Quorums are never reused (``can_stand``), and the replica cannot join just to fetch the job's state.
+    # ``can_stand``: whether quorums can be reused across steps.
+    # ``can_observe``: whether the replica can join a quorum just to fetch the job's state.
     can_stand = can_observe = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
@@ -35,7 +36,8 @@ class LoneMembership:
         self.training_thread: int | None = None
         self._job_id, self._ranks = job_id, ranks
         self._number = 1
-        # What this rank asks to stop (nothing, the replica or the job), and the maximum over all ranks.
+        # ``_wanted`` is what this rank asks to stop: nothing, the replica or the job. ``_agreed`` is the
+        # widest such request among all ranks in the last vote.
         self._wanted = self._agreed = StopScope.NONE
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
@@ -44,7 +46,8 @@ class LoneMembership:
         With several ranks, the quorum includes a stop request only after ``vote`` has shared the request with
         all of them.
         """
-        self._number += request.commit_failures > 0  # a failed step has aborted the process group
+        # A failed step has aborted the process group. A new quorum ID causes it to be reconfigured.
+        self._number += request.commit_failures > 0
         stops = request.stops if self.group_world_size == 1 else self._agreed
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)
         directive = None

@@ -23,7 +23,7 @@ class Share(NamedTuple):
     """This replica's share of a step's samples, which may differ from the shares of other replicas."""
 
     step: int
-    """The step that this share belongs to, counting all started steps, even those that did not commit."""
+    """The number of the step that this share belongs to. Steps that did not commit are numbered too."""
     weight: float
     """Factor for this replica's gradients. The weights of all replicas sum to 1."""
     portion: float
@@ -83,6 +83,7 @@ class WrappedModel(Protocol):
     """The methods of ``DistributedDataParallel`` that healing and commits call.
 
     ``trained`` returns the parameters' ``requires_grad`` flags, and ``train_those`` applies a peer's flags.
+    ``step_counted`` is called after a step has committed.
     """
 
     def trained(self) -> bytes: ...
@@ -101,6 +102,7 @@ class Loop:
     models: WeakValueDictionary[int, WrappedModel] = field(default_factory=WeakValueDictionary)
     """The live wrappers by ``id``, in order of creation."""
     has_had_model: bool = False
+    """Whether a wrapper was ever added. The first one registers the callbacks with the Manager."""
     schedulers: int = 0
     """The number of schedulers registered so far. Used to give each scheduler a unique state key."""
     has_optimizer: bool = False
@@ -118,11 +120,14 @@ class Loop:
     commits: int = 0
     """Steps that this process has committed itself. Only ``TrainingManager`` counts them."""
     has_asked_position: bool = False
-    """Whether the script has read the job's step or epoch, or has set them."""
+    """Whether the script has read or set the job's current step or epoch."""
     is_in_iteration: bool = False
-    """Whether ``TrainingManager.steps`` is running the loop, and so begins the steps."""
+    """Whether ``TrainingManager.steps`` is running the training loop. If so, it starts each step."""
     is_counted: bool = False
-    """Whether the script has used ``loader.epochs`` or ``TrainingManager.steps``."""
+    """Whether ProcGuard counts the training loop's epochs or steps for the script.
+
+    True once the script has used ``loader.epochs`` or ``TrainingManager.steps``.
+    """
     open_epochs: int = 0
     """How many ``for batch in loader`` and ``for epoch in loader.epochs(...)`` loops are running."""
     turns: Turns = field(default_factory=Turns)

@@ -24,6 +24,7 @@ class MicroBatches:
     def __init__(
         self, schedule: BatchSchedule, take: Callable[[], Any], peek: Callable[[], list[Any]]
     ) -> None:
+        # ``take`` consumes the next batch. ``peek`` returns the remaining batches without consuming them.
         self._schedule, self._take, self._peek = schedule, take, peek
         self._manager: Any = schedule.manager
         self._step = self._manager.steps_begun()
@@ -34,7 +35,7 @@ class MicroBatches:
     def __iter__(self) -> Iterator[Any]:
         self._check_step()
         if self._schedule.has_all_batches and loop_of(self._manager).has_updates():
-            self._schedule.give_back()  # for the next optimizer
+            self._schedule.give_back()  # serve the same batches again, for the next optimizer
         if self._schedule.has_all_batches:
             raise UsageError("this step's batches were already taken; use peek() to inspect them beforehand")
         while self._schedule.batches_left:

@@ -46,7 +46,7 @@ NCCL connects.
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    # Keep CUDA events alive. The flight recorder keeps pointers to them, because no watchdog retires them.
+    # Keep CUDA events alive. Without a watchdog, the flight recorder never drops its pointers to them.
     "TORCH_NCCL_CUDA_EVENT_CACHE": "1",
 }
 """Environment variables that select blocking-wait mode, in which torch starts no watchdog for a group.
@@ -69,7 +69,8 @@ class NcclBackend:
 
     Args:
         barrier: returns once all ranks have called it, and raises if the quorum ends first.
-        waiting: entered while the host or the device waits for peers.
+        waiting: returns a context manager that reports this rank as waiting. The backend enters it while the
+            host or the device waits for peers.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class NcclBackend:
         communicator.
         """
         self._kinds: set[Hashable] = set()
+        """The combinations of dtype, reduction and size that collectives have used so far."""
         self._newest = torch.cuda.Event()
         """Completes when the operands of the last collective are ready."""
         self._launcher = _take_launcher()
@@ -155,7 +157,7 @@ class NcclBackend:
         with interpreter_exit.delay():
             torch.cuda.set_device(self._device)
             if self._communicator.acquire(timeout=LAUNCH_GRACE_S):
-                # Threads that take the lock later see that the backend is closed.
+                # The abort need not hold the lock: threads that take it later see that the backend is closed.
                 self._communicator.release()
             try:
                 self._nccl.abort()
@@ -249,7 +251,7 @@ def _wait_in_stream(event: torch.cuda.Event, device: torch.device) -> None:
 
 
 def _has_run(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
-    """Return whether the kernels have finished. The ``flats`` argument keeps their tensors alive."""
+    """Return whether the kernels have finished. ``flats`` is passed only to keep their buffers alive."""
     return bool(event.query())
 
 

@@ -33,8 +33,8 @@ loss scale.
 EXCLUDED, FINITE_BEFORE = 0, 1
 """Indices of the flags in the last bucket.
 
-``EXCLUDED`` means that a replica sent zeros. ``FINITE_BEFORE + rank`` means that this rank's gradients were
-finite in its last completed check.
+A rank sets the flag at ``EXCLUDED`` if its replica sends zeros. It sets the flag at ``FINITE_BEFORE + rank``
+if its gradients were finite in its last completed check. ``rank`` is the rank within the replica.
 """
 
 _log = logging.getLogger(__name__)
@@ -85,7 +85,10 @@ class FiniteCheck:
         self._sums.append(gradients.sum(dtype=torch.float32 if is_narrow else None))
 
     def are_finite(self, contributes: bool) -> torch.Tensor | None:
-        """Return whether all gradients are finite, as a tensor, or None if this replica has no samples."""
+        """Return whether all gradients are finite, as a tensor.
+
+        Return None if ``contributes`` is False, which means that this replica has no samples in this step.
+        """
         if not contributes:
             return None
         return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")

@@ -59,8 +59,8 @@ class Optimizer(torch.optim.Optimizer):
 
     ``scheduler`` advances once per committed step and is included in healing. Save it in your checkpoints.
 
-    Use one ``Optimizer`` per step. With two torch optimizers, such as Muon and AdamW, wrap one and step the
-    other when ``step`` returns True.
+    Only one ``Optimizer`` wrapper may commit a step. With two torch optimizers, such as Muon and AdamW, wrap
+    one of them, and step the other when the wrapper's ``step`` returns True.
     """
 
     _step_supports_amp_scaling = True

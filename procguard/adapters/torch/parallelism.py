@@ -31,11 +31,10 @@ def fsdp_modules(model: nn.Module) -> list[Any]:
 
 
 def fsdp_units(model: nn.Module) -> dict[int, int]:
-    """Map the ``id`` of each parameter to the number of its FSDP module.
+    """Map the ``id`` of each parameter to the index of the innermost FSDP module that contains it.
 
-    Modules with higher numbers usually finish their backward pass first.
-
-    FSDP delivers a module's gradients after those of all modules inside it, so the root's come last.
+    Modules with higher indices usually finish their backward pass first. FSDP delivers a module's gradients
+    after those of all modules inside it, so the root's gradients come last.
     """
     return {id(each): unit for unit, module in enumerate(fsdp_modules(model)) for each in module.parameters()}
 

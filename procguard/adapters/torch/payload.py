@@ -37,6 +37,7 @@ class Payload:
     """The operands of one all-reduce.
 
     Args:
+        ranks: the number of ranks in the all-reduce, by which "avg" divides the sum.
         in_place: do not copy a tensor that is contiguous and the only one of its dtype and device.
         stages_cuda: accept CUDA tensors and reduce copies of them in host memory.
 

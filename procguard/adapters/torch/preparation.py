@@ -91,7 +91,8 @@ def prepare(
     Args:
         model: a plain module, a module in torch's DDP, or a module under ``fully_shard``, tensor parallelism,
             or both. It must be on its device already, which selects Gloo or NCCL. In a list of
-            modules, those that no optimizer trains are healed and saved, and are returned as they are.
+            modules, those that no optimizer trains are returned as they are. Their state is still saved in
+            checkpoints and sent to recovering replicas.
         optimizer: an optimizer over parameters of ``model``, or a list of them. The updates of one iteration
             commit together.
         loader: a ``DataLoader`` over the whole dataset, or None to load data yourself. Tensor-parallel ranks

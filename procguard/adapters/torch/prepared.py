@@ -27,6 +27,10 @@ class PreparedModel(DistributedDataParallel):
 
     The original model is ``module``, and its attributes are also available on this wrapper. A parameter that
     no rank used in a step has no gradient, as in a single process. ``prepare`` creates this wrapper.
+
+    Args:
+        overlaps: whether gradient buckets may be sent before the backward pass ends.
+        duplicates: the check that warns if all replicas train on the same batches.
     """
 
     _manager: Manager
@@ -146,6 +150,7 @@ class PreparedOptimizer(Optimizer):
         self.scheduler, self.scheduler_interval = scheduler, scheduler_interval
         self._shared = shared  # keeps the gradient hooks alive if the loop only uses the original model
         self._last_position = (-1, 0)
+        """The job's step and the scheduler's ``last_epoch`` after the last ``advance_scheduler`` call."""
         shared.optimizers.append(self)
 
     def step(self, closure: Any = None) -> bool:
@@ -170,7 +175,7 @@ class PreparedOptimizer(Optimizer):
         return self._shared.step(self, self._apply)
 
     def advance_scheduler(self, steps: int, epochs: int) -> None:
-        """Step the scheduler after a commit."""
+        """After a commit, step the scheduler ``steps`` or ``epochs`` times, as its interval requires."""
         if self.scheduler is not None and self.scheduler_interval != "manual":
             for _ in range(steps if self.scheduler_interval == "step" else epochs):
                 self.scheduler.step()

@@ -18,6 +18,7 @@ from procguard.adapters.torch.updates import Updates
 from procguard.errors import CollectiveMismatch, UsageError
 
 UPDATES_MAX = 1000
+"""How often one optimizer may step within a single training step, before ``UsageError`` is raised."""
 DECAY_WARNING_FACTOR = 1e-3
 """The learning rate decay factor that triggers a warning if it is reached within the first epoch.
 
@@ -29,6 +30,10 @@ _log = logging.getLogger(__name__)
 
 class PreparedStep:
     """The commit logic that all optimizers of one ``prepare`` call share.
+
+    Args:
+        discovered: this rank's learning rate schedulers and gradient scalers.
+        duplicates: checks whether replicas train on identical batches. None disables the check.
 
     Attributes:
         optimizers: the ``PreparedOptimizer`` objects, which add themselves.
@@ -58,7 +63,10 @@ class PreparedStep:
         return bool(self._updates.counts)
 
     def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
-        """Commit the step if all other optimizers have stepped. Otherwise run ``update`` tentatively."""
+        """Commit the step if all other optimizers have stepped.
+
+        Otherwise, back up the state and run ``update``, which is undone if the step is later discarded.
+        """
         manager, index = self._manager, self.optimizers.index(optimizer)
         if self._updates.add(index):
             return self._commit(update)

@@ -53,7 +53,7 @@ class Backend(Protocol):
 
 
 class TorchQuorum(GroupQuorum):
-    """A quorum whose tasks run on a PyTorch backend."""
+    """A quorum whose tasks run on a PyTorch backend. ``place`` is this rank's position in the quorum."""
 
     def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
         super().__init__(place, timeout_s, on_end)
@@ -81,7 +81,7 @@ class TorchQuorum(GroupQuorum):
         return self.launch(task)
 
     def launch(self, task: Task) -> WaitHandles:
-        """Pass a registered collective to the backend. A quorum of one replica has no backend."""
+        """Pass a task to the backend, after ``register``. A quorum of one replica has no backend."""
         problem: Exception | None = None
         with self._launching:
             with self._lock:

@@ -7,6 +7,7 @@ import zlib
 from procguard.env import TrainerSettings
 
 NAMED_REPLICAS = 1 << 16
+"""The number of values that the hash of a replica's name can take."""
 
 
 def job_rank() -> int:

@@ -60,8 +60,8 @@ class Reduction:
     Each bucket ends with a few extra values, called notes, which are summed along with the gradients. The
     first note is the bucket's position in the order of completion, from which the replicas learn a common
     reduction order. The other notes are flags: whether a replica sent zeros instead of non-finite gradients,
-    and whether each rank's gradients were finite in its last completed check. The sums are read at the end of
-    the backward pass. On a GPU, reading them is postponed until ``conclude`` if possible.
+    and whether each rank's gradients were finite when that rank last checked them. The sums are read at the
+    end of the backward pass. On a GPU, reading them is postponed until just before the commit if possible.
 
     Args:
         local_group: if given, buckets are also summed over these ranks of the replica.
@@ -106,7 +106,12 @@ class Reduction:
         if self._check is not None:
             self._check.begin()
         self._defers = self._check is not None and self._check.defers
+        """Whether no bucket is sent until the backward pass has ended and its gradients were checked."""
         self._can_be_late = device.type == "cuda" and getattr(manager, "confirms_steps", False)
+        """Whether reading results from the GPU can be postponed until just before the commit.
+
+        This requires a barrier before each commit, so that no peer commits before this replica has read them.
+        """
         self._judges_late = self._can_be_late and not self._defers
         """Whether the result of the non-finite check is read only after all buckets were sent."""
         self._unread: Readback | None = None
@@ -162,7 +167,8 @@ class Reduction:
     def give_up(self) -> None:
         """Abandon an interrupted backward pass.
 
-        If buckets were already sent in this step, the step fails, because another pass would send them twice.
+        If buckets were already sent in this step, the step fails, because a second backward pass would send
+        them again.
         """
         error = RuntimeError("a backward pass was not finished")
         for work in self._works:
@@ -257,7 +263,7 @@ class Reduction:
             work = self._manager.allreduce(values, "sum", on_lost=on_lost)
         except UsageError:
             raise
-        except Exception as error:  # noqa: BLE001  # as in _share
+        except Exception as error:  # noqa: BLE001  # report it instead of raising it into autograd
             self.fail(error)
             return None
         self._works.append(work)

@@ -23,6 +23,7 @@ from procguard.client.checkpoint.state_tree import transform
 from procguard.client.step.train_state import StateFns
 
 SAMPLE = 8
+"""How many leading elements of each parameter are compared to detect a change of the weights."""
 
 _log = logging.getLogger(__name__)
 
@@ -74,7 +75,10 @@ class ResumedState:
         self._groups = self._resumed_groups if self._is_in_epoch else []
 
     def loop_replays(self) -> None:
-        """Call when the resumed script is found to count its epochs from 0, not from the saved epoch."""
+        """Reset the hyperparameters to their values at the resume, if the checkpoint was taken mid-epoch.
+
+        Call when the resumed script is found to count its epochs from 0, not from the saved epoch.
+        """
         if self._is_in_epoch:
             self.epoch_replayed()
 

@@ -130,6 +130,8 @@ class _WorkerProcess:
 
 
 class _OpenShard:
+    """The buffered blocks of a shard, starting at ``block``. ``ahead`` is how many blocks to prefetch."""
+
     def __init__(
         self, request: Callable[[int], Block | Future[Block]], block: int, ahead: int, worker: int | None
     ) -> None:

@@ -20,7 +20,9 @@ from procguard.errors import UnsupportedState, UsageError
 BLOCK_SAMPLES = 32
 """The samples per block if ``shuffle_buffer`` is 0. The dataset's state is saved after each block."""
 PROBE_SAMPLES = 7
+"""The samples per block when ``Shards.probe`` checks that the dataset resumes correctly."""
 PROBE_BLOCKS = 3
+"""How many blocks ``Shards.probe`` reads from a shard before it tests resuming."""
 
 
 class Block(NamedTuple):
@@ -178,7 +180,7 @@ def _equal(one: Any, other: Any) -> bool:
     if isinstance(one, (torch.Tensor, np.ndarray, float, np.floating)):
         if np.shape(one) != np.shape(other):
             return False
-        same = (one == other) | ((one != one) & (other != other))  # noqa: PLR0124  # true for NaN
+        same = (one == other) | ((one != one) & (other != other))  # noqa: PLR0124  # two NaNs are equal
         return bool(same.all() if hasattr(same, "all") else same)
     if hasattr(one, "__dataclass_fields__"):
         return all(_equal(getattr(one, name), getattr(other, name)) for name in one.__dataclass_fields__)

@@ -20,9 +20,10 @@ class Difference(NamedTuple):
     """The dotted keys whose values differ."""
 
     errors: list[str]
+    """Keys that differ by more than rounding can explain."""
     rounding: list[str]
     additional: list[str]
-    """Differing keys outside the essential parts of the state. These never count as errors."""
+    """Differing keys outside the paths that the caller marked as essential. These never count as errors."""
     peer_nonfinite: list[str]
     """Essential values that are NaN or infinite on the peer only."""
 
@@ -58,7 +59,7 @@ def listed(keys: Sequence[str]) -> str:
 def compare(
     own: Any, peers: Any, essential: Sequence[str], compares: Callable[[str], bool], steps: int
 ) -> Difference:
-    """Compare two states that were equal ``steps`` updates ago.
+    """Compare this replica's state with one peer's state. The two were equal ``steps`` updates ago.
 
     In each list of the result, the keys of tensors come after the keys of other values.
 

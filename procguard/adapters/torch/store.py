@@ -1,4 +1,7 @@
-"""Rendezvous for PyTorch's backends: ProcGuard's ring copies each rank's store entries to all ranks.
+"""Rendezvous for PyTorch's backends: copies each rank's store entries to all ranks.
+
+The entries travel over ``RingProcessGroup``, ProcGuard's own TCP backend. A ``Place`` holds a rank, its
+quorum's ID and the addresses of that quorum's ranks.
 
 PyTorch connects ranks through a store. Gloo reads the peers' addresses from it, and NCCL reads rank 0's
 unique ID. Here each process has its own ``HashStore``. A ``TCPStore`` would do a reverse DNS lookup for each
@@ -76,11 +79,11 @@ def _gather(ring: RingProcessGroup, place: Place, text: bytes) -> list[bytes]:
 def _keys(store: Store, rank: int) -> list[str]:
     if hasattr(store, "list_keys"):
         return list(store.list_keys())
-    devices = range(max(1, len(check_gloo_interfaces())))  # older stores cannot list their keys
+    devices = range(max(1, len(check_gloo_interfaces())))  # older PyTorch cannot list a store's keys
     known = [
         "0",
         *(f"{device}/{name}" for device in devices for name in (f"rank_{rank}", rank)),
-    ]  # NCCL, Gloo
+    ]  # "0" is the key that NCCL writes, and Gloo writes the others
     return [key for key in known if store.check([key])]
 
 

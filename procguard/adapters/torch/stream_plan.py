@@ -1,12 +1,13 @@
 """Decides which shard of a stream supplies which samples of a step. Does no I/O.
 
 A few shards are read side by side, each in a slot called a *lane*. The samples of a step are numbered. The
-first range of numbers comes from the first lane, the next range from the second lane, and so on. A rank
-therefore keeps reading the same shards until the job's membership changes. A plan depends only on the
-committed position and the number of samples in the step.
+first range of numbers comes from the first lane, the next range from the second lane, and so on. A rank gets
+the same sample numbers in each step, so it keeps reading the same shards until the job's membership changes.
+A plan depends only on the stream position after the last committed step, and on the number of samples in the
+step.
 
-A step is filled in rounds. The ranks read their lanes and exchange reports. If a shard ran out, the next
-shard takes over its lane, and another round reads the missing samples.
+A step is filled in rounds. In each round, the ranks read their lanes and report to each other how far they
+got. If a shard ran out, the next shard takes over its lane, and another round reads the missing samples.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ class Cursor(NamedTuple):
     shard: int
     """Index into the epoch's shard order."""
     block: int = 0
+    """The index of the block (a run of consecutive samples in the shard) that holds the sample."""
     offset: int = 0
     """Samples already used from that block."""
     state: bytes = b""

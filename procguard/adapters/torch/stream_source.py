@@ -76,7 +76,11 @@ class StreamSchedule(BatchSchedule):
 
 
 class StreamSource:
-    """Loads the batches that ``sampler`` assigns. The arguments are those of ``ElasticLoader``."""
+    """Loads the batches that ``sampler`` assigns.
+
+    If ``seeds`` is set, the random number generators are seeded for each call of ``collate_fn``. The other
+    arguments are those of ``ElasticLoader``. A ``Place`` is the position of one batch in the job's data.
+    """
 
     def __init__(
         self,
@@ -106,6 +110,7 @@ class StreamSource:
         description = f", stream of {self._layout}, open_shards={open_shards}"
         self.sampler = StreamSchedule(manager, order, global_batch_size, description)
         self._placeholders = self._shards.probe()
+        """A shard's first samples. They replace a batch for which this rank has too few samples."""
         self._readers = ShardReaders(self._shards, loader)
         self._samples: dict[int, tuple[int, Any]] = {}
         """This rank's samples with their identifiers, by their number in the step."""
@@ -287,7 +292,9 @@ class Update(NamedTuple):
     """The shard had fewer samples than requested, so another round follows."""
     is_finished: bool
     block: int
+    """The block (a run of consecutive samples) that holds the shard's first unread sample."""
     offset: int
+    """The number of samples already used from ``block``."""
     state: bytes
     """The dataset's encoded state at the start of ``block``. Empty if the lane is still in the same block."""
 
@@ -295,9 +302,9 @@ class Update(NamedTuple):
 def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> dict[int, Update] | None:
     """Share one round's updates among all ranks of all replicas. Returns None if the step has failed.
 
-    ``own`` holds this rank's updates, by lane. A rank that has not healed yet can take part, because it does
-    not need the stream position to know the number and sizes of the collectives. The ranks of a replica
-    always agree on whether the step has failed.
+    ``ranks`` is the number of ranks per replica. ``own`` holds this rank's updates, by lane. A rank that has
+    not healed yet can take part, because it does not need the stream position to know the number and sizes of
+    the collectives. The ranks of a replica always agree on whether the step has failed.
     """
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in own.items():

@@ -50,6 +50,7 @@ def join_for_trainer(
         pg: the process group. Default: NCCL on a GPU and Gloo otherwise.
         replica_local_keys: the state keys of values that each replica computes from its own batches, such as
             logged losses. ``check_state_every`` ignores them.
+        may_differ: the state keys whose values are specific to each replica. Healing does not overwrite them.
         arguments: additional ``Manager`` arguments, which override the defaults set here.
     """
     own: dict[str, Any] = {"timeout": DEFAULT_TIMEOUT, "use_async_quorum": False}
@@ -166,7 +167,7 @@ class WriterElection:
 
 
 class CheckpointWriter:
-    """Has one replica write each checkpoint.
+    """Ensures that one elected replica writes each checkpoint.
 
     The other replicas keep the write pending until the next commit, in case the writer fails.
 
@@ -254,7 +255,7 @@ def exists_uncached(path: Path) -> bool:
 
 
 def warn_of_nothing_saved(where: Any) -> None:
-    """Warn that this replica leaves a save to another replica, whose failure it can no longer detect."""
+    """Warn that another replica is to write ``where``, and that this replica cannot detect if it fails."""
     _log.warning(
         "This replica does not write %s: the first replica that finished training does. If "
         "that replica has failed since, use the last checkpoint",

@@ -49,7 +49,7 @@ class TrainerReplica:
         device: torch.device,
         replica_local_keys: Sequence[str],
     ) -> TrainingManager:
-        """Join the job."""
+        """Join the job. ``save`` returns the training state, and ``load`` restores it."""
         arguments: dict[str, Any] = self.arguments | {"rank": self.rank, "world_size": self.ranks}
         group = arguments["pg"] = arguments["pg"] or process_group_for(device)
         if self._is_prepared:
@@ -86,7 +86,10 @@ class TrainerReplica:
     def start_checkpoints(
         self, manager: TrainingManager, model: ModelState, loader: ElasticLoader, name: str, rest: StateFns
     ) -> None:
-        """Resume from ``checkpoint_dir``. ``rest`` is the framework's state without ``model``."""
+        """Resume from ``checkpoint_dir``. ``rest`` is the framework's state without ``model``.
+
+        ``name`` is the key under which ``rest`` is saved, such as "lightning".
+        """
         self._saved = ManagerState(model, loader.sampler, {DEFAULT_PART: (name, rest)})
         manager.start_checkpoints(self._saved)
 

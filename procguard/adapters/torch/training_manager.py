@@ -1,8 +1,8 @@
 """``TrainingManager``: the ``Manager`` that ``prepare``, Lightning and Transformers use.
 
 It adds built-in checkpoints, and runs without a lighthouse if the job has one replica. Snapshots and healing
-both read the training state at the start of a step. The state therefore includes everything that the training
-loop did at the end of the previous step.
+both read the training state at the start of a step. They therefore capture everything that the training loop
+did in the previous iteration, even after ``optimizer.step()``.
 """
 
 from __future__ import annotations
@@ -47,9 +47,11 @@ from procguard.snapshots.format import Job
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 WATCH_S = 1.0
+"""The interval between checks of whether the lighthouse is reachable."""
 LONE_RETRIES = 100
 """The retry limit without a lighthouse, where nothing else would end a job whose steps keep failing."""
 IDLE_ITERATIONS_MAX = 1000
+"""How often ``steps`` may repeat a step that the loop has not ended, before it raises ``UsageError``."""
 BREAK_HINT = "To stop early, decide by a value that all replicas share, such as manager.average(loss)"
 FINAL_WAIT = timedelta(seconds=30)
 """How long ``shutdown`` waits for the other replicas to compare the final weights."""
@@ -66,16 +68,16 @@ class LoopState(Protocol):
 
     def step_ended(self, *, committed: bool) -> None: ...
 
-    def undo(self) -> None: ...
+    def undo(self) -> None: ...  # called when training ends
 
-    def state_replaced(self) -> None: ...
+    def state_replaced(self) -> None: ...  # called after the Manager has loaded other state
 
 
 class TrainingManager(VerifyingManager):
     """A ``Manager`` that also takes the checkpoint arguments of ``prepare``. All ranks must create it.
 
     Attributes:
-        own_parts: the keys of the state that ProcGuard has registered, rather than the script.
+        own_parts: the keys of the state that ProcGuard itself registered. All other keys are the script's.
     """
 
     def __init__(self, **arguments: Any) -> None:
@@ -83,6 +85,7 @@ class TrainingManager(VerifyingManager):
         self._checkpoint_options = CheckpointOptions.take(arguments)
         self._snapshots: Snapshotter | None = None
         self._saved: ManagerState | None = None
+        """Reads and loads the state that checkpoints contain. Set by ``start_checkpoints``."""
         self._is_current = True
         """False between healing and the next commit. Meanwhile, the ranks may be at different steps."""
         self._leads = True
@@ -334,7 +337,7 @@ class TrainingManager(VerifyingManager):
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
-        """See ``Manager.start_quorum``. With ``checkpoint_dir``, it exits after a requested stop."""
+        """See ``Manager.start_quorum``. With ``checkpoint_dir``, a requested stop exits the process here."""
         self._check_owner()
         self._roll_back()
         if self.resumed is not None:

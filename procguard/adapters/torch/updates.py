@@ -71,7 +71,8 @@ class Updates:
 
     def end(self, *, committed: bool) -> None:
         """Keep or roll back the tentative updates."""
-        for index in () if committed else reversed(self._applied):  # optimizers may share parameters
+        # Roll back in reverse order, because optimizers may share parameters.
+        for index in () if committed else reversed(self._applied):
             self._backups[index].restore()
         self.counts, self._applied = Counter(), []
 

@@ -32,7 +32,9 @@ class VerifyingManager(Manager):
     _final: FinalWeights | None = None
     _essential: Sequence[str] = ()
     _verified_at = 0
+    """The committed step at which the final weights were last checked."""
     _recurrence = ""
+    """The error message if this replica still differs from its peer after healing again. Otherwise empty."""
 
     def verify_heals(
         self,
@@ -133,7 +135,7 @@ class VerifyingManager(Manager):
         super()._load(current)
 
     def _examine(self, current: Round, healed_at: int) -> None:
-        """Compare this replica's state with the state fetched from a peer.
+        """Compare this replica's state with the peer's state that the step attempt ``current`` fetched.
 
         The peer's state is loaded only if values under the ``essential`` paths differ by more than rounding
         errors. It is not loaded if the peer has NaN or infinite values under those paths.

@@ -81,6 +81,7 @@ def _shard_optimizer(optimizer: Any, state: dict[str, Any]) -> dict[str, Any]:
 
 
 def _shard_like(own: Any, value: Any) -> Any:
+    """If ``own`` is a DTensor and ``value`` is a whole tensor of its shape, shard ``value`` like ``own``."""
     is_whole = isinstance(value, torch.Tensor) and not is_dtensor(value)
     if not (is_dtensor(own) and is_whole and value.shape == own.shape):
         return value

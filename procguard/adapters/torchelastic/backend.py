@@ -4,7 +4,8 @@ While its workers are healthy, torchrun's agent polls ``num_nodes_waiting``. If 
 agent restarts its workers without counting a failure. This backend returns a positive value when a node joins
 and, unlike torch's backends, also when a node is lost. The call does no network I/O.
 
-The workers get a new store on a free port in each round. The first node's agent hosts it.
+A *round* is one rendezvous and the run of the workers that follows it. In each round, the first node's agent
+hosts a new ``TCPStore`` for the workers on a free port.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ class Parameters(NamedTuple):
 
     lighthouse: str
     where_set: str
+    """The name of the option or environment variable that supplied ``lighthouse``."""
     limits: RunLimits
     node_rank: int | None
     join_timeout_s: float

@@ -1,4 +1,4 @@
-"""The store through which torchrun's agents exchange their worker counts at the start of a round.
+"""The store through which torchrun's agents exchange their worker counts at the start of a rendezvous round.
 
 It is backed by the round's store at the lighthouse. torch's agent exits on any error from the store, so if a
 node fails during the exchange, the survivors read placeholder values instead. They start their workers, see

@@ -1,8 +1,8 @@
 """Makes a torchft process group abortable when a member of its quorum fails.
 
 Gloo's own abort does not unblock waiting threads. Collectives and connection attempts of torchft's
-``ProcessGroupGloo`` are therefore wrapped in futures (the tasks of a ``TorchQuorum``). An abort fails these
-futures immediately, and the caller's tensors are written only on success. ``send`` and ``recv`` have no
+``ProcessGroupGloo`` are therefore wrapped in futures (*tasks*), which are tracked per quorum. An abort fails
+these futures immediately, and the caller's tensors are written only on success. ``send`` and ``recv`` have no
 future, so they cannot be aborted and block until their timeout.
 
 Other groups unblock when they are aborted (NCCL) or their subprocess is killed ("Baby" groups).
@@ -36,6 +36,7 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 IN_PLACE = ("allreduce", "allreduce_coalesced", "broadcast")
+"""Collectives that overwrite the tensors in their first argument with the result."""
 INTO_OUTPUTS = (
     "allgather",
     "allgather_into_tensor_coalesced",
@@ -43,7 +44,7 @@ INTO_OUTPUTS = (
     "reduce_scatter",
     "reduce_scatter_tensor_coalesced",
 )
-"""In the ``IN_PLACE`` and ``INTO_OUTPUTS`` collectives, the first argument holds the output tensors."""
+"""Collectives that take separate output tensors as their first argument."""
 WITHOUT_TENSORS = ("barrier",)
 WRAPPERS_MAX = 10
 
@@ -60,6 +61,7 @@ class AbortableGroup:
 
     Args:
         pg: a torchft process group, or another one that a Manager uses. Its methods are patched.
+        gloo: torchft's ``ProcessGroupGloo`` class.
 
     Attributes:
         begun: the number of all-reduces started so far.

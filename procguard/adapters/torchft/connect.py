@@ -1,7 +1,7 @@
 """Connects the torchft-compatible classes to a lighthouse, as ``client.manager`` does for the Manager.
 
-torchft's classes take only an address and a name. The job ID, the keys and the use of failure notifications
-come from ProcGuard's usual environment variables.
+torchft's classes take only an address and a name. The job ID, the authentication keys and the use of failure
+notifications come from ProcGuard's usual environment variables.
 """
 
 from __future__ import annotations

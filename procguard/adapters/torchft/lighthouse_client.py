@@ -1,7 +1,7 @@
 """``LighthouseClient``: sends requests on behalf of replicas that are identified only by name, as in torchft.
 
-A ProcGuard member is normally one process with a unique token, and a second process with the same name is
-rejected. In torchft, any client in any process may send requests under any replica name. The token is
+A ProcGuard member is normally one process with a random ID (token), and a second process with the same name
+is rejected. In torchft, any client in any process may send requests under any replica name. The token is
 therefore derived from the name, so the lighthouse sees all such clients as one member. That member has no
 monitor process. It stays alive as long as a client sends heartbeats or waits in ``quorum``.
 """
@@ -35,6 +35,7 @@ from procguard.wire.snapshot_messages import SnapshotRequest
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=5)
 HEARTBEATS_PER_LEASE = 4
+"""The number of heartbeats that ``quorum`` sends within the lighthouse's heartbeat timeout."""
 _NO_INCARNATION = Incarnation(0, 0)
 """A placeholder until the lighthouse assigns an incarnation."""
 
@@ -156,7 +157,7 @@ class _Member:
             deadline = time.monotonic() + timeout_s
             if not self._joined:
                 self._join(timeout_s)
-            # Number the request by the clock, so that other clients with this name do not reuse its number.
+            # Use the time as the request number, so that clients with the same name use different numbers.
             self._round = max(self._round + 1, time.time_ns() // 1000)
             welcome = self._client.welcome
             self._transport.start_heartbeats(
@@ -170,7 +171,7 @@ class _Member:
                 self._transport.stop_heartbeats()
 
     def beat(self, timeout_s: float) -> None:
-        """Renew the lease by sending ``Hello``, because the lighthouse does not reply to heartbeats.
+        """Keep the member alive. Sends ``Hello``, because the lighthouse does not reply to heartbeats.
 
         Does nothing while another call is in progress, because ``quorum`` sends its own heartbeats.
         """

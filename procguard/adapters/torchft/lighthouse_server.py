@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 JOIN_TIMEOUT_MS = 100
 HEARTBEAT_INTERVAL_MS = 100
 HEARTBEAT_TIMEOUT_MS = 1_000
-"""The default heartbeat timeout for trainers whose monitor process sends the heartbeats."""
+"""The default heartbeat timeout for trainers that send heartbeats from a helper (monitor) process."""
 CLIENT_TIMEOUT_MS = 5_000
 """The default timeout for callers of ``LighthouseClient.heartbeat``. torchft uses it for all members."""
 DISCONNECT_GRACE_MS = 300
@@ -49,7 +49,8 @@ class LighthouseServer:
         bind (str): Address to listen on, such as ``[::]:29510``. Port 0 selects a free port. Failure
             notifications use a second port, which is ``port + 1`` unless the port is 0.
         min_replicas (int): Minimum number of replica groups in a quorum.
-        join_timeout_ms (int): Time that a quorum waits for live replicas to request it. Default: 100.
+        join_timeout_ms (int): How long the lighthouse waits for the remaining live replicas to request a
+            quorum before it forms the quorum without them. Default: 100.
         quorum_tick_ms (int): Ignored, because the lighthouse is event-driven.
         heartbeat_timeout_ms (int): Time without a heartbeat after which a replica is marked as failed.
             Default: 1000 for trainers with a monitor process, 5000 for callers of

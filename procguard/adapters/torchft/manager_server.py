@@ -37,7 +37,9 @@ from procguard.transport.zmq.rank_server import ZmqRankServer
 _log = logging.getLogger(__name__)
 
 DRAIN_MAX = 1_000
+"""The maximum number of messages to read from the socket between two polls."""
 RUN_BYTES = 8
+"""The size of the random ID that identifies one start of the replica group."""
 WORLD_SIZE_MAX = 1 << 16
 END_TIMEOUT_S = 5.0
 
@@ -98,7 +100,7 @@ class ManagerServer:
                 raise
         running = _ServerThread(server, group)
         self._end = weakref.finalize(self, running.end)
-        self._end.atexit = False  # the trainer's monitor process reports an exit without shutdown()
+        self._end.atexit = False  # if shutdown() is never called, the monitor process reports the exit
 
     def address(self) -> str:
         """Return the address to pass to ``ManagerClient``.

@@ -60,6 +60,7 @@ def state_of(member: Participant) -> tuple[int, int]:
 
 
 def _handle(member: Participant, group_rank: int) -> str:
+    """Return the string with which peers connect to the process group of this rank of ``member``."""
     if group_rank >= len(member.ranks):
         raise ProtocolError(
             f"replica {member.replica_id} has {len(member.ranks)} ranks, so it has no peer for rank "

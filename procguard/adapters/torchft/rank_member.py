@@ -58,6 +58,7 @@ class QuorumRequest(NamedTuple):
     step: int
     checkpoint_metadata: str
     handle: str
+    """The caller's ``reconfigure_handle``, which is passed on to the other replicas in the quorum."""
     shrink_only: bool
     commit_failures: int
     init_sync: bool
@@ -71,6 +72,7 @@ class _EnteredQuorum(NamedTuple):
     begun: int
     """The number of collectives that had been started when the rank entered this quorum."""
     at: float
+    """When the rank entered this quorum, in monotonic seconds."""
 
 
 class RankMember:
@@ -277,7 +279,7 @@ class StateOrigin:
         self._quorum_id = 0
 
     def committed_in(self, step: int) -> int:
-        """Return the ID of the quorum that committed ``step`` as one integer, or 0 if it is unknown."""
+        """Return the packed ID (an integer) of the quorum that committed ``step``, or 0 if unknown."""
         if step != self.step and self._fetched is not None and self._fetched[0] == step:
             self._adopt()
         if step != self.step:
@@ -327,7 +329,10 @@ def last_known_member(address: str) -> Participant | None:
 
 
 def leave_ranks(run: str, *group_ranks: int) -> None:
-    """Make these ranks leave, if they joined from this process."""
+    """Make these ranks leave, if they joined from this process.
+
+    ``run`` identifies one start of the group's ``ManagerServer``.
+    """
     with _members_lock:
         members = [_members.get((run, rank)) for rank in group_ranks]
     for member in members:

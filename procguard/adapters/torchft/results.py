@@ -139,8 +139,8 @@ def store_of(participant: Participant) -> str:
 def quorum_of(formed: FormedQuorum) -> Quorum:
     """Convert a quorum to torchft's format.
 
-    ``LighthouseClient`` sets each request's ``round`` to the time in microseconds since the Unix epoch. The
-    highest ``round`` therefore serves as the quorum's unique creation time.
+    ``LighthouseClient`` uses the time, in microseconds since the Unix epoch, as each request's sequence
+    number (``round``). The highest of these numbers therefore serves as the quorum's unique creation time.
     """
     seconds, micros = divmod(max(participant.round for participant in formed.participants), 1_000_000)
     return Quorum(

@@ -26,7 +26,7 @@ class CallbackState:
     def __init__(self, trainer: Any) -> None:
         callbacks = trainer.callback_handler.callbacks
         self._shared = {id(each) for each in trainer.model.parameters()}
-        """A callback may refer to the model's parameters. Their changes do not count as callback state."""
+        """The IDs of the model's parameters. A callback may refer to them, but they are not its state."""
         self._saved = [each for each in callbacks if _has_state_dict(each)]
         self._watched = [
             each

@@ -31,7 +31,7 @@ class Epochs(TrainerCallback):
         self._steps = steps
         self.has_begun = self._has_ended = False
         self.needs_step_hooks = False
-        """Whether a peer's state was loaded after the last ``on_step_begin``."""
+        """Whether ``on_step_begin`` must run again, because a peer's state was loaded after it ran."""
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self.has_begun = True
@@ -45,7 +45,12 @@ class Epochs(TrainerCallback):
         return {"has_ended": self._has_ended}
 
     def healed(self, peer: dict[str, Any], step_before: int) -> bool:
-        """After a heal, call ``on_epoch_begin`` if the peer is in a new epoch. Return True if so."""
+        """After a heal, call ``on_epoch_begin`` if the peer is in a new epoch. Return True if so.
+
+        Args:
+            peer: the ``Epochs`` state of the replica that this replica healed from.
+            step_before: this replica's ``global_step`` before the heal.
+        """
         self.needs_step_hooks = True
         if not self.has_begun:  # Trainer is about to begin the epoch
             return False

@@ -44,6 +44,7 @@ class BaseTrainer(Trainer):
     control: Any
     _total_loss_scalar: float
     _staging_dir: str | None = None
+    """The temporary directory that replaces Trainer's output directory while a checkpoint is written."""
 
     def count_items(self, batches: list[Any], device: Any) -> Any:
         return self._get_num_items_in_batch(batches, device)
@@ -153,7 +154,8 @@ class BaseTrainer(Trainer):
         if self._manager is not None:
             self._manager.finish_checkpoints()  # must run before Trainer loads the best model's weights
         loss, steps = self.own_losses()
-        # Trainer divides its total loss by this process's steps. Adjust the total to get the job's mean loss.
+        # Trainer divides its total loss by the number of steps that this process ran. Adjust the total so
+        # that the quotient is the job's mean loss.
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:

@@ -46,11 +46,12 @@ from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
+# Keys in the state dict that healing copies. They contain spaces, so that no submodule has the same name.
 PROGRESS = "progress of the trainer"
-"""A key in the state that healing copies. It contains spaces, so that no submodule has the same name."""
 CALLBACKS = "state of the callbacks"
 TOTALS = "totals of the job"
 EPOCHS = "state of the epoch"
+
 TRAINED = ("model", "optimizer")
 ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "schedule")]
 FROM_ARGUMENTS = ("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps")
@@ -82,8 +83,8 @@ class ProcGuardTrainer(BaseTrainer):
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
             on which rank computes it.
         loader: Additional ``ElasticLoader`` arguments, such as ``shuffle_buffer``.
-        checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass its
-            other checkpoint arguments, such as ``checkpoint_every``, in ``manager``.
+        checkpoint_dir: A directory for ProcGuard's built-in checkpoints, from which training resumes
+            automatically. Put other checkpoint arguments, such as ``checkpoint_every``, in ``manager``.
         **kwargs: Passed to ``Trainer``.
 
     Raises:
@@ -115,6 +116,8 @@ class ProcGuardTrainer(BaseTrainer):
         """The batches of this step that have not had their forward pass."""
         self._is_nested = False
         """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
+        # _writes: this replica is the one that writes checkpoints and logs.
+        # _has_caught_up: this replica loaded a peer's state before its first step.
         self._writes, self._has_caught_up = True, False
         super().__init__(*args, **kwargs)
 
@@ -274,7 +277,10 @@ class ProcGuardTrainer(BaseTrainer):
         return loss
 
     def _finish_batches(self, model: Any, count: Any, losses: list[Any]) -> Any:
-        """Train on the step's remaining batches, and return the loss to log for Trainer's last batch."""
+        """Train on the step's remaining batches, and return the loss to log for Trainer's last batch.
+
+        ``count`` is Trainer's ``num_items_in_batch``.
+        """
         self._is_nested = True
         try:
             while left := len(self._upcoming):
@@ -343,7 +349,9 @@ class ProcGuardTrainer(BaseTrainer):
         step = self.state.global_step
         self._load(state)
         if self._epochs.healed(state[EPOCHS], step):
-            self._load(state)  # undo on_epoch_begin, whose changes the peer's state already includes
+            # healed() has called on_epoch_begin. The peer's state already includes that hook's changes, so
+            # load the state again to avoid applying them twice.
+            self._load(state)
         self._writer.healed()
 
     def _load(self, state: dict[str, Any]) -> None:

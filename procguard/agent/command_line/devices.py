@@ -81,7 +81,10 @@ def _has_cores(node: Path) -> bool:
 
 
 def _select(installed: int, listed: str | None) -> list[str]:
-    """Return the devices that ``listed`` selects. As in CUDA, the list is cut at its first invalid entry."""
+    """Return the devices that ``listed``, a value such as that of ``CUDA_VISIBLE_DEVICES``, selects.
+
+    As in CUDA, the list is cut at its first invalid entry.
+    """
     ordinals = [str(index) for index in range(installed)]
     if listed is None:
         return ordinals

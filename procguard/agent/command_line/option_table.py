@@ -15,7 +15,10 @@ FAILURES, OUTPUT, HIDDEN = "restarts and shutdown", "output", ""
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """A command-line option. It is a flag if ``read`` is None. ``default`` is the unparsed text."""
+    """A command-line option.
+
+    ``read`` parses the option's value, and is None for a flag. ``default`` is the unparsed default value.
+    """
 
     name: str
     group: str

@@ -35,7 +35,10 @@ ASK_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
 FIRST_PORT, PORTS_PER_JOB, JOBS_COUNT = 15_000, 20, 700
-"""Define a port range for each Slurm job, below the ephemeral ports, so that jobs can share a machine."""
+"""There are ``JOBS_COUNT`` ranges of ``PORTS_PER_JOB`` ports each, starting at ``FIRST_PORT``.
+
+The Slurm job ID selects a range, so that jobs can share a machine. All ranges are below the ephemeral ports.
+"""
 _SPAN = re.compile(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)")
 
 
@@ -52,6 +55,8 @@ def defaults(
     run_command: RunCommand = run_command,
 ) -> dict[str, RawValue]:
     """Return Slurm's values for the options that are not set, keyed by names such as ``rdzv_id``.
+
+    ``given`` holds the names of the options that the user set.
 
     Raises:
         UsageError: this is not an ``srun`` task, or Slurm does not identify the first node.

@@ -1,4 +1,4 @@
-"""Parsers for the option values of ``procguard-run``. Pure.
+"""Parsers for the option values of ``procguard-run``. They have no side effects.
 
 Each takes the value's text, and raises a ``UsageError`` with a suggested fix if it is invalid.
 """

@@ -27,12 +27,14 @@ TRACEBACK_CHARS_MAX = 8_000
 Share = Callable[[str, bytes], Sequence[bytes] | None]
 """Publishes this node's value for a topic, and returns the nonempty values of all nodes.
 
-Returns None if the lighthouse does not answer or is too old.
+Returns None if the lighthouse does not answer or is too old to support this exchange.
 """
 
 
 class Collector:
     """The rank states of one rendezvous round, from which a hang or failure is diagnosed. Thread-safe.
+
+    A rank state is the evidence about one worker, such as its collectives and how it exited.
 
     Args:
         share: Exchanges rank states with the other nodes. If None, the diagnosis covers only this node.
@@ -44,9 +46,12 @@ class Collector:
         self.round = round_
         self._hook, self._share = hook, share if len(round_.nodes) > 1 else None
         self._blank = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
+        """For each local rank, a state in which only the global rank and the host are set."""
         self._world_size = sum(node.local_world_size for node in round_.nodes)
         self._states: dict[int, RankState] = {}
         self._is_stopping = self._is_final = False
+        # _is_stalled: the workers were stopped because of a hang. _is_late: this node captured its workers'
+        # states because their progress was overdue.
         self._is_stalled = self._is_late = False
         self._lock = threading.Lock()
 
@@ -60,7 +65,11 @@ class Collector:
         self._exchange()
 
     def capture(self, pids: Mapping[int, int], *, may_signal: bool) -> dict[int, RankState]:
-        """Query the running workers during a stall, and return all states by local rank."""
+        """Query the running workers during a stall, and return all states by local rank.
+
+        With ``may_signal``, any process may be signaled to dump its stack, which can crash it. Otherwise only
+        blocked processes are signaled.
+        """
         states = self._query(pids, may_signal)
         for local_rank in self._blank.keys() - pids.keys():
             state = probe.final_state(self._hook, local_rank, self._blank[local_rank])

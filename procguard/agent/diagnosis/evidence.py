@@ -18,6 +18,7 @@ _WAITS = re.compile(
     r"/torch/(distributed/(distributed_c10d|rendezvous|elastic/utils/store|rpc/api)|futures/__init__)\.py"
     r"|/procguard/client/(step|group)/"
 )
+"""Matches the source files in which a rank waits for other ranks."""
 _COMMUNICATION = re.compile(
     r"\A(Dist(Network|Backend|Store)Error|ReplicaGroupLost|CollectiveError|QuorumTimeout):"
     r"(?!.*failed to (listen|bind))"
@@ -25,6 +26,7 @@ _COMMUNICATION = re.compile(
     r"|\ARuntimeError: (Operation timed out!|Wait timeout|Socket Timeout)"
 )
 _CONSUMES = re.compile(r"/queue\.py|/concurrent/futures/")
+"""Matches the source files in which a thread waits for a queue or a future."""
 _TIMEOUT = re.compile(r"timed out|timeout|failed to pass monitoredBarrier", re.IGNORECASE)
 
 
@@ -50,8 +52,11 @@ Stack = tuple[Frame, ...]
 class Call(msgspec.Struct, frozen=True):
     """One collective, as one rank called it.
 
-    ``is_unusual`` means that the rank made no earlier recorded call in this process group with the same
-    collective name and the same tensors.
+    Attributes:
+        number: The call's sequence number in its process group.
+        tensors: A description of the input tensors, including their shapes.
+        is_unusual: No earlier recorded call of this rank in this process group has the same ``name`` and
+            ``tensors``.
     """
 
     number: int
@@ -82,6 +87,7 @@ class Wait(msgspec.Struct, frozen=True):
 
     ``members`` holds the ranks of the process group being created, or the peer of a send or receive. It is
     empty if the rank waits in ``Work.wait()`` or for a store, because the awaited ranks are then unknown.
+    ``new_group`` is the name of the process group being created, if any.
     """
 
     members: tuple[int, ...] = ()

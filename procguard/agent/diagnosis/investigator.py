@@ -28,6 +28,7 @@ When a round is canceled, the other nodes receive only the failure message. They
 prefix.
 """
 FAILED_ELSEWHERE = "workers failed on"
+"""Text in the reason for a stop, which shows that the workers of another node failed."""
 CLOSE_TIMEOUT_S = 1.0
 
 
@@ -43,6 +44,9 @@ class Investigator:
     """Collects and logs the diagnosis of each round. Call it only from the agent's main thread.
 
     Args:
+        hook: Gives access to the collectives, stacks and exceptions that the workers report.
+        steps: Tracks the workers' progress, and decides when they are hung.
+        share: Exchanges evidence with the other nodes. If None, a diagnosis covers only this node.
         post: Passes an event to the main thread.
         record: Writes an event to the log, given its name and fields.
     """
@@ -83,7 +87,7 @@ class Investigator:
             self._thread.call(collector.announce)
         if (self._hook.diagnoses or self._steps.is_enforced) and (late := self._steps.check()):
             self._examining = self._thread.submit(lambda: self._examine(collector, late, pids))
-            self._examining.add_done_callback(Future.result)  # logs an internal error
+            self._examining.add_done_callback(Future.result)  # logs the exception if _examine raises
 
     def stop_begins(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
         """After a failure on any node, query the workers' states before the agent terminates them.

@@ -69,7 +69,7 @@ def live_state(
 def final_state(
     hook: WorkerHook, local_rank: int, known: RankState, *, may_have_crashed: bool = False
 ) -> RankState:
-    """Return ``known``, updated with the state that the worker saved on an exception, exit or crash."""
+    """Return the worker's last ``known`` state, updated with what it saved on an exception, exit or crash."""
     for path in list(hook.processes(local_rank).values())[:1]:
         known = _recorded(path, known) or known
         with suppress(OSError):
@@ -138,7 +138,7 @@ def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankSt
     if (stat := proc.find_stat(pid)) is None or stat.ended:
         return None
     file, threads = path.with_suffix(".stacks"), {}
-    # A process that has written its final state is not queried, because its monitor thread may have exited.
+    # Do not query a process that has written its final state. The thread that would answer may have exited.
     if state := _recorded(path, blank):
         with suppress(OSError):
             is_stuck = (

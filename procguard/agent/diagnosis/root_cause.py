@@ -133,7 +133,7 @@ def _credibility(states: States, ranks: Collection[int], call: Call | None) -> t
 
     The criteria, most important first:
 
-    1. At least one of the ranks has no caught exception that would explain why it stopped.
+    1. Not all of the side's ranks caught an exception that would explain why they stopped.
     2. The side has more ranks than the other side.
     3. The side's call matches a call that it made earlier in the same process group.
     """
@@ -146,7 +146,8 @@ def _mismatch(states: States) -> Diagnosis | None:
     members = group_members(states)
     aborted = [state.rank for state in states.values() if state.aborted_in_background]
     blocked = {name for _, name, _ in blocked_calls(states)}
-    # Also check the groups that contain an aborted rank. Its peers may not have noticed the abort yet.
+    # A rank is "aborted" if a native thread, such as Gloo's or NCCL's, aborted its process. Also check the
+    # groups that contain such a rank, because its peers may not have noticed the abort yet.
     blocked |= {name for name, ranks in members.items() if not set(aborted).isdisjoint(ranks)}
     for state in states.values():
         for name, group in (state.groups or {}).items():
@@ -214,7 +215,7 @@ def _absent(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> 
 def _is_extra(states: States, blockage: Blockage, gone: Sequence[int]) -> bool:
     """Whether the blocked ranks made an extra call after training had finished.
 
-    Otherwise, the ranks in ``gone`` left too early.
+    ``gone`` lists the ranks that left without making the call. False means that those ranks left too early.
     """
     if any(states[rank].cause for rank in gone):
         return False

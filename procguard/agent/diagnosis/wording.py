@@ -39,7 +39,10 @@ def raised(error: str, stack: Stack) -> str:
 
 
 def activity(state: RankState, subject: str = "it") -> str:
-    """Describe what a rank is doing now, beginning with the most relevant source line."""
+    """Describe what a rank is doing now, beginning with the most relevant source line.
+
+    ``subject`` is how the text refers to the rank.
+    """
     if state.has_succeeded:
         return f"{subject} has exited with code 0{at(state.exit_call)}"
     if blocker := state.blocker:

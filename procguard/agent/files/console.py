@@ -40,7 +40,7 @@ class Console:
     def show(
         self, workers: Sequence[Worker], files: Sequence[WorkerFiles], *, from_end: bool = False
     ) -> None:
-        """Start following a round's files, which must exist. Raises ``OSError``.
+        """Start following the log files of the current workers. The files must exist. Raises ``OSError``.
 
         Args:
             from_end: skip the existing content, which a previous agent has shown.
@@ -64,7 +64,7 @@ class Console:
                 self._tee.follow(path, prefix, sinks, from_end=from_end)
 
     def end_round(self) -> None:
-        """Show the remaining output after the round's workers have exited."""
+        """Show the remaining output after the current workers have exited."""
         is_shown = self._tee.end_all()
         # If the console is blocked, leave the filtered logs open, because the tee thread may still write to
         # them.

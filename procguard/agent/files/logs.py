@@ -76,7 +76,10 @@ class WorkerFiles:
     error_file: Path | None
     shown: Mapping[int, Path]
     filtered: Mapping[int, Path] = field(default_factory=dict)
-    """Custom paths for the lines that match the user's filters, by console file descriptor."""
+    """The files that a torch ``LogsSpecs`` chose for lines that match the user's filters.
+
+    The keys are console file descriptors (1 or 2).
+    """
 
 
 def directory_prefix(run_id: str) -> str:

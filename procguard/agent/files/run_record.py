@@ -122,7 +122,7 @@ def abandoned_runs(specs: DefaultLogsSpecs, run_id: str) -> Iterator[tuple[RunDi
             continue
         with contextlib.suppress(Locked, OSError):
             directory = RunDirectory.acquire(path.parent)
-            if record := _read(path, run_id):  # unless the run has ended in the meantime
+            if record := _read(path, run_id):  # reread: the run may have ended before we got the lock
                 yield directory, record
 
 

@@ -22,6 +22,7 @@ from procguard.system.files import write_all
 INTERVAL_S = 0.05
 LINE_BYTES_MAX = 1 << 20
 LAST_LINES_S = 5.0
+"""How long to wait for the remaining output to be copied when the files are closed."""
 PARTIAL_LINE_S = 0.5
 """How long an unterminated line, such as a progress bar, must stay unchanged before it is shown."""
 _LINE_END = re.compile(rb"\r*\n\r*|\r+")

@@ -29,6 +29,7 @@ else:
 
 CHAIN_MAX = 8
 RECENT_S = 60.0
+"""The age at which a logged exception is reported as having occurred "earlier" instead of "recently"."""
 TEXT_CHARS_MAX = 8_000
 
 Position = dict[str, tuple[int, int]]
@@ -56,7 +57,7 @@ class ExceptionLog:
 
         @wraps(initialize)
         def formatting(instance: Any, exc_type: Any, exc_value: Any, *args: Any, **kwargs: Any) -> None:
-            if kwargs.get("_seen") is None:  # otherwise it is the cause of the exception being formatted
+            if kwargs.get("_seen") is None:  # ``_seen`` is set in the nested calls for chained exceptions
                 self._log(exc_value)
             initialize(instance, exc_type, exc_value, *args, **kwargs)
 
@@ -94,7 +95,10 @@ class ExceptionLog:
         return {"exit_call": exit_call, "exception": exception}
 
     def describe(self, error: BaseException | None, when: str) -> dict[str, Any] | None:
-        """Describe an exception and those that led to it, oldest first. See ``probe.parse``."""
+        """Describe an exception and those that led to it, oldest first. ``probe.parse`` reads the result.
+
+        ``when`` is "now" for an exception that is being handled, and "recently" for one that was logged.
+        """
         if not isinstance(error, (Exception, SystemExit)):
             return None
         self._busy.is_set = True

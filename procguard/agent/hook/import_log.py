@@ -1,4 +1,7 @@
-"""Records which modules a worker imports, in which order, and with which environment and search path."""
+"""Records which modules a worker imports, in which order, and with which environment and search path.
+
+Warm restarts use this record. A *standby* process imports the packages in advance, and forks the new workers.
+"""
 
 from __future__ import annotations
 

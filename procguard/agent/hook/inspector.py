@@ -4,7 +4,7 @@ Each process creates these files in the agent's private directory, named ``PREFI
 
 - ``.stacks`` receives ``faulthandler`` output, after a fatal signal or ``HOOK_SIGNAL``. Child processes of
   ``multiprocessing`` dump to it too.
-- ``.threads`` holds the address of the GIL and the ID of the thread to signal.
+- ``.threads`` holds the address of the GIL and the ID of the thread that receives ``HOOK_SIGNAL``.
 - ``.json`` holds the state at an uncaught exception, or else at exit.
 """
 
@@ -43,6 +43,7 @@ STALLED_S = 1.0
 A watchdog thread is any thread, except the main thread, that exits the process during such a stall.
 """
 ERROR_MARKER = "writtenByHook"
+"""A key that marks a torchelastic error file as written by this module, not by the script."""
 _REGISTER = """\
 import contextlib, faulthandler, os
 with contextlib.suppress(OSError):
@@ -82,7 +83,7 @@ class Inspector:
         config["procguard_stacks"] = _RegisterInChild(f"{self._path}.stacks")
         with suppress(OSError), open(self._error_file, encoding="utf-8") as file:
             # A wrapper script may run several Python commands, and continue after one fails. Delete the error
-            # file that the hook wrote for such an earlier command.
+            # file that this module wrote for such an earlier command.
             if ERROR_MARKER in file.read():
                 os.unlink(self._error_file)
         previous = sys.excepthook
@@ -192,7 +193,10 @@ class Inspector:
         return state
 
     def _record_exit(self, *, is_hard: bool) -> None:
-        """Save the state at exit. For ``os._exit``, which must not block, do not read the collectives."""
+        """Save the state at exit.
+
+        ``is_hard`` means an exit by ``os._exit``. That call must not block, so the collectives are not read.
+        """
         if not self._has_recorded:
             self._has_recorded = True
             with suppress(Exception):  # the process must exit regardless

@@ -1,4 +1,4 @@
-"""Distinguishes installed code from the user's own. Pure."""
+"""Distinguishes installed code from the user's own by its path, without I/O."""
 
 from __future__ import annotations
 

@@ -31,13 +31,14 @@ class Monitor:
         self._inspector = Inspector(self._path)
         self._imports = ImportLog() if settings["log_imports"] else None
         self._counters: list[str] = []
+        """The collective counters at the last progress report. A change in them counts as progress."""
 
     def start(self) -> None:
         """Install the handlers and start the thread."""
         fd = self._listen()
         self._survive_exec()
-        # The program that ran before an exec may have paused the progress timeout. The first report cancels
-        # that pause. Send it before the script starts, so that it cannot cancel a pause of the new script.
+        # The program that ran before an exec may have paused the progress timeout. The first progress report
+        # cancels that pause. Send it before the script starts, so that it cannot cancel the script's pauses.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()

@@ -48,6 +48,7 @@ class Preloader:
         self.readers: dict[str, list[str]] = {}
         """The modules that read each variable during their import."""
         self.versions: dict[str, tuple[int, int] | None] = {}
+        """For each imported file, a value that changes when the file is edited or replaced."""
         self.generators: list[Any] = []
         """``random.Random`` objects that imports seeded from the operating system."""
         self.directories: list[str] = []
@@ -59,13 +60,16 @@ class Preloader:
         self._searched_names: set[str] = set()
         self._found: set[str] = set()
         self._changed = ""
+        """The path of a module that appeared or disappeared between two plans, if any."""
         self._unchecked: list[str] = []
+        """The modules that were loaded since the last check for side effects."""
         self._stack: list[str] = []
         self._importers: dict[str, set[str]] = {}
         self._unsafe: dict[str, str] = {}
         self._own: set[str] = set()
         """The modules that the workers reported as the user's code."""
         self._creators = dict.fromkeys(_resources(), "")
+        """Maps each thread and open descriptor to the module whose import created it, if any."""
         self._copier: tuple[int, int] | None = None
         """The frame and instruction that last listed the environment, as ``dict(os.environ)`` does."""
         self._is_active = self._may_draw = False  # _may_draw: imports may use random's global generator

@@ -12,6 +12,7 @@ from typing import Any
 
 C10D = "/torch/distributed/distributed_c10d.py"
 PEERS = {"send": "dst", "recv": "src"}
+"""For each point-to-point function of c10d, the argument that holds the peer's rank."""
 _NATIVE_CALL = re.compile(r"([\w.]*)\.(wait|get|multi_get|queue_pop|check|add)\(")
 _POLLING_LOOP = re.compile(r"\s*(while .*):\s*(#.*)?\n.*\bsleep\(")
 
@@ -20,7 +21,11 @@ Frames = Sequence[tuple[FrameType, int]]
 
 
 def for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | None:
-    """Describe a wait for other ranks that the flight recorder does not show. See ``evidence.Wait``."""
+    """Describe a wait for other ranks that the flight recorder does not show.
+
+    Return the fields of an ``evidence.Wait``, or None if the frames show no such wait. Pass
+    ``is_blocked=False`` if the frames come from an exception's traceback rather than a live thread.
+    """
     for frame, _ in reversed(frames):
         name = frame.f_code.co_name if frame.f_code.co_filename.endswith(C10D) else ""
         if name == "_new_process_group_helper":

@@ -44,8 +44,8 @@ from procguard.wire.outcome_messages import (
 SILENCE_S, SILENCE_OF_NODES_S = 5.0, 60.0
 """Seconds without an answer from the lighthouse after which a launcher evaluates the job record itself.
 
-The second value applies to multi-node jobs. It is longer because only the lighthouse knows the state of the
-other nodes.
+``SILENCE_S`` applies to single-node jobs, and ``SILENCE_OF_NODES_S`` to multi-node jobs. A multi-node job
+waits longer because only the lighthouse knows the state of the other nodes.
 """
 LATE_EXIT_S = 10.0
 """Seconds after the job has finished at which the launcher logs the replicas that are still running."""
@@ -63,7 +63,10 @@ class Settings(NamedTuple):
     nodes: int = 1
     node_rank: int = 0
     may_be_late: bool = False
-    """Whether each node has its own ``launch_id``. A node may then start after the others have finished."""
+    """Whether the nodes share no ``launch_id``.
+
+    The lighthouse then checks whether this node belongs to a launch that the other nodes have already ended.
+    """
     hosts_lighthouse: bool = False
     max_restarts: int = 3
     refills: bool = True
@@ -152,6 +155,7 @@ class Supervision:
         self._suspensions = Suspensions(now)
         self._is_unsupported = False
         self._signal: int | None = None
+        # The job's count of lost steps: in the first job record received, and when a loss was last logged.
         self._lost_before = self._lost_shown = 0
         self._log_late_at: float | None = None
         self.forbids_restarts = False

@@ -39,6 +39,7 @@ class Job:
     shares: list[Share]
     """For each replica group with workers on this node, the part of the group that runs here."""
     workers: int
+    """The number of workers that each group runs on this node."""
     max_restarts: int
     external: Address | None
     host: str

@@ -1,4 +1,7 @@
-"""The files through which a replica group's agent and its supervisor communicate."""
+"""The files through which a replica group's agent and its supervisor communicate.
+
+An *attempt* is one start of the group's workers.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,12 @@ class SupervisorLink:
         return self._budget is not None
 
     def forbids_restart(self, *, has_stepped: bool, has_failed: bool) -> str:
-        """Return why the workers must not be restarted after an attempt, or an empty string."""
+        """Return why the workers must not be restarted after an attempt, or an empty string.
+
+        Args:
+            has_stepped: whether the attempt committed a step, which resets the count of restarts.
+            has_failed: whether the attempt failed, so that a restart counts toward the limit.
+        """
         if self._path is not None and self._path.with_name(FINISHED).exists():
             return "not restarting, because the job has ended"
         if self._budget is None:

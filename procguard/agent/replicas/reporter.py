@@ -38,7 +38,7 @@ class Reporter:
         return self._has_record
 
     def exchange(self, supervision: Supervision) -> None:
-        """Send the current report, and pass on the answers that have arrived."""
+        """Send the launcher's current report, and give ``supervision`` each job status that has arrived."""
         if self._probes_answered >= PROBES_UNTIL_OLDER:
             supervision.lighthouse_is_older()
             return

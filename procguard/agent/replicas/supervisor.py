@@ -101,6 +101,7 @@ class Supervisor:
     ) -> None:
         self._lighthouse = lighthouse
         self._stopping = _numbers(line.options["signals_to_handle"])
+        """The numbers of the signals that stop this node's groups."""
         self._forwarded = _numbers(line.options["forward_signals"])
         self._is_stopping = False
         self._inbox: SimpleQueue[WorkerEvent | int] = SimpleQueue()
@@ -157,6 +158,10 @@ class Supervisor:
                     self._take(self._inbox.get(timeout=POLL_INTERVAL_S))
 
     def _prefixed(self, share: Share, fd: int, stack: ExitStack) -> int:
+        """Return a pipe's write end. Lines written to it are copied to ``fd``, prefixed with the replica.
+
+        ``share`` is the part of a replica group that runs on this node.
+        """
         reader, writer = os.pipe()
         stack.callback(os.close, writer)
         os.set_blocking(reader, False)
@@ -191,10 +196,11 @@ class Supervisor:
         elif effect.force:
             self._manager.begin_stop(effect.group, Stop(StopReason.SHUTDOWN, "the job has ended"), force=True)
         else:
-            self._manager.kill_worker(effect.group, signal.SIGHUP)  # SIGTERM could trigger a checkpoint
+            # Stop the agent with SIGHUP, because SIGTERM could make its workers save a checkpoint first.
+            self._manager.kill_worker(effect.group, signal.SIGHUP)
 
     def _publish(self) -> None:
-        """Create or remove the marker file that keeps the agents from restarting workers."""
+        """Notify the agents whether they may restart workers. A marker file exists while they may not."""
         with suppress(OSError):
             self._directory.mkdir(mode=0o700, exist_ok=True)  # temporary files may have been cleaned up
             if self._core.forbids_restarts:

@@ -1,6 +1,7 @@
 """Runs the agent on a torch ``RendezvousHandler``.
 
-The handler forms the rounds. Worker counts, failures, heartbeats and the exit barrier go through its store.
+A *round* is one run of the workers on all nodes, and begins with a rendezvous of the handler. Worker counts,
+failures, heartbeats and the exit barrier go through the handler's store.
 """
 
 from __future__ import annotations

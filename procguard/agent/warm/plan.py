@@ -18,6 +18,7 @@ PER_ATTEMPT = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, START_VA
 """Variables that change with every restart."""
 
 Changes = dict[str, str | None]
+"""The changes that a worker had made to its environment before an import. None means unset."""
 
 
 class Plan:

@@ -32,14 +32,17 @@ _log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 POLLS_MAX = 60
-"""How many polls to wait for the workers to finish importing before requesting their import logs anyway."""
+"""After this many polls, the workers are asked which modules they imported, even if still importing."""
 ANSWER_TIMEOUT_S = 2.0
 IMPORT_TIMEOUT_S = 1800.0
 FORK_TIMEOUT_S = 10.0
 BUSY_TIMEOUT_S = 2.0
 """How long a restart waits for a standby that is importing."""
 PASSES_MAX = 5
-"""The limit on preload attempts. An attempt that finds unsafe modules is repeated in a new process."""
+"""The limit on preload attempts.
+
+If an attempt finds modules that are unsafe to import before a fork, a new standby retries without them.
+"""
 REASONS_SHOWN_MAX = 3
 NO_TOKEN = "0" * 2 * KEY_LENGTH
 """A placeholder for the token that identifies a worker, in the standby's environment.

@@ -19,7 +19,7 @@ SILENCE_S_MAX = 60.0
 REQUEST_TIMEOUT_S = 2.0
 BACKLOG = 64
 CONNECTIONS_COUNT_MAX = 64
-"""The maximum number of open connections, each with its own thread. Others are closed immediately."""
+"""The maximum number of open connections, each with its own thread. Excess connections are closed."""
 
 
 class HealthPort:

@@ -54,7 +54,7 @@ class Hang(NamedTuple):
 
 
 class Liveness:
-    """Monitors one node's workers for as long as ``stack`` is open.
+    """Monitors one node's workers until the caller closes ``stack``, an ``ExitStack``.
 
     Args:
         environment: the agent's environment, whose variables enable the individual checks.
@@ -98,12 +98,15 @@ class Liveness:
             stack.callback(health_port.HealthPort(port, self.silent_s).close)
 
     def begin_round(self) -> None:
-        """Forget the timers of the previous workers."""
+        """Prepare for a start or restart of the workers: forget the timers of the previous workers."""
         if self._loop:
             self._loop.call_soon(self._timers.clear)
 
     def check(self, pids: Mapping[int, int]) -> None:
-        """Record that the agent is responsive, and check its running workers for uninterruptible sleep."""
+        """Record that the agent is responsive, and check its running workers for uninterruptible sleep.
+
+        ``pids`` maps each running worker's rank to its PID.
+        """
         self._responsive_at = time.monotonic()
         states = {rank: proc.state_of(pid) for rank, pid in pids.items() if self._stuck.timeout_s}
         if (rank := self._stuck.check(states, self._responsive_at)) is not None:

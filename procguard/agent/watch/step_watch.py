@@ -21,6 +21,7 @@ from procguard.system.progress import FIRST_STEPS, GAP_TIMES, Pace, Signal, Watc
 from procguard.wire.progress_messages import Report
 
 FLOOR_S = 60.0
+"""The shortest timeout that is chosen automatically."""
 CONFIDENT_STEPS, CONFIDENT_TIMEOUTS = 100, 10.0
 """How much training must be observed before an automatically chosen timeout may restart workers.
 
@@ -80,10 +81,10 @@ class StepWatch:
         self._startup_s = 0.0
         """The longest time from the start of a round to its first progress."""
         self._hung_at, self._retry_s = -inf, 0.0
-        """The step at which the workers hung, and a raised lower bound for the automatic timeout.
+        """``_hung_at`` is the step at which the timeout last restarted the workers.
 
-        That step may have been slow rather than hung. The bound therefore applies until the restarted workers
-        have passed the step.
+        That step may have been slow rather than hung, so it gets more time on the next attempt. Until the
+        workers have passed it, the automatic timeout is at least ``_retry_s``.
         """
         self._begin(clock(), expects_reports=False)
 
@@ -121,7 +122,7 @@ class StepWatch:
             return idle_s if self._count and idle_s > self._timeout_s() else 0.0
 
     def on_report(self, report: Report) -> None:
-        """Process a report."""
+        """Update the timeout from a report about a worker's steps, collectives or state."""
         with self._lock:
             now, pid = self._now(), report.pid
             if report.is_left_behind:
@@ -167,7 +168,8 @@ class StepWatch:
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
         """Look for processes that are suspended or have exited.
 
-        Such a process no longer pauses the timeout, and no longer counts as waiting for peers.
+        If such a process had asked to pause the timeout, or had reported a wait for peers, that pause or wait
+        ends now.
 
         Args:
             state_of: returns a process's state letter: ``T`` if it is suspended, or ``X`` if it has exited.

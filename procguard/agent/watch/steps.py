@@ -1,4 +1,4 @@
-"""Counts the restarts after which a node's workers reach no new step. Pure.
+"""Counts the restarts after which a node's workers reach no new step. Does no I/O.
 
 Many scripts report steps only on rank 0. Restarts are therefore not counted on a node whose ranks have never
 reported a step.
@@ -22,8 +22,10 @@ class Steps:
         self.last: dict[int, int] = {}
         """The last step of each PID in this round."""
         self.best = -1
+        """The step that a worker must exceed to make progress."""
         self._has_advanced = False
         self._timed: set[int] = set()
+        """The PIDs that have set a watchdog timer in this round."""
         self._reporting_ranks: set[int] = set()
         self._stalled_count = self._restart_count = 0
 

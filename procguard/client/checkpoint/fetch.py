@@ -1,4 +1,4 @@
-"""The receiving side of healing: fetches one state from one source over HTTP.
+"""The receiving side of healing: fetches the training state from one peer (the source) over HTTP.
 
 Timeouts limit the time without progress, not the total time, which depends on the size of the state. Another
 thread can abort the fetch at any time with ``socket.shutdown``, which, unlike ``socket.close``, interrupts a

@@ -1,4 +1,4 @@
-"""The serving side of healing: serves one published state over HTTP to clients that hold a token.
+"""The serving side of healing: serves one published state over HTTP to clients with an access token.
 
 The only request is ``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait``
 (seconds). The server delays its response until a state is published, so a healing replica may send the
@@ -48,7 +48,7 @@ MANIFEST_QUERY, OMIT_QUERY = "manifest", "omit="
 NOT_YET = 425
 
 CONNECTION_COUNT_MAX = 64  # one thread each; further connections get a 503
-TRANSFER_COUNT_MAX = 4  # concurrent transfers share one network card, so others wait
+TRANSFER_COUNT_MAX = 4  # transfers share one network card, so requests beyond this number wait
 # A round is one attempt at a training step. The tokens of the current and the previous round are valid,
 # because a request may race with a new round.
 TOKEN_COUNT_MAX = 2
@@ -77,7 +77,7 @@ class Rejection:
 
 
 def omitting(buffers: set[int]) -> str:
-    """Return the query that leaves out these buffers."""
+    """Return the URL query that leaves out the arrays with these indices."""
     return f"{OMIT_QUERY}{sum(1 << each for each in buffers):x}"
 
 
@@ -101,7 +101,7 @@ class CheckpointSource:
         self._published: Publication | None = None
         self._sending: set[socket.socket] = set()
         self._aborted: tuple[str, ...] = ()
-        """The tokens of aborted rounds. Requests with them are rejected immediately, however late."""
+        """The tokens of aborted rounds. Requests with them are rejected instead of held."""
         self._closed = False
         self._ended = 0
         """Transfers that have ended since the last publication."""

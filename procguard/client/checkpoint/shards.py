@@ -99,8 +99,10 @@ class Unpacker:
         self._own = own
         tensors = [value for value in own.values() if is_dtensor(value)]
         self._examples = {_mesh_key(tensor.device_mesh): tensor for tensor in tensors}
+        """One of this rank's DTensors for each device mesh."""
         self._placements = {repr(each): each for tensor in tensors for each in tensor.placements}
         self._uses = Counter(_memory(value) for value in own.values() if hasattr(value, "untyped_storage"))
+        """For each storage, the number of this rank's tensors that use it."""
         self._optimizers = tuple(f"{path}state." for path, each in own.items() if _is_optimizer_state(each))
         self._moved: dict[int, Any] = {}
         self._writes: list[tuple[Any, Any]] = []

@@ -74,7 +74,7 @@ def _leaves(value: Any, path: Path, name: str, left_out: Sequence[str]) -> Itera
     if any(each in name for each in left_out):
         return
     children: Any = None
-    if len(path) < DEPTH_MAX:  # deeper values are yielded, and ``described`` rejects them
+    if len(path) < DEPTH_MAX:  # a deeper container is yielded as a leaf, and rejected later
         if isinstance(value, dict) and all(type(key) in (str, int) for key in value):
             children = value.items()
         elif type(value) in (list, tuple):

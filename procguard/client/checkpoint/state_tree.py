@@ -14,7 +14,8 @@ def transform(
 ) -> Any:
     """Copy the containers of a state and replace each value, innermost first, with ``visit(path, value)``.
 
-    Cycles and excessive nesting are left in place for the encoder to report.
+    Cycles and excessive nesting are left in place for the encoder to report. ``parents`` holds the ``id()``
+    of each container that encloses ``value``.
     """
     kind = type(value)
     is_container = kind in (dict, OrderedDict, Counter, list, tuple)
@@ -45,7 +46,7 @@ def is_under(path: str, names: Collection[str]) -> bool:
 
 
 def assigned_scalar(before: Any, after: Any, ignored: Collection[str]) -> str | None:
-    """Return the name of a number or string that was assigned between two reads of a state, if any.
+    """Return the path of a number or string that was assigned between two reads of a state, or None.
 
     Floats are compared with ``is``, because a newly assigned learning rate may happen to equal the old one.
     """

@@ -1,4 +1,4 @@
-"""Serializes a state dict as the byte stream that a healing replica reads from its source.
+"""Serializes a state dict as the byte stream that a recovering replica reads from a peer, its *source*.
 
 ::
 
@@ -463,7 +463,7 @@ def _chunks(view: memoryview, length: int) -> Iterator[memoryview]:
 
 
 def _sums_of_pages(piece: memoryview, checksum: int) -> int:
-    """Update an array's checksum. Not used for ``bytes``, because NumPy must already be imported."""
+    """Update an array's checksum. This requires NumPy, so ``bytes`` objects use plain CRC-32 instead."""
     pages, rest = divmod(len(piece), PAGE_BYTES)
     if pages:
         words = sys.modules["numpy"].frombuffer(piece, "<u8", pages * PAGE_BYTES // _WORD_BYTES)

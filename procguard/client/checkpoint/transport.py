@@ -11,8 +11,8 @@ the arrays that are being served. A receiver gets the state of exactly one step,
 
 The thread that handles failures calls ``abort()``, which cancels transfers in both directions and stays in
 effect until the next ``metadata()``. A fetch that starts just after the abort therefore fails too, instead of
-waiting for a failed peer. The caller of ``abort()`` must ensure that no new round has begun, because that
-round would be aborted.
+waiting for a failed peer. ``abort()`` always cancels the current round, so its caller must ensure that no new
+round has begun since the failure.
 
 The token in the URL is the only protection for the weights, so it never appears in logs, errors or responses.
 """

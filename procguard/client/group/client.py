@@ -9,6 +9,7 @@ other ranks never rejoin, the pending call raises an error, so that the group is
 before its timeout only if another replica has a newer state from which the restarted group can heal.
 
 A *round* is one attempt at a training step. It has at most one quorum and one commit decision.
+An *incarnation* identifies one membership of a replica in the job. Each rejoin creates a new incarnation.
 """
 
 from __future__ import annotations
@@ -59,14 +60,10 @@ BLOCKED_S = 2.0
 
 The rank then asks the lighthouse to evict its replica.
 """
+# A rank whose step has failed waits for votes for BLOCKED_RESTART_S seconds plus BLOCKED_RESTART_STEPS step
+# times. It then assumes that the other ranks are stuck in a collective that it skipped, and restarts its
+# group. This limit applies only if the step time is known and the group can heal from another replica.
 BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
-"""How long a rank whose step has failed waits for votes before it restarts its group.
-
-The wait is ``BLOCKED_RESTART_S`` seconds plus ``BLOCKED_RESTART_STEPS`` step times.
-
-The other ranks are then assumed to be stuck in a collective that this rank skipped. The limit applies only if
-the group can heal from another replica.
-"""
 
 A = TypeVar("A", GroupFormed, CommitDecision)
 
@@ -79,7 +76,7 @@ class VoteWait(NamedTuple):
     """Determines how long a rank waits for the other ranks' votes."""
 
     limit_s: float = 0.0
-    """Extends a shorter vote timeout to this value, while no other replica has a newer state to heal from."""
+    """The minimum vote timeout. It applies only while no other replica has a newer state to heal from."""
     error: str = ""
     """The error that this rank's training loop has reported in the step."""
     step_s: float = 0.0
@@ -113,6 +110,7 @@ class _Stopwatch:
         self._began_at = clock()
         self._suspensions = Suspensions(self._began_at)
         self.evicted_after_s = inf
+        """The elapsed time at which this call first saw that the replica was evicted."""
 
     def elapsed_s(self) -> float:
         now = self._clock()
@@ -179,6 +177,7 @@ class GroupClient:
         """Request the next quorum, or the reuse of the last one, together with the other ranks.
 
         Args:
+            epoch: the oldest lighthouse generation from which a new quorum is accepted.
             waited_s: the time that the caller has already waited, for the error message.
             can_reuse: this rank can reuse the last quorum.
 
@@ -241,6 +240,9 @@ class GroupClient:
         limits: VoteWait | None = None,
     ) -> bool:
         """Submit this rank's vote on a round, and return the group's commit decision.
+
+        Args:
+            commits: whether this rank votes to commit the step.
 
         Raises:
             ReplicaGroupLost: another rank has exited.

@@ -22,8 +22,8 @@ once all ranks have rejoined.
 A group that is about to stop training waits only a few seconds for a quorum. The server then withdraws the
 request and notifies all ranks that no further round follows.
 
-Ranks can be at different steps if one failed to load a fetched state. The group then reports the lowest step
-and heals as a whole.
+Ranks can be at different steps if a rank failed to load the state that it fetched from another replica. The
+server then reports the lowest of their steps to the lighthouse, and all ranks heal (fetch the state) again.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class GroupCore:
         self._verdict: CommitDecision | None = None
         self._waiting: QuorumWaiting | None = None
         self._drain = StopScope.NONE, ""
-        """The stop that an operator requested while the ranks were waiting."""
+        """The scope and reason of a graceful stop that an operator requested during the wait for a quorum."""
         self._withdraw_at = inf
         self._retry = RetryTimer(RETRY_LAST_S)
         self._effects: list[Effect] = []
@@ -113,7 +113,7 @@ class GroupCore:
             self._incarnation, self._waiting = incarnation, None
 
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
-        """Handle a message from a rank.
+        """Handle a message from a rank. ``peer`` identifies the rank's connection.
 
         The replica gets a greater incarnation each time it rejoins the lighthouse. A message is ignored if
         its incarnation is lower than the one with which this server started.
@@ -210,7 +210,7 @@ class GroupCore:
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
                 self._answer(GroupWithdrew(merged.round, stops, reason), waiting)
                 return
-            # Withdraw the request with a TTL of 0. A quorum that has already formed is still used.
+            # To withdraw, resend the request with TTL 0. A quorum that has already formed is still used.
             if now >= self._withdraw_at:
                 ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
             if all(rank.incarnation == self._incarnation for rank in ranks):
@@ -237,7 +237,7 @@ class GroupCore:
         return next(iter(waiting.values())).request.participant.round
 
     def _answer(self, formed: _Decision, answered: dict[int, _PendingRequest]) -> None:
-        """Send a decision to the ranks that requested its round."""
+        """Answer the ranks' quorum requests with a new quorum, permission to reuse one, or a withdrawal."""
         round_number = formed.round
         self._formed = formed
         self._effects.append(Answer(tuple([entry.peer for entry in answered.values()]), formed))

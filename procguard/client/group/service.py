@@ -1,8 +1,8 @@
 """The server that the ranks of a replica group connect to. ``GroupCore`` makes its decisions.
 
-The server runs in rank 0's listener, and sends the group's requests over that listener's connection to the
-lighthouse. Most groups have one rank and need no server, so the port is opened only when the trainer reports
-that it is rank 0 of a multi-rank group.
+The server runs in rank 0's *listener*, the helper process or thread that monitors the trainer. It sends the
+group's requests over that listener's connection to the lighthouse. Most groups have one rank and need no
+server, so the port is opened only when the trainer reports that it is rank 0 of a multi-rank group.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ class GroupService:
         self._group: GroupCore | None = None
 
     def joined(self, joined: Joined) -> Joined:
-        """If ``joined.serve_at`` is set, start the server and add its address to the returned message."""
+        """Handle the trainer's report that it has joined the lighthouse, and return the report.
+
+        If the report requests a server (``serve_at``), start the server and add its address to the report.
+        """
         hello = joined.hello
         if not joined.serve_at:
             return joined

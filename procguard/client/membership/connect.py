@@ -44,6 +44,7 @@ def become_member(
 
     Args:
         advertised: the address at which peers reach this machine.
+        observer: the callbacks that receive failure notifications.
         proactive: spawn a listener process and receive failure notifications.
 
     Raises:

@@ -2,6 +2,9 @@
 
 Any thread may call it, and a lock serializes the calls. Errors include the address, the setting it came from
 and the likely cause.
+
+The *listener* sends the trainer's heartbeats and receives its failure notifications. An *incarnation*
+identifies one membership of a replica. The replica gets a new incarnation each time it rejoins.
 """
 
 from __future__ import annotations
@@ -101,7 +104,7 @@ class LighthouseClient:
 
     @property
     def epoch(self) -> int:
-        """The highest epoch of a lighthouse seen so far."""
+        """The highest lighthouse generation number seen so far. This is not a training epoch."""
         return self._requests.epoch
 
     @property
@@ -125,7 +128,7 @@ class LighthouseClient:
             self._requests.hello = self._requests.hello._replace(rounds=number)
 
     def report_blocked(self, incarnation: Incarnation, text: str) -> None:
-        """Ask the lighthouse to evict this incarnation. The request is not acknowledged."""
+        """Ask the lighthouse to evict this incarnation for the reason ``text``. No acknowledgment is sent."""
         with self._lock:
             if not self._leaving:
                 self._perform(
@@ -161,7 +164,8 @@ class LighthouseClient:
             get_end: returns the listener's report that this incarnation has ended, or None. Polled during the
                 wait.
             waited_s: the time that the caller has already waited, for the error message.
-            stops: returns the scope of this process's stop request. Polled during the wait.
+            stops: returns what this process wants to stop gracefully, such as its own replica, or
+                ``StopScope.NONE``. Polled during the wait.
 
         Raises:
             QuorumTimeout: no quorum formed in time. The message names what was missing.

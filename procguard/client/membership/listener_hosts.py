@@ -1,5 +1,7 @@
 """Starts and stops listeners, either in a separate process or in a thread of the trainer.
 
+A *listener* monitors a trainer, sends its heartbeats, and forwards the lighthouse's failure notifications.
+
 Both kinds have a ``Link`` to the trainer and stop the same way, so ``listener_supervisor`` treats them
 identically. Constructors, ``close`` and ``describe_exit`` may block briefly.
 """
@@ -95,7 +97,7 @@ class ListenerProcess:
             on_failure.pop_all()
         self.pid: int | None = self._process.pid
         self.link = Link(local)
-        LINK.prepare(PeerNotices)  # overlaps with the listener's startup
+        LINK.prepare(PeerNotices)  # build the decoder now, while the listener is starting
 
     @property
     def end_fd(self) -> int | None:
@@ -128,7 +130,10 @@ class ListenerProcess:
 
 
 class ListenerThread:
-    """A listener in a daemon thread, used while the listener process is not ready or is disabled."""
+    """A listener in a daemon thread, used while the listener process is not ready or is disabled.
+
+    If ``pass_notices`` is False, it does not forward notifications about peers to the trainer.
+    """
 
     pid: int | None = None
     end_fd: int | None = None

@@ -1,7 +1,7 @@
 """The event loop of a listener, which sends a trainer's heartbeats and receives its failure notifications.
 
 The loop passes messages to a ``Session`` and performs the I/O that the session requests. It makes no
-decisions about the job. The *link* is its connection to the trainer.
+decisions about the job. The *link* is the listener's connection to the trainer.
 
 A ``TrainerWatch`` provides the trainer's state. In a separate listener process, the state comes from the
 process watcher. In a thread of the trainer, it is the trainer's own status.

@@ -63,9 +63,11 @@ class FailureObserver(Protocol):
 
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None: ...
 
-    def excluded(self, quorum_id: QuorumId) -> None: ...
+    def excluded(self, quorum_id: QuorumId) -> None:
+        """Called when a newer quorum does not include this replica."""
 
-    def regroup(self, regroup: Regroup) -> None: ...
+    def regroup(self, regroup: Regroup) -> None:
+        """Called when the lighthouse tells the members to stop reusing their quorum and request a new one."""
 
 
 class ListenerSlot:
@@ -150,8 +152,12 @@ class ListenerSupervisor:
         """The time up to which all of the lighthouse's notifications are known to have been received."""
         self.is_lighthouse_unreachable = False
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
+        """Called on the failure thread when the lighthouse requests a stack trace or a probe of peers."""
         self.abort: Callable[[Abort], None] = lambda abort: None
-        """``diagnose`` and ``abort`` run on the failure thread, only for members that send step reports."""
+        """Called on the failure thread when the lighthouse tells this rank to abort its step.
+
+        The lighthouse sends ``Diagnose`` and ``Abort`` only to members that send it reports on their steps.
+        """
         self._closing = False
         self._settled = threading.Event()
         """Set once the listener process is ready or known to be unavailable."""
@@ -170,7 +176,7 @@ class ListenerSupervisor:
             self._start(slot)
 
     def joined(self, joined: Joined) -> None:
-        """Make the listeners send heartbeats for a new incarnation."""
+        """Make the listeners send heartbeats for a new incarnation (one period of membership in the job)."""
         with self._lock:
             self._first_message, self._in_quorum, self._incarnation_end = joined, None, None
         self.send(joined)
@@ -192,7 +198,7 @@ class ListenerSupervisor:
         self.send(message)
 
     def is_lease_valid(self) -> bool:
-        """Return whether the last quorum's lease still holds, so that the quorum can be reused.
+        """Return whether the last quorum's lease, the period in which it may be reused, still holds.
 
         The lease runs from when this trainer was last known to have all of the lighthouse's notifications.
         """

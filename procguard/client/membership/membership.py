@@ -78,8 +78,11 @@ class Identity(NamedTuple):
     group_run: str = ""
     """Identifies one run of the group: the same on all its ranks, and different from the previous run."""
     provenance: Provenance | None = None
+    """The launch details that the trainer got from its launcher."""
     departure_file: Path | None = None
+    """The file in which the trainer records why it left."""
     has_auto_timeout: bool = False
+    """Whether the Manager's ``progress_timeout`` is "auto"."""
 
 
 class Membership:
@@ -240,11 +243,11 @@ class Membership:
 
     @property
     def can_observe(self) -> bool:
-        """Whether the lighthouse supports observers, which fetch the job's state without training."""
+        """Whether the lighthouse lets a process fetch the job's state without taking part in training."""
         return self._client.welcome.settings.observer_wait_s > 0
 
     def is_lease_valid(self) -> bool:
-        """Return whether the last quorum's lease still holds, so that a standing quorum can be reused."""
+        """Return whether the last quorum's lease, the period in which it may be reused, still holds."""
         return self._supervisor.is_lease_valid()
 
     @property
@@ -279,7 +282,10 @@ class Membership:
         step: int | None = None,
         stops: StopScope | None = None,
     ) -> None:
-        """Set the status for the next heartbeat. Safe in any thread or signal handler."""
+        """Set the status for the next heartbeat. Safe in any thread or signal handler.
+
+        ``stops`` is the scope of a requested graceful stop: this replica or the whole job.
+        """
         if not self._detached:
             self.status.write(phase=phase, progress=progress, step=step, stops=stops)
 
@@ -314,7 +320,7 @@ class Membership:
         self._watched.close()
 
     def detach(self) -> None:
-        """Stop writing the shared status. Called in a forked child, because the status is the parent's."""
+        """Ignore later ``update_status`` calls. A forked child must not overwrite its parent's status."""
         self._detached = True
 
     # --- FailureObserver, on the failure thread -----------------------------------------------------
@@ -375,7 +381,8 @@ class Membership:
 
     def _start_thread(self) -> Listener:
         transport, topic = self._connect(), new_topic()
-        # The first listener must subscribe before the trainer sends the Hello that names the topic.
+        # The first listener must subscribe to its notification topic before the trainer joins, because the
+        # trainer's Hello message gives that topic to the lighthouse.
         if not self._topic:
             transport.listen(self._notice_port, (topic,))
             self._topic = topic

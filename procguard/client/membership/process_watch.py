@@ -1,5 +1,7 @@
 """Lets the listener detect that its trainer is exiting, before the kernel frees the trainer's memory.
 
+The *listener* is a separate process that monitors one trainer and sends its heartbeats to the lighthouse.
+
 The trainer creates a ``WatchedProcess`` and passes its descriptors to the listener, which builds a
 ``ProcessWatcher`` from them. A pidfd, a pipe's EOF and a TCP FIN all signal an exit only after the memory is
 freed, which takes 150 ms for 2 GiB. The EOF and the FIN also wait for any forked data loader worker that
@@ -22,6 +24,8 @@ released by the main thread
 alive, but the mutex was      only that thread exited         mutex; a later exit by pidfd
 released by another thread                                    or the next heartbeat
 ============================  ==============================  ============================
+
+In the table, "the next heartbeat" is the check of /proc that the listener makes for each heartbeat.
 
 The page also holds the *status*: a few numbers that the trainer writes without a system call and the listener
 reads for each heartbeat. Progress is therefore visible even while the trainer holds its GIL.
@@ -61,11 +65,13 @@ _OWNER, _PHASE, _PROGRESS, _STEP, _STOPS, _COMPUTE_US, _NONFINITE_STEPS = range(
 _SAVING, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP = range(7, 11)
 _Words = ctypes.c_uint64 * 11
 
+# Values of the _SAVING word: nothing reported yet, checkpointing works, checkpointing is failing.
 _UNSAVED, _SAVES, _FAILS_TO_SAVE = range(3)
 
 _NO_OWNER, _OWNED_BY_LEADER, _OWNED_BY_THREAD = range(3)
 
 Saved = tuple[float | None, float | None, int | None, bool]
+"""Snapshot age and checkpoint age in seconds, the checkpoint's step, and whether saving is failing."""
 
 _LETTER_GONE = "X"
 _LETTER_UNKNOWN = "?"
@@ -110,8 +116,8 @@ class ProcessState:
 class Status(NamedTuple):
     """The values that the trainer last wrote to the shared page.
 
-    ``progress`` is a counter that increases when the trainer makes progress. ``stops`` is what the trainer
-    has requested to stop gracefully after a step: nothing, its replica or the whole job (a ``StopScope``).
+    ``progress`` is a counter that increases when the trainer makes progress. ``stops`` is the scope of the
+    graceful stop that the trainer has requested: none, its replica or the whole job (a ``StopScope``).
     """
 
     phase: int
@@ -165,7 +171,7 @@ class SharedStatus:
     ) -> None:
         """Store the times of the newest snapshot and checkpoint, and whether saving is failing.
 
-        ``step`` is the checkpoint's step.
+        The ages are converted to wall-clock times. ``step`` is the checkpoint's step.
         """
         words, now = self._words, time.time()
         for index, age_s in (_SNAPSHOT_MS, snapshot_age_s), (_CHECKPOINT_MS, checkpoint_age_s):
@@ -242,7 +248,7 @@ def _create_page() -> tuple[int, int]:
 
 
 def _hold_mutex(address: int) -> int:
-    """Create and lock the mutex, and return the kind of its owner."""
+    """Create and lock the mutex. Return ``_OWNED_BY_LEADER``, ``_OWNED_BY_THREAD`` or ``_NO_OWNER``."""
     try:
         mutex = RobustMutex.create(address)
     except OSError:  # libc or the kernel lacks robust mutexes
@@ -383,5 +389,8 @@ def _await_leader(entry: ProcEntry) -> None:
 
 
 def _death_of_dump(status: int | None, core: bool) -> Death:
-    """Describe an exit during a core dump. Its status lacks the core bit and, on old kernels, the signal."""
+    """Describe an exit during a core dump.
+
+    At that time, the wait status lacks the core bit. On old kernels, it also lacks the signal.
+    """
     return Death(signal=(status or 0) & 0x7F or None, core=core)

@@ -46,6 +46,7 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF, Message
 
 RETRY_LAST_S = 0.25
+"""The maximum delay between retries of a request."""
 SILENCE_FIRST_S = 2.0
 """How long the lighthouse may be silent before the first reconnect.
 
@@ -87,7 +88,8 @@ class Requests:
     """One trainer's requests, one at a time.
 
     Args:
-        hello: the trainer's identity. Leave ``claim`` unset; this class fills in the current incarnation.
+        hello: the trainer's identity. Do not set ``hello.claim``, the incarnation that the trainer asks to
+            resume. This class fills it in.
     """
 
     def __init__(self, hello: Hello) -> None:
@@ -107,7 +109,7 @@ class Requests:
         self.drain: Drain | None = None
         """An operator's request to stop, if one arrived in place of a quorum."""
         self.group_address = ""
-        """The address of the group's server on rank 0, found by ``lookup``."""
+        """The address at which the ranks of this replica group connect to their rank 0. Set by ``lookup``."""
         self.peer_step: int | None = None
         """The highest step of another live replica, plus 1 if that replica is requesting a quorum.
 
@@ -118,7 +120,10 @@ class Requests:
         self.refusal: Rejected | None = None
         """The last rejection. It is permanent unless its reason is ``ID_IN_USE``."""
         self._first_welcome = 0, 0
-        """The epoch and sequence number of the first Welcome. Earlier notifications are irrelevant."""
+        """The epoch and sequence number of the first Welcome.
+
+        This process does not need the notifications that the lighthouse published before that Welcome.
+        """
         self._has_ended = False
         self._ended_in_epoch = 0
         """The epoch of the lighthouse that ended the current incarnation."""
@@ -160,12 +165,12 @@ class Requests:
         return waiting is not None and waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing
 
     def stop_deadline(self, now: float) -> float:
-        """Return when to withdraw the quorum request, for a stop that is requested now."""
+        """Return when to withdraw the quorum request if this replica is asked to stop at ``now``."""
         assert self._participant is not None
         return self._participant.stop_deadline(now)
 
     def join(self, now: float, topic: bytes = b"") -> tuple[Effect, ...]:
-        """Send Hello until a Welcome arrives. For an existing member, this renews the lease.
+        """Send Hello until a Welcome arrives. If the replica has already joined, this renews its membership.
 
         Args:
             topic: the topic to which a listener subscribes. The lighthouse detects this process's exit when
@@ -206,7 +211,7 @@ class Requests:
         return self._start(now)
 
     def lookup(self, now: float) -> tuple[Effect, ...]:
-        """Request the address of the group's server until it is known."""
+        """Request the address of this replica group's rank 0, and retry until the lighthouse knows it."""
         self.pending = RequestKind.LOOKUP
         self.group_address, self.peer_step = "", None
         return self._start(now)

@@ -92,9 +92,9 @@ NOTICES_TIMEOUT_S = 10.0
 """How long to wait for a broadcast before reopening both connections, even if requests are answered."""
 VITALS_INTERVAL_S = 3.0
 VITALS_CHANGE, VITALS_CHANGE_US = 0.05, 500
-"""The relative and absolute thresholds for a change of the trainer's compute time.
+"""A change of the trainer's compute time is significant if it exceeds both 5% and 500 microseconds.
 
-A change that exceeds both is reported with the next heartbeat, without waiting for ``VITALS_INTERVAL_S``.
+A significant change is reported with the next heartbeat, without waiting for ``VITALS_INTERVAL_S``.
 """
 UNKNOWN_INCARNATION = Incarnation(0, 0)
 TERMINATION_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
@@ -118,7 +118,7 @@ class TrainerStatus(NamedTuple):
     compute_us: int = 0
     nonfinite_steps: int = 0
     saved: tuple[float | None, float | None, int | None, bool] | None = None
-    """The newest snapshot's age, the newest checkpoint's age and step, and whether saving is failing."""
+    """The age of the newest state snapshot, the newest checkpoint's age and step, and whether saves fail."""
 
 
 class ToLighthouse(Struct, frozen=True):
@@ -150,7 +150,7 @@ P = ParamSpec("P")
 class SessionState(Enum):
     NEW = auto()
     REGISTERING = auto()
-    """A Hello was sent and is not answered yet."""
+    """A registration request (``Hello``) was sent and is not answered yet."""
     ACTIVE = auto()
     INACTIVE = auto()
     """The incarnation has ended. The trainer may rejoin."""
@@ -174,7 +174,7 @@ class RetryTimer:
 
 
 class HeartbeatSender:
-    """Schedules and builds the heartbeats, and the ``Vitals`` that accompany some of them."""
+    """Schedules and builds the heartbeats, and the health metrics (``Vitals``) sent with some of them."""
 
     def __init__(self, threaded: bool) -> None:
         self.due_at, self.interval_s = inf, 0.1
@@ -185,6 +185,7 @@ class HeartbeatSender:
         self._vitals_due_at = 0.0
 
     def send(self, token: bytes, incarnation: Incarnation, trainer: TrainerStatus, now: float) -> Effects:
+        """Send a heartbeat. ``token`` is the random ID of the trainer process."""
         self._sent_at = now
         self.due_at = max(self.due_at + self.interval_s, now + self.interval_s / 2)
         status = trainer.stopped, trainer.phase, trainer.progress, trainer.step, trainer.stops
@@ -322,8 +323,9 @@ class Session:
         """Whether the peers continued without this stalled replica, and it has not rejoined yet."""
         self._topic, self._pass_notices = topic, pass_notices
         self._hello: Hello | None = None
-        """The trainer's Hello. The ``Claim`` to its incarnation and the epoch are added before sending."""
+        """The trainer's registration request. ``_claim`` and the epoch are added before it is sent."""
         self._claim = Claim(UNKNOWN_INCARNATION, None)
+        """The incarnation and quorum that the trainer asks to keep when the listener registers."""
         self._heartbeats = HeartbeatSender(threaded)
         self._connection = ConnectionMonitor()
         self._notices = NoticeTracker()

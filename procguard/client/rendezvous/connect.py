@@ -38,12 +38,16 @@ def connect(
     is_shared: bool = True,
     environ: Mapping[str, str] = os.environ,
 ) -> LighthouseRendezvous:
-    """Join a run as a node. Call it on the main thread, so that a crash is detected immediately.
+    """Join a run as a node.
+
+    Call this on the main thread. If the calling thread exits before the process does, a crash is detected
+    more slowly.
 
     Args:
         lighthouse: the lighthouse's address.
         where_set: the flag or environment variable that gave the address, for error messages.
         address: where other nodes reach this one. Default: the local address that routes to the lighthouse.
+        keep_alive_s: how long a node may be silent before it is evicted. 0 selects the lighthouse's timeouts.
         is_shared: whether the lighthouse also serves other runs, in which case ``run_id`` must be unique. If
             False, node 0 hosts the lighthouse, and the workers use node 0 as ``MASTER_ADDR``.
 

@@ -1,7 +1,7 @@
 """``LighthouseRendezvous``: the blocking rendezvous calls of an agent.
 
-Each call updates the node's session, and waits until ``SessionThread`` has received the reply. A
-``Membership`` sends the node's heartbeats and exit report.
+Each call updates the node's *report*, the state that ``SessionThread`` sends to the lighthouse, and waits for
+the reply. A ``Membership`` sends the node's heartbeats, and notifies the lighthouse when the node exits.
 
 A *round* is one completed rendezvous: a set of nodes, with their ranks, that run workers together.
 """
@@ -53,6 +53,7 @@ POLL_INTERVAL_S = 0.5
 CLOSE_TIMEOUT_S = 3.0
 """How long to wait for the lighthouse to acknowledge the end of a run."""
 NOTES_TIMEOUT_S = 3.0
+"""How long to wait for the reply when this node exchanges values (notes) with the other nodes."""
 
 
 class RoundOver(Exception):
@@ -78,6 +79,7 @@ class NodeOptions(NamedTuple):
     keep_alive_s: float = 0.0
     """How long a node may be silent before it is evicted. 0 selects the lighthouse's own timeouts."""
     replica: HostedReplica | None = None
+    """The replica group that the run's workers form, if any."""
 
 
 class LighthouseRendezvous:
@@ -236,7 +238,7 @@ class LighthouseRendezvous:
     def share(self, topic: str, note: bytes) -> tuple[bytes, ...] | None:
         """Publish ``note`` as this node's value for ``topic``, and return the nonempty values of all nodes.
 
-        Works during and after a round. Returns None if the lighthouse does not answer or is too old.
+        Works during and after a round. Returns None if the lighthouse does not answer or lacks this feature.
         """
         session = self._session
         with self._notes_lock, self._changed:
@@ -260,7 +262,7 @@ class LighthouseRendezvous:
             return answer.values if self._supports_notes else None
 
     def attend(self) -> None:
-        """Register with the run without joining a round, in order to call ``share``."""
+        """Register with the run without joining a round, in order to exchange values with other nodes."""
         with self._changed:
             self._session.request_round(None, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)

@@ -1,7 +1,8 @@
 """The rendezvous interface that agents use, and its data types.
 
 A node is one agent with its workers. A round is one formation of the worker group across all nodes. Each
-restart of the workers begins a new round with a higher number.
+restart of the workers begins a new round with a higher number. A run is the whole job, across all of its
+rounds.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Round(NamedTuple):
     """Ordered by group rank."""
     master_addr: str
     master_port: int
-    """The configured port, or one that was free on the first node when it joined."""
+    """The configured port, or a port that was free on the first node when that node joined."""
 
 
 def is_loopback(address: str) -> bool:

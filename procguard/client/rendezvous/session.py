@@ -1,5 +1,7 @@
 """One node's rendezvous protocol with the lighthouse, as a state machine without I/O.
 
+A *round* is one rendezvous: a set of nodes that start their workers together.
+
 The node sends its complete state as one report whenever the state changes. The report is retried until it is
 answered, and then repeated once per second. The lighthouse answers each report, so the node learns of a new
 or canceled round even if a message was lost. The same report informs a restarted lighthouse of the current
@@ -30,9 +32,11 @@ from procguard.wire.rendezvous_messages import (
 )
 
 RETRY_LAST_S = 1.0
+"""The longest delay between retries, and the interval at which an answered report is repeated."""
 SILENCE_FIRST_S = 2.5
 """How long the lighthouse may be silent before the first reconnect. It normally answers every report."""
 SILENCE_LAST_S = 10.0
+"""The allowed silence doubles with each reconnect, up to this limit."""
 _REASONS = {
     RoundReason.LAST_CALL: "minimum reached, waiting for additional nodes",
     RoundReason.SETTLING: "the lighthouse is checking which nodes are alive",
@@ -41,7 +45,10 @@ _REASONS = {
 
 
 class NodeSession:
-    """A node's report to the lighthouse, and the last known status of its run."""
+    """A node's report to the lighthouse, and the last known status of its run.
+
+    ``token`` identifies the node's process. ``incarnation`` increases each time the node rejoins.
+    """
 
     def __init__(self, name: str, token: bytes, incarnation: Incarnation, now: float) -> None:
         self.name = name
@@ -216,7 +223,7 @@ class NodeSession:
     # --- time
 
     def time_passed(self, now: float) -> tuple[ToLighthouse | Reconnect, ...]:
-        """Return the effects that are due."""
+        """Return the actions that are due: messages to send, or a reconnect."""
         effects: list[ToLighthouse | Reconnect] = []
         if now >= self._silent_at:
             effects.append(Reconnect())

@@ -92,7 +92,10 @@ class SessionThread:
 
 
 class EvictionObserver:
-    """A ``FailureObserver`` that reports only this node's eviction. The run status covers other nodes."""
+    """A ``FailureObserver`` that reports only this node's eviction.
+
+    The session learns about the failures of other nodes from the lighthouse's run status messages.
+    """
 
     def __init__(self, call: Callable[[Incarnation, Cause], None]) -> None:
         self._call = call

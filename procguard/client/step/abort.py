@@ -1,6 +1,8 @@
 """The single place where a quorum's collectives are aborted. ``fence`` decides which quorum a failure aborts.
 
-A *round* is one attempt at a step. A *standing quorum* is a quorum that is reused for many steps.
+A *round* is one attempt at a step. A *standing quorum* is a quorum that is reused for many steps. An *epoch*
+is the lighthouse's generation number, not a training epoch. An *incarnation* is the ID that a replica gets
+each time it joins.
 
 This module is called from the failure thread (notifications), the quorum thread (new rounds), the process
 group's thread (backend errors) and the training loop. One lock protects its state. Each abort names its
@@ -75,7 +77,7 @@ class FencedAbort:
             return list(self._failures)
 
     def begin_round(self) -> None:
-        """Release the current quorum, so that later failures do not abort it."""
+        """Stop treating the last quorum as the current one, so that later failures do not abort it."""
         with self._lock:
             self._fence.begin_round()
 

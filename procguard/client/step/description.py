@@ -14,6 +14,7 @@ from typing import NamedTuple
 from procguard.wire.divergence import split_checksum
 from procguard.wire.messages import Participant, Quorum
 
+# The markers that encode the optional fields of ``Description`` at the end of the text.
 _NONCE = b"\n" * 32 + b"\x02"
 _ABSTAINS = b"\n" * 32 + b"\x03"
 _CHECKS_STEPS = b"\n"
@@ -25,6 +26,7 @@ class Description(NamedTuple):
     lines: Sequence[str]
     """The strings passed to ``require_alike``, such as a model's shapes. All replicas must agree on them."""
     checks_steps: bool = False
+    """Whether this replica's all-reduce can check that all replicas are at the same step."""
     nonce: str = ""
     """This replica's part of the key that authenticates collectives. Only sent over an encrypted connection.
 

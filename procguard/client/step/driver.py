@@ -68,7 +68,7 @@ class StepDriver:
 
     Args:
         host: the address at which peers reach this machine.
-        join: joins the lighthouse, given the observer that is to receive failure notifications.
+        join: registers this rank with the lighthouse. Its argument receives the failure notifications.
         start_worker: starts the quorum thread, given its name.
         state_check: compares this replica's state with its peers'. Default: no comparison.
     """
@@ -102,7 +102,7 @@ class StepDriver:
         self._observed: Quorum | None = None
         """The quorum that ``catch_up`` joined only to fetch the state. Cleared when training begins."""
         self._rehearses_for: Quorum | None = None
-        """The quorum whose members the next step reports as contributors. Set only before a rehearsal."""
+        """If set, the next step is a rehearsal (see ``catch_up``), and pretends to be in this quorum."""
         self._commit_checks: list[Callable[[], None]] = []
         self._alike: list[str] = []  # descriptions that must match on all replicas, such as model shapes
         self._closed = self._has_voted = False
@@ -141,7 +141,7 @@ class StepDriver:
             self._state.register(DEFAULT_PART, load_state_dict, state_dict)
 
     def catch_up(self) -> bool:
-        """Load the state of a running job before the first step, and return whether there was one to load.
+        """Load a running job's state from a peer before the first step. Return whether a state was loaded.
 
         The other replicas wait only for the state transfer. If they can train without this replica, this
         replica's first step is a rehearsal: a warm-up step that runs alone and does not commit. Changes to
@@ -208,7 +208,11 @@ class StepDriver:
         self._phases.progressed()
 
     def _begin(self, terms: Terms, limit: timedelta, *, holds: bool = False) -> None:
-        """Begin a round. With ``holds``, heal now and keep the round for the next ``start_quorum`` call."""
+        """Begin a round.
+
+        With ``holds``, wait for the quorum and heal now. The next ``start_quorum`` call then uses this round
+        instead of beginning another.
+        """
         self._observed = None
         self._reload(None)
         machine, step, allow_heal = self._machine, self._committed_step(), terms.allow_heal
@@ -242,7 +246,7 @@ class StepDriver:
         current.is_held = holds
 
     def _state_sum(self, step: int) -> StateSum | None:
-        """Return the digest to send with this step's request, if the replicas compare their states."""
+        """Return the state digest for this step's quorum request, or None if no comparison is due."""
         comparison = None if self._heal_check is None else self._heal_check.comparison(step)
         if (comparison is None and not self._state_check.is_due(step)) or self._is_alone():
             return None
@@ -430,7 +434,10 @@ class StepDriver:
         return current is not None and current.reopen(self._request)
 
     def _fail(self, current: Round, error: Exception, *, is_reported: bool = False) -> None:
-        """Prevent the round from committing, and abort its quorum so that peers stop waiting."""
+        """Prevent the round from committing, and abort its quorum so that peers stop waiting.
+
+        ``is_reported`` is True if the error came through ``report_error``.
+        """
         if self._is_inherited() or current.concluded:
             return
         self._recorder.fail(failure_of(error, is_reported=is_reported), error)
@@ -450,7 +457,7 @@ class StepDriver:
             )
 
     def _record(self, current: Round) -> None:
-        """Prepare the report about a step that has ended, and report progress."""
+        """Record the outcome of a step that has ended, for the lighthouse, and report progress."""
         quorum, recorder = current.quorum, self._recorder
         batch, counts = None, False
         if current.has_committed:
@@ -461,7 +468,7 @@ class StepDriver:
         recorder.end(
             quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=current.has_healed
         )
-        if quorum is not None and quorum.directive is not None:  # older lighthouses do not use these values
+        if quorum is not None and quorum.directive is not None:  # older lighthouses do not use vitals
             self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
 
     def _verify(self, current: Round) -> None:
@@ -507,7 +514,10 @@ class StepDriver:
         self._state_replaced()
 
     def _reload(self, held: Round | None) -> None:
-        """Reload the peer's state that was loaded ahead of the step, undoing the script's changes to it."""
+        """Reload the peer's state that was loaded ahead of the step, undoing the script's changes to it.
+
+        ``held`` is the round that ``_begin`` started in advance, if any. It fails if the reload fails.
+        """
         try:
             self._state.reload()
         except CheckpointError as error:
@@ -563,7 +573,8 @@ class StepDriver:
     def _watch_stop(self, seen: Round | None, waited_s: float) -> None:
         """Fail the step if its collectives delay a requested stop for too long.
 
-        Runs periodically on the failure thread until the stop is agreed on.
+        Runs periodically on the failure thread until the stop is agreed on. ``seen`` is the round that had
+        pending collectives in the previous call, and ``waited_s`` is how long it had been waiting by then.
         """
         current = self._round if self._round is not None and self._round.pending else None
         waited_s = waited_s + STOP_POLL_S if current is seen else 0.0

@@ -1,5 +1,8 @@
 """Decides which failure aborts which quorum. No I/O.
 
+An *incarnation* is one membership of a replica. It ends when the replica fails or leaves, and a replica that
+rejoins gets a greater one. The *fence* keeps this replica from using a quorum with an ended incarnation.
+
 A failure notification and the quorum it affects arrive on different connections, in either order. The fence
 therefore stores each replica's last ended incarnation, as well as ``current``, the quorum in use. ``current``
 is None while this replica waits for its next quorum. A notification about a member of ``current`` aborts that
@@ -100,7 +103,10 @@ class Fence:
         return self._regroup is None or not _ends(self._regroup, current, step)
 
     def expects_joiner(self, min_size: int) -> bool:
-        """Return whether the next quorum is likely to have a member that the current one lacks."""
+        """Return whether the next quorum is likely to have a member that the current one lacks.
+
+        ``min_size`` is the number of replicas that a quorum needs.
+        """
         current = self.current
         if current is None:
             return False

@@ -82,6 +82,7 @@ class Formation:
     ) -> None:
         self._recorder = recorder or StepRecorder(0.0, 0.0, accepts_probes=False)
         self._quarantine = ""
+        """Why this replica is quarantined (its steps do not commit), or "" if it is not."""
         if hasattr(transport, "on_progress"):
             transport.on_progress = phases.progressed
         self._machine = machine
@@ -104,12 +105,16 @@ class Formation:
         self._rank = membership.group_rank
         self.supports_observers = hasattr(transport, "await_transfers")
         self._is_in_transfer = False
-        # ``abort`` does not know the members of a transfer quorum, so abort the transfer if any peer fails.
+        # The ``FencedAbort`` does not track which replicas are in a transfer quorum, so the failure of any
+        # peer aborts the transfer.
         if self.supports_observers:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
     def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
-        """Return the description of this replica's model, data and process group that its peers receive."""
+        """Encode the description of this replica's model, data and process group for its peers.
+
+        ``abstains`` tells them that this replica withholds its gradients in this step.
+        """
         return Description(lines, self._pg.checks_steps, self._nonce, abstains).encode()
 
     def run(self, current: Round) -> None:
@@ -212,6 +217,7 @@ class Formation:
         )
 
     def _forgo(self, current: Round, error: QuorumForgone) -> None:
+        """Fail the round, because a request to stop training has canceled the wait for a quorum."""
         _log.info("%s", error)
         current.fail(error)
         # The error carries a stop request. If an operator made the request, it may be new to this rank.

@@ -78,11 +78,14 @@ class HealCheck:
             self._suspect_from(plan.step)
 
     def found_harmless(self) -> None:
-        """Record a harmless difference, which healing again would not remove."""
+        """Record a difference that is no reason to heal again, such as a rounding error."""
         self._is_harmless = True
 
     def found_error(self) -> bool:
-        """Record a difference that affects the training. Return whether this is a repeated occurrence."""
+        """Record a difference that affects the training.
+
+        Return whether such a difference was already found after the heal or resume that is being verified.
+        """
         has_failed, self._has_failed = self._has_failed, True
         return has_failed
 

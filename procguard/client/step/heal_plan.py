@@ -1,5 +1,7 @@
 """Decides which replica heals from which. It uses only the quorum, so all replicas get the same result.
 
+To *heal* is to load the training state from an up-to-date replica, the *source*.
+
 A replica is up to date if it has the greatest ``(step, committed_in)``. The step alone is not enough. Suppose
 that replica A commits step 10, while its peers abort step 10 and repeat it in a later quorum. All are then at
 step 10, but A has different weights and must heal. ``committed_in``, the quorum of the last commit, shows the
@@ -31,14 +33,15 @@ from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Quor
 HEALERS_MAX, HEALERS_MIN = 64, 4
 """Bounds on the number of groups that may heal from one source in a step.
 
-The maximum is a source's connection limit, and the minimum is its number of concurrent transfers.
+The limit starts at ``HEALERS_MAX``, the number of connections that a source accepts. Each failed step halves
+the limit, down to ``HEALERS_MIN``, the number of transfers that a source runs concurrently.
 """
 DEFERRED = "procguard:deferred"
 """Replaces the checkpoint metadata of a rank that can neither send nor load a state in this step."""
 
 
 class RecoveryPlan(NamedTuple):
-    """One replica's part in a quorum. Ranks are replica ranks: indices into the participants."""
+    """One replica's part in a quorum. Here a rank is a replica's index among the quorum's participants."""
 
     replica_rank: int
     replica_world_size: int

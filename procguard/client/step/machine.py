@@ -5,7 +5,8 @@ in what happened and carry out the decisions::
 
     next_round -> begin -> [replaces* -> plan -> adopt] -> [loaded] -> vote -> finish
 
-A *round* is one attempt at a training step. A *standing quorum* is a quorum that is reused across steps.
+A *round* is one attempt at a training step. A *standing quorum* is a quorum that is reused across steps. A
+replica in *quarantine* is suspected of being faulty, and is kept out of its peers' quorums.
 
 The training loop owns the machine. Section headings name the methods that run on other threads.
 """
@@ -59,8 +60,9 @@ class StepOptions(NamedTuple):
     quorum_retries: int = 0
     max_retries: int | None = None
     learns_progress: bool = False
-    """``progress_timeout`` is "auto"."""
+    """Whether the Manager was given ``progress_timeout="auto"``, which adapts to the step time."""
     may_differ: tuple[str, ...] = ()
+    """The state keys that are specific to each replica, and are neither compared nor healed."""
     authenticates: bool = False
     """The connection to the lighthouse is encrypted, so a quorum can carry a secret."""
     on_nonfinite: OnNonfinite = "ignore"
@@ -110,9 +112,12 @@ class Round:
     is_rehearsal: bool = False
     """The step runs outside any quorum, and does not commit."""
     is_held: bool = False
-    """Whether the round was started early, so that the next ``start_quorum`` call continues it."""
+    """Whether the round began ahead of the training loop's next ``start_quorum`` call.
+
+    That call then continues this round instead of beginning a new one.
+    """
     queued: Any = None
-    """The ``QueuedWork`` that must finish before the state is read."""
+    """The CUDA work that was queued when the round began. It must finish before the state is read."""
 
     # Written by the quorum thread until ``formed`` completes, then by the training loop.
     number: int = 0
@@ -139,6 +144,7 @@ class Round:
 
     # Written by any thread, through ``fail``, ``use``, ``reopen`` and ``conclude``.
     formed: Future[None] = _FORMED
+    """The future of this round's quorum request. Already complete if the round makes no request."""
     standing: bool = False
     """The step runs in the standing quorum, without a request."""
     in_use: bool = False
@@ -209,7 +215,7 @@ class StepMachine:
         self._mismatches = self._failed_loads = 0
         self._heals_first = self._has_new_state = False
         self._was_deferred = False
-        """Healing was deferred since the last commit, so ``max_retries`` allows one more failed step."""
+        """Whether healing was deferred since the last commit. If so, ``max_retries`` is raised by one."""
         self._step_times_s = (0.0, 0.0)
         """The durations of the last two committed steps."""
         self._last: tuple[Quorum, RecoveryPlan] | None = None
@@ -222,11 +228,12 @@ class StepMachine:
     ) -> Round:
         """Plan the next step. Unless the result is ``standing``, the caller must request a quorum.
 
-        A quorum is reused only after a step that committed in it and, unless it has a single member, ran an
-        all-reduce. Without an all-reduce, nothing shows that the other members will join the next step.
+        A quorum is reused only if the previous step committed in it. If the quorum has several members, that
+        step must also have run an all-reduce. Otherwise nothing shows that the peers will join the next step.
 
         Args:
-            is_valid: the last quorum's lease has not expired, and no notification has invalidated the quorum.
+            is_valid: whether the last quorum is still usable: its lease has not expired, and no notification
+                has invalidated it.
         """
         current, last = Round(terms, timeout, state_sum), self.round
         current.behind = last is None or last.behind  # until a quorum shows otherwise
@@ -318,11 +325,12 @@ class StepMachine:
         The round gets a local placeholder quorum, whose first member saves the final checkpoint. By default
         this replica is the only member, because a duplicate checkpoint is better than none.
 
-        If ``failures`` is given and the stop's scope is this group rather than the job, the placeholder also
-        includes the peers that contributed to the last step and have not failed. They have the same state, so
-        one checkpoint is enough.
+        If ``failures`` is given and the stop request is for this replica rather than the whole job, the
+        placeholder also includes the peers that contributed to the last step and have not failed. They have
+        the same state, so one checkpoint is enough.
 
         Args:
+            ours: this replica's entry for the placeholder quorum.
             failures: the failure notifications received so far. Pass None if a live peer may still be
                 training instead of waiting for a quorum.
         """
@@ -357,7 +365,10 @@ class StepMachine:
     # --- heal ---------------------------------------------------------------------------------------
 
     def heal_first(self) -> None:
-        """Heal before each step from now on, because the training loop assigns state during steps."""
+        """From now on, wait for each new quorum and heal before the step computes anything.
+
+        Called when the training loop has assigned to its state during a step, which healing would overwrite.
+        """
         self._heals_first = True
 
     def loaded(self, current: Round, *, succeeded: bool) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from procguard.errors import CollectiveError, CollectiveTimeout, ProcGuardError
 from procguard.wire.messages import Failure, Phase, StepReport, clipped
 
-COMPUTE_SAMPLES_MIN, COMPUTE_SAMPLES_MAX = 8, 15
+COMPUTE_SAMPLES_MIN, COMPUTE_SAMPLES_MAX = 8, 15  # the number of steps in the median compute time
 ERROR_LENGTH_MAX = 300
 SAMPLES_SHOWN_MAX = 64
 SILENT_PEERS_MAX = 8
@@ -38,6 +38,9 @@ def describe(error: Exception) -> str:
 
 class StepRecorder:
     """Collects the errors and timings of one rank's steps for the lighthouse.
+
+    Args:
+        accepts_probes: whether this rank's process group has a TCP address that accepts test connections.
 
     Attributes:
         report: describes the last step that ended.
@@ -87,6 +90,7 @@ class StepRecorder:
         return self._error if self._failure is Failure.LOCAL else ""
 
     def add_samples(self, indices: Sequence[int]) -> None:
+        """Record the indices of this step's training samples. The report lists them after a local error."""
         self._samples.append(indices)
 
     def mark_nonfinite(self) -> None:

@@ -54,8 +54,9 @@ class Replica(StepDriver):
             op: "sum", "avg", "max", "min", or the matching ``ReduceOp``. "avg" divides by
                 the number of participants, not counting those that ``on_nonfinite`` excludes.
             on_lost: a callback that runs after a failure. If it is given, the buffers are reduced without a
-                copy, and a failed operation may keep writing to them. The callback must therefore allocate
-                new buffers. It runs on the thread that waits for the work or calls ``should_commit``.
+                copy, and a failed operation may keep writing to them. The callback must therefore replace
+                them with new buffers for later steps. It runs on the thread that waits for the work or calls
+                ``should_commit``.
 
         Raises:
             UsageError: the buffers or ``op`` are unsupported. The step does not commit.
@@ -279,8 +280,8 @@ class Replica(StepDriver):
         """Return the job-wide index of this replica's batch in this step. Waits for the quorum.
 
         Selecting data by this index neither skips nor repeats samples. Returns None for a spare replica, and
-        for a replica that heals during the step. If an index is returned although ``is_participating`` is
-        False, healing has failed.
+        for a replica that heals during the step. A replica whose healing has failed may get an index
+        although ``is_participating`` is False.
         """
         self.wait_quorum()
         index = self._machine.batch_index(self._last_round("batch_number"))
@@ -383,7 +384,7 @@ class Replica(StepDriver):
         self._abort.on_failure(callback)
 
     def divergences(self) -> list[Divergence]:
-        """Return the differences that ``check_state_every`` has detected, oldest first."""
+        """Return the state differences between replicas, oldest first. See ``check_state_every``."""
         return self._state_check.divergences()
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
@@ -472,7 +473,7 @@ class Replica(StepDriver):
         return self._progress.pause(why)
 
     def waiting_for_peers(self) -> AbstractContextManager[None]:
-        """Mark a ``with`` block as a wait in a collective, which does not count as computation."""
+        """Mark a ``with`` block as a wait in a collective, so that it is not counted as compute time."""
         return self._phases.during(Phase.COLLECTIVE)
 
     @property

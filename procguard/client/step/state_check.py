@@ -23,6 +23,7 @@ from procguard.wire.messages import Divergence
 _log = logging.getLogger(__name__)
 
 KEPT_MAX = 1_000
+"""How many of the latest divergences are remembered."""
 BATCH_NORM = ("running_mean", "running_var", "num_batches_tracked")
 """Batch norm statistics, which each replica computes from its own batches."""
 
@@ -77,7 +78,7 @@ class StateCheck:
         return state_sum(state, self._left_out, self._device_sums)
 
     def compares(self, path: str) -> bool:
-        """Return whether the checksum includes the value at ``path``, a key path from ``state_tree``."""
+        """Return whether the checksum includes the value at ``path``, such as ``.model.parameters.bias.``."""
         return not is_under(path, self._left_out)
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:

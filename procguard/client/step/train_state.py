@@ -36,9 +36,9 @@ class Progress(NamedTuple):
     """A replica's step counters."""
 
     step: int = 0
-    """The number of committed steps, including those skipped by healing."""
+    """The number of committed steps, including those that peers committed before this replica healed."""
     committed_in: int = 0
-    """The packed ID of the quorum in which the last step was committed."""
+    """The ID of the quorum in which the last step was committed, packed into one integer."""
     batches: int = 0
     """The number of batches in the committed steps, summed over replicas."""
     commit_failures: int = 0
@@ -63,6 +63,7 @@ class TrainState:
         self._kept: dict[str, Any] | None = None
         """A peer's state that was loaded before the step. ``reload`` loads it again to undo changes."""
         self._unloaded: set[str] = set()
+        """The keys of the parts in ``_kept`` that ``load_registered`` has not tried to load yet."""
 
     def register(self, key: str, load: Callable[[Any], None], save: Callable[[], Any]) -> None:
         """Add or replace a part. Raises ``UsageError`` if a function is not callable."""
@@ -98,8 +99,8 @@ class TrainState:
     def export_progress(self) -> dict[str, int]:
         """Like ``save_progress``, but always with the same keys, as ``torch.distributed.checkpoint`` needs.
 
-        To avoid an extra key, ``order_seed`` (if set) is stored in place of the quorum ID in
-        ``committed_in``. A replica that resumes without the quorum ID cannot show that its state matches a
+        To avoid an extra key, ``committed_in`` holds the shuffle seed, if there is one, instead of the quorum
+        ID. A replica that resumes without the quorum ID cannot show that its state matches a
         running peer's. It therefore heals from that peer, even if both are at the same step.
         """
         saved = self.save_progress()
@@ -173,7 +174,7 @@ class TrainState:
 
         Raises:
             CheckpointError: a part is not registered or failed to load. Other parts may have been loaded, so
-                this replica counts as untrained until it heals completely.
+                the step counter is reset to 0 until this replica heals completely.
             UsageError: the peer shards a tensor differently. Nothing was loaded.
         """
         state = self._localized(state)

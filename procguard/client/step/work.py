@@ -1,7 +1,8 @@
 """Work handles for the training loop. Their ``wait`` methods have a timeout and never raise.
 
 Errors within a step go to the Manager, and ``should_commit`` returns False. The training loop therefore needs
-no error handling around each collective. A failed operation leaves the buffers unchanged.
+no error handling around each collective. A failed operation leaves the buffers unchanged, unless the caller
+passed ``on_lost``, a callback that replaces them.
 """
 
 from __future__ import annotations
@@ -51,7 +52,9 @@ class CompletedWork:
 
 
 class AwaitedFuture(Future[Any], ABC):
-    """A future that never fails, has bounded waits, and reports when a thread waits for it.
+    """A future that never fails and has bounded waits.
+
+    It marks the time that a thread waits for it, so that this time is not measured as the step's computation.
 
     One object serves as both the work handle and its future. Two objects would form a reference cycle, which
     keeps the buffers alive until the garbage collector runs. Large buffers do not make the collector run
@@ -163,8 +166,9 @@ class ManagedWork(AwaitedFuture):
         timeout: the default for ``wait``.
         finish: runs after success, before the result is visible, for example to turn a sum into an average.
         on_error: called with the error.
-        on_lost: allocates new buffers, because a failed collective that ran without a copy may keep writing
-            to the old ones. Called once after a failure, on the waiting thread, before ``wait`` returns.
+        on_lost: allocates new buffers. It is for a collective that runs directly on the caller's buffers,
+            and so may keep writing to them after it fails. Called once after a failure, on the waiting
+            thread, before ``wait`` returns.
         waiting: a context manager that each thread enters while it waits.
         convert: converts the future that ``get_future`` returns.
     """
@@ -192,7 +196,7 @@ class ManagedWork(AwaitedFuture):
         work.get_future().add_done_callback(self._completed)
 
     def get_future(self) -> Any:
-        """Return a future of the buffers, which are unchanged after a failure.
+        """Return a future of the buffers, which are unchanged after a failure unless ``on_lost`` is set.
 
         Time spent in its ``result`` counts as a wait in the collective, not as computation.
         """

@@ -140,6 +140,7 @@ class Heart:
         return self._beat(defers=False)
 
     def _beat(self, *, defers: bool) -> bool:
+        """Send a heartbeat if one is due. With ``defers``, leave received commands for the next ``beat``."""
         if self._transport is None or self._process != os.getpid():
             return False
         if self._thread is not None:
@@ -238,7 +239,7 @@ class Heart:
             message = Heartbeat(self._hello.token, welcome.incarnation, *state) if welcome else self._hello
             transport.send(self._codec.encode(message))  # a Hello also counts as a heartbeat
             if self._count == HELLOS_BEFORE_PROBE and not self._guard_has_replied:
-                transport.send(GUARD_PROBE)
+                transport.send(GUARD_PROBE)  # a guard with another protocol version still answers this probe
         return commands
 
     def _run_command(self, command: Command) -> Answer:

@@ -1,4 +1,4 @@
-"""The registry of the current user's guards, which subcommands search if no guard is specified.
+"""The registry of the current user's guards. A subcommand searches it if the user specifies no guard.
 
 Each guard has a small file in a private directory (see ``env.guard_folders``). The file, called an entry,
 contains the path of the guard's socket. An entry is ignored if no process listens on that socket, so a killed

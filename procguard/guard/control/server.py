@@ -54,7 +54,7 @@ class ControlServer:
     Args:
         guard: executes the commands; called from several threads.
         state_file: the guard's state file, locked by the caller. The socket goes next to it if possible.
-        directories: candidates for the registry entry, and for the socket if it needs another location.
+        directories: where to try to create the registry entry, and the socket if it needs another location.
         config: the guard's configuration file, by which clients can select this guard.
         started_at: Unix seconds; now if None.
     """
@@ -80,6 +80,7 @@ class ControlServer:
         self._thread = threading.Thread(target=self._accept_all, name="procguard-control", daemon=True)
         self._closing = threading.Event()
         self._pace = threading.Lock()
+        """Held during the delay before each request, so that the rate limit applies across all clients."""
         self._lock = threading.Lock()
         self._connections: set[socket.socket] = set()
         self._waiting: dict[socket.socket, None] = {}

@@ -74,10 +74,12 @@ class WorkerSnapshot:
     next_start_at: float | None
     last_exit: LastExit | None
     tasks: tuple[str, ...]
+    """The IDs of the tasks that are assigned to this worker."""
     rss_bytes: int | None
     cpu_percent: float | None
     """Percentage of one CPU."""
     adopted: bool
+    """Whether the process was found running after a restart of its supervisor, instead of being started."""
     host: str = ""
     """The worker's host. Empty for a local worker."""
     recovering: bool = False
@@ -97,6 +99,7 @@ class RecoverySnapshot:
     """The recovery in progress. ``text`` explains why its last attempt failed."""
 
     failed: tuple[str, ...]
+    """The IDs of the failed workers."""
     attempt: int
     max_attempts: int
     started_at: float

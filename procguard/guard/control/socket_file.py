@@ -60,7 +60,7 @@ def short_name(path: Path) -> str:
 
 
 def socket_places(state_file: Path, directories: Sequence[Path]) -> list[Path]:
-    """Return the candidate socket paths for a state file, in order of preference."""
+    """Return the socket paths to try: next to the state file, then in each of the runtime ``directories``."""
     whole = Path(os.path.realpath(state_file))
     places = [
         whole.with_name(whole.name + ".sock"),

@@ -1,4 +1,4 @@
-"""Executes a recovery: runs the journal's next step and marks it complete, until none remain.
+"""Executes a recovery from worker failures step by step, and records each completed step in a journal.
 
 A full recovery has five steps: checkpoint, stop the workers, restart them, await readiness, and resume.
 
@@ -61,6 +61,7 @@ class Chain:
         others_waiting: Callable[[], bool],
     ) -> None:
         self._others_waiting = others_waiting
+        """Returns whether another thread is waiting for this recovery to end."""
         self._deferred: dict[str, Journal] = {}
         self._state = state
         self._workers = workers
@@ -270,6 +271,7 @@ class Chain:
         dead = [w for w, state in states.items() if w in stop and state not in plan.LIVING]
 
         def change(document: Document, moves: bool) -> Document:
+            """Apply the decision to the state document. Tasks are reassigned only if ``moves`` is set."""
             journal = document.recovery
             assert journal is not None
             decision = plan.decide_restarts(

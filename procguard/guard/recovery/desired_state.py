@@ -1,5 +1,8 @@
 """The desired state: records which workers should run, and starts and stops them to match.
 
+The *guard* is the process supervisor, and the *next guard* is the one that starts after it exits or crashes.
+A *task* is a unit of work that is assigned to one worker at a time.
+
 A worker that should run is called *wanted*. An operator's start or stop request is saved before it is
 executed, so the next guard completes it after a crash. The request takes effect immediately: a running
 recovery checks the desired state before each start, and no worker starts while a request is being saved. A
@@ -225,8 +228,8 @@ class DesiredState:
     def close(self) -> None:
         """Prepare for a graceful shutdown, after which the next guard starts the workers again.
 
-        Workers that have finished start again too. Each worker is recorded as due to start, so that the next
-        guard does not mistake its exit for a failure.
+        The next guard also restarts finished workers. Each worker is recorded as due to start, so that the
+        next guard does not mistake its exit for a failure.
         """
         now = self._clock.now()
         # A guard that exits before adopting workers does not stop them, so it marks no start as due.
@@ -268,8 +271,8 @@ class DesiredState:
     def reconcile(self, among: Collection[str] | None = None) -> None:
         """Reconcile the saved state with the running workers.
 
-        A running worker is stopped if an operator has requested its stop. Every other running worker is
-        no longer recorded as due to start, as excluded from restarts, or as having reached its restart limit.
+        A running worker is stopped if an operator has requested its stop. For every other running worker,
+        three saved marks are cleared: "due to start", "excluded from restarts" and "restart limit reached".
 
         Args:
             among: the workers to check, or None for all workers.
@@ -348,7 +351,7 @@ class DesiredState:
         return config is not None and config.on_supervisor_death == "kill"
 
     def _assign_orphans(self, starting: Collection[str]) -> None:
-        """Assign queued orphan tasks, unless the assignment cannot be saved."""
+        """Assign orphaned tasks to the starting workers. The tasks stay orphaned if saving fails."""
         if self.with_orphans(self._state.document, starting) is not self._state.document:
             try:
                 self._state.update_if_kept(lambda document: self.with_orphans(document, starting))

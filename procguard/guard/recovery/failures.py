@@ -37,7 +37,7 @@ class OutcomeKind(str, Enum):
     JOINED = "joined"
     """The failure was reported from a hook of the running recovery, and was added to that recovery."""
     INTERRUPTED = "interrupted"
-    """The guard is shutting down. The next guard finishes the recovery."""
+    """The guard (the supervisor) is shutting down. It finishes the recovery when it is restarted."""
     DISABLED = "disabled"
     """``enable_auto_recovery`` is off."""
 
@@ -52,6 +52,7 @@ class RecoveryOutcome(NamedTuple):
     left_out: tuple[tuple[str, str], ...] = ()
     """The workers that were not restarted, with the reason for each."""
     moves: tuple[Move, ...] = ()
+    """The tasks that were reassigned to another worker or returned to the queue."""
     attempts: int = 0
     started_at: float = 0.0
     """Unix seconds."""
@@ -72,7 +73,7 @@ class RecoveryOutcome(NamedTuple):
 
     @property
     def later(self) -> list[str]:
-        """Descriptions of the pending starts."""
+        """Describe each worker whose restart still waits for a delay or for its dependencies."""
         delayed = [f"{worker_id} restarts in {span(delay_s)}" for worker_id, delay_s in self.delays_s]
         return delayed + [f"{w} restarts when its dependencies are ready" for w in self.deferred]
 

@@ -11,11 +11,12 @@ An operator's stop is recorded and executed immediately, so the running recovery
 A restart or reload releases the recovery lock while its workers exit, so other workers can recover in the
 meantime.
 
-After a guard is killed, the next one calls ``resume``. It completes the interrupted recovery, starts the
-workers that should be running, and treats unobserved exits as failures.
+After a guard (the supervisor process) is killed, the next guard calls ``resume``. That call completes the
+interrupted recovery, starts the workers that should be running, and treats unobserved exits as failures.
 
-Start all workers through this module, because starting a worker assigns its tasks. Do not call blocking
-methods from a ``ProcessManager`` callback. A recovery's own hooks may report failures.
+Start all workers through this module, because starting a worker assigns its tasks (units of work). Do not
+call blocking methods from a ``ProcessManager`` callback. User code that a recovery calls, such as an adapter,
+may report further failures.
 """
 
 from __future__ import annotations
@@ -160,9 +161,9 @@ class FailureHandler:
         return self._state.document.gave_up
 
     def completion(self) -> Completion | None:
-        """Return the final result once all workers have exited and none will restart.
+        """Return the final result, or None until all workers have exited and none will restart.
 
-        Returns None before then, during a recovery or reload, and after a permanent recovery failure.
+        The result is also None during a recovery or reload, and after a permanent recovery failure.
         """
         completion = self._desired.completion(recovers=self.settings.enable_auto_recovery)
         document = self._state.document
@@ -242,7 +243,10 @@ class FailureHandler:
         *,
         finished: bool = False,
     ) -> FailureReport:
-        """Create a report, and either queue it or set its outcome immediately."""
+        """Create a failure report, and either queue it or set its outcome immediately.
+
+        ``finished`` means that the workers exited successfully instead of failing.
+        """
         now_pids = self._workers.pids()
         requested = _unique(worker_ids)
         known = [worker_id for worker_id in requested if worker_id in now_pids]
@@ -360,7 +364,7 @@ class FailureHandler:
         return self._start(self._checked(worker_ids), stop_first=True)
 
     def _start(self, requested: list[str], *, stop_first: bool) -> dict[str, bool]:
-        self._raise_if_closing()  # before the request is saved, or the next guard would execute it
+        self._raise_if_closing()  # check first, because the next guard would execute a saved request
         self._desired.mark_wanted(requested)
         errors: dict[str, str] = {}
 
@@ -586,8 +590,8 @@ class FailureHandler:
             self._waiting_threads.discard(threading.get_ident())
             yield
             queued = queue.take_added()
-        # The queued workers wait for their dependencies. Release the recovery lock between polls, so that
-        # other workers can recover in the meantime.
+        # Workers in the start queue wait for their dependencies. Release the recovery lock between polls, so
+        # that other workers can recover in the meantime.
         while queued:
             self._clock.sleep(POLL_S)
             with self._recovery_lock:

@@ -60,7 +60,9 @@ class Rules(NamedTuple):
     """The user's recovery policy."""
 
     stop_all: bool = True
+    """Whether a recovery also stops all healthy workers."""
     reassign: bool = False
+    """Whether a failed worker's tasks move to other workers."""
 
 
 class WorkerView(NamedTuple):
@@ -232,7 +234,7 @@ def decide_restarts(
 ) -> Decision:
     """Decide restarts and task moves after the workers in ``journal.stop`` have exited.
 
-    Workers in ``unkillable`` are not restarted.
+    ``chance`` returns a random number for backoff jitter. Workers in ``unkillable`` are not restarted.
     """
     failed = [w for w in journal.failed if w in views and w not in journal.counted and w not in unkillable]
     decisions = {w: decide_restart(views[w].restarts, views[w].policy, now, chance()) for w in failed}

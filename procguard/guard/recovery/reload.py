@@ -1,9 +1,9 @@
 """Applies a changed configuration file to the workers of a running guard.
 
 New workers start, removed ones stop, changed ones restart, and the rest keep running. If a guard is killed
-during a reload, the next guard repeats the stops. The next guard does not need to know how far the reload
-got. The process records show which workers are outdated or no longer configured, and the state file shows
-which workers should start. This works even if the file has changed again.
+during a reload, the next guard stops any removed or changed workers that are still running. It does not need
+to know how far the reload got. The process records show which workers are outdated or no longer configured,
+and the state file shows which workers should start. This works even if the configuration has changed again.
 
 A stop for a reload is not a failure, and a reload clears the failure history of the workers that it starts. A
 removed worker's tasks go to the worker whose configuration now lists them, or else to the next worker that
@@ -159,7 +159,7 @@ class Reload:
         """Compare the current workers with the new settings.
 
         Args:
-            due: the workers whose restart is already in progress.
+            due: the workers whose pending start is already due. They are treated as having outdated settings.
         """
         self._configs.update(self._manager.adopt_strangers())
         statuses = self._manager.statuses()
@@ -231,7 +231,7 @@ def forget_removed_workers(
             task immediately, because a recovery might start other workers first.
 
     Raises:
-        StateError: as ``StateManager.update``.
+        StateError: the change was applied in memory but could not be saved.
     """
     removed = [
         w for w, record in state.document.workers.items() if record.wanted is not None and w not in configured

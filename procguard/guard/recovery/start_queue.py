@@ -30,7 +30,9 @@ OnError = Callable[[str, str], object]
 @dataclass(slots=True)
 class _PendingStart:
     due: float
+    """The earliest start time."""
     deadline: float
+    """When to start the worker even if its dependencies are not ready."""
     on_error: OnError
     dependencies: tuple[str, ...]
     predecessors: set[str]
@@ -43,7 +45,8 @@ class StartQueue:
     """Starts each queued worker once its dependencies are ready. Requires the recovery lock.
 
     Args:
-        start: Starts a worker at a monotonic time. Returns an error message, or an empty string.
+        start: Starts a worker, given its ID and its earliest start time on the monotonic clock. Returns an
+            error message, or an empty string on success.
         skip: Receives a worker that will not be started, and its dependency that has failed permanently.
         recovers: Whether failed workers are restarted. If not, every failure is permanent.
     """

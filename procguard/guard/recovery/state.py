@@ -61,9 +61,11 @@ class StateManager:
         self._changes_count = 0
         self._saved_count = 0
         self._durable_due = False
+        """Whether the next write must survive a power failure."""
         self.write_error = ""
         """Why the last write failed. Empty if it succeeded."""
         self._lock_existed = True
+        """Whether the lock file existed at the last check."""
         self._auto_save = auto_save
         self._file = StateFile(state_file) if state_file is not None else None
         self.load()
@@ -126,7 +128,7 @@ class StateManager:
         self._write_up_to(change_number, always_raise=True)
 
     def close(self) -> None:
-        """Release the lock. If ``auto_save`` is off, save pending changes first."""
+        """Unlock the state file. If ``auto_save`` is off, save pending changes first."""
         if self._file:
             if not self._auto_save and self.unsaved:
                 try:
@@ -178,7 +180,7 @@ class StateManager:
             self.update(change, durable=durable, later=later)
 
     def update_if_kept(self, change: Callable[[Document], Document]) -> Document:
-        """Like :meth:`update`, but apply the change only if it can be saved.
+        """Apply a change atomically, but only if it can be saved. Return the new state.
 
         Raises:
             StateError: The change could not be saved and was discarded.

@@ -148,6 +148,7 @@ def assign_orphans(
     starting worker in ``takers`` with the fewest tasks.
 
     Args:
+        takers: the workers that may receive the orphans of any other worker.
         configured: maps each task to the starting worker whose settings list it.
     """
     load = {worker_id: task_counts(table)[worker_id] for worker_id in sorted({*starting} & {*takers})}

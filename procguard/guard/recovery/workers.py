@@ -34,7 +34,7 @@ from procguard.process.tasks_file import tasks_environment
 _log = logging.getLogger(__name__)
 
 DIRECTORY_SUFFIX = ".d"
-"""Appended to the state file's name to form the guard's directory."""
+"""Appended to the state file's name to get the name of the directory for the guard's other files."""
 POLL_S = 0.02
 """Polling interval while waiting for a dependency."""
 _NOT_READY = (
@@ -122,7 +122,7 @@ class Workers:
         return {w: self._state_of(status) for w, status in self._manager.statuses().items()}
 
     def unreachable(self) -> set[str]:
-        """Return the workers whose launcher is unreachable."""
+        """Return the remote workers whose ``procguard-worker`` process is unreachable."""
         return {w for w, s in self._manager.statuses().items() if s.state is WorkerState.UNREACHABLE}
 
     def running_locally(self) -> set[str]:
@@ -194,7 +194,7 @@ class Workers:
         """Stop workers concurrently, and return those that could not be stopped.
 
         Args:
-            failed: per-worker stop reasons that override ``reason``.
+            failed: the stop reason of each worker that has failed. It overrides ``reason`` for that worker.
         """
         known = self._manager.statuses()
         stops = {w: (failed or {}).get(w, Stop(reason)) for w in worker_ids if w in known}

@@ -1,5 +1,7 @@
 """The interface that the HTTP server calls for launchers (``procguard-worker``). See ``Launchers``.
 
+A launcher runs one worker on another machine, on behalf of the *guard* (ProcGuard's supervisor process).
+
 All methods are thread-safe, and none waits for a launcher, a worker or the network. Use ``on_command`` to be
 notified of new commands.
 """
@@ -68,7 +70,9 @@ class RemoteApi(Protocol):
         ...
 
     def forget(self, worker_id: str) -> None:
-        """Remove a worker whose machine will not return. Its tasks go to the next worker that starts.
+        """Remove a worker whose machine will not return.
+
+        The tasks that were assigned to this worker go to the next worker that starts.
 
         Raises:
             UsageError: there is no remote worker with this ID.

@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 WORKERS_COUNT_MAX = 10_000
 HEARTBEATS_PER_TIMEOUT = 4
 STALL_S = 1.0
-"""If the heartbeat check runs more than this many seconds late, the guard assumes that it has stalled.
+"""If the heartbeat check runs more than this many seconds late, the guard process itself has stalled.
 
 The guard then resets all heartbeat deadlines.
 """
@@ -168,6 +168,7 @@ class Launchers:
             return self.answer(worker_id, heartbeat.received)
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:
+        """Return a heartbeat response that holds the commands after command number ``received``."""
         with self._registered(worker_id) as session:
             commands = session.commands_after(received)
             return HeartbeatAnswer(epoch=self.epoch, event_seq=session.event_seq, commands=commands)
@@ -230,7 +231,7 @@ class Launchers:
             number, effects = session.command(command)
             self._waiting[worker_id, number] = future
             self._perform(effects)
-            if session.lost:  # save the command, since the guard may restart before the launcher returns
+            if session.lost:  # save the command, since the guard may restart before the launcher reconnects
                 self._save()
         for callback in self._command_callbacks:
             callback(worker_id)

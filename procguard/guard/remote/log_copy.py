@@ -1,7 +1,7 @@
 """The guard's copy of a remote worker's log.
 
-The files are named like those of a local worker: ``x.log``, ``x.log.1`` and so on. Offsets stay correct even
-if the guard is killed at any point.
+The files are named like those of a local worker: ``x.log``, ``x.log.1`` and so on. An *offset* is a byte
+position in the worker's whole output, not in one file. Offsets stay correct whenever the guard is killed.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 This module does no I/O: it takes reports, commands and the time, and returns effects in event order. A
 launcher that misses the heartbeat timeout is *lost*, and its worker may or may not be running. Callers that
-are waiting for a command then get a result immediately, but start and stop commands stay queued until the
+are waiting for a command's result then get one immediately, but start and stop commands stay queued until the
 launcher reconnects.
 
 A lost launcher counts as a failure only if the guard can still reach other workers. Otherwise, the guard
@@ -244,7 +244,7 @@ class RemoteSession:
         return number, (self._unreachable(number, command),)
 
     def commands_after(self, received: int) -> tuple[RemoteCommand, ...]:
-        """Return the commands that the launcher has not received."""
+        """Return the queued commands after number ``received``, the last that the launcher has received."""
         return tuple([command for number, command in self._commands.items() if number > received])
 
     def _forget_superseded(self, verb: CommandVerb) -> None:

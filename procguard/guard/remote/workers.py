@@ -45,7 +45,11 @@ class RemoteWorkers:
     "The launchers' thread" is the event loop thread of ``Launchers``, in the guard's process.
 
     Args:
-        directory, heartbeat_timeout_s, recovers, is_local, has_local: passed to ``Launchers``.
+        directory: the directory for the launcher list and the copies of the workers' logs.
+        heartbeat_timeout_s: a launcher without a heartbeat for this long is *lost*.
+        recovers: whether this guard restarts failed workers.
+        is_local: returns whether a local worker has the given ID.
+        has_local: returns whether any local worker is running.
         reports: stores the failure reports that launchers send.
 
     Attributes:

@@ -25,6 +25,7 @@ class Assessment(NamedTuple):
     state: HealthState
     reason: str = ""
     waited_for: tuple[str, ...] = ()
+    """During a stall, the first few replicas that the others wait for."""
     is_excused: bool = False
     """Whether time in this state is excluded from stall detection."""
 

@@ -68,12 +68,12 @@ def attribute(
     """Return the replicas that caused a step to fail. Empty if the evidence does not single any out.
 
     Args:
-        reports: what the replicas reported about this step. Earlier releases report nothing.
+        reports: what the replicas reported about this step. Older ProcGuard versions send no report.
         replicas: all members of the step's quorum. If several sets explain the evidence equally well,
             replicas later in this list are blamed.
         failed_probes: links on which a probe failed.
-        up_to_date: replicas that hold the current state. Failed links are never blamed on all of these
-            replicas at once.
+        up_to_date: replicas that hold the current state. When failed links are attributed, at least one of
+            these replicas is left unblamed, so that the state survives.
     """
     errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
     if errors:

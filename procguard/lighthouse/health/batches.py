@@ -19,6 +19,8 @@ ATTEMPTS_TO_SUSPECT = 5
 
 @dataclass
 class _Trial:
+    """The failures of one batch: the replicas on which it failed, and how often it failed."""
+
     failed_on: set[str] = field(default_factory=set)
     attempts: int = 0
 
@@ -54,7 +56,10 @@ class Batches:
         return {name for trial in trials for name in trial.failed_on}
 
     def review(self, reports: Mapping[str, StepReport], *, can_rotate: bool) -> Findings:
-        """Evaluate the reports about one failed attempt."""
+        """Evaluate the replicas' reports about one failed attempt at the step.
+
+        If ``can_rotate`` is False, batches cannot move between replicas, so a replica that failed is blamed.
+        """
         findings = Findings()
         succeeded = {name for name, report in reports.items() if report.failure is not Failure.LOCAL}
         for name, report in reports.items():

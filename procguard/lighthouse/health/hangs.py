@@ -2,6 +2,8 @@
 
 The replica is marked as failed but not killed, so after a false positive it only has to rejoin and heal. The
 delay that it caused is excluded from the estimate of the normal step time.
+
+A member's *watchdog* measures how long the member has made no progress, or has waited for its peers.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from procguard.wire.messages import Cause, CauseKind, Phase
 from procguard.wire.snapshot_messages import MemberState
 
 FLOOR_S = 15.0
+"""The minimum time without progress before a member can be evicted."""
 
 
 def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
@@ -67,8 +70,9 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
 def _update_healing_watchdogs(job: Job, now: float) -> None:
     """Update the watchdogs of the ranks that are in a state transfer.
 
-    Such a rank may be the sender if another replica in a transfer is at an earlier step, or has recently made
-    progress in its transfer. The rank then counts as waiting, not as hung. Otherwise, its watchdog runs.
+    Such a rank counts as waiting, not as hung, if it may be sending state to another replica. This is assumed
+    if another replica in a transfer is at an earlier step, or if another replica's transfer has recently
+    advanced. Otherwise, the rank's time in the transfer counts toward its timeout.
     """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)

@@ -57,8 +57,9 @@ from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 BLOCKED_S = 0.4
 """How long all replicas must be waiting without progress before the data path is probed."""
 OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
-"""How long a step must take, in seconds and in usual step times, before the data path is probed anyway.
+"""When the data path is probed even though some ranks appear busy.
 
+The step must have lasted both ``OVERDUE_S`` seconds and ``OVERDUE_STEP_TIMES`` times the usual step time.
 ``BLOCKED_S`` alone is not enough, because a blocked rank appears busy while it waits for its GPU.
 """
 PROBE_ROUNDS_MAX = 8
@@ -70,9 +71,9 @@ PROBE_PAUSE_S = 0.5
 TRANSFER_S = 1.0
 """How long probes pause after a state transfer makes progress, since a transfer may saturate the network."""
 STRAGGLING_S, STRAGGLING_STEPS = 5.0, 30
-"""For how many seconds and how many steps a replica must be a straggler before it is evicted."""
+"""A straggler is evicted only after both ``STRAGGLING_S`` seconds and ``STRAGGLING_STEPS`` steps."""
 STACK_REQUEST = 0
-"""The ``Diagnose`` number that requests a rank's stack instead of a probe."""
+"""The request number with which a ``Diagnose`` message asks a rank for its stack trace instead of a probe."""
 _ALERTING = (HealthState.STALLED, HealthState.DEGRADED)
 
 
@@ -80,12 +81,15 @@ class Deferral(Enum):
     """Why a quorum does not form although its members are waiting."""
 
     BACKOFF = auto()
+    """Steps have failed repeatedly, so the next quorum is delayed."""
     MEMBERS_CHANGED = auto()
     """A replica was quarantined or readmitted, so the quorum rules must be applied again."""
 
 
 @dataclass
 class _Probing:
+    """One job's probes since its commit count reached ``commits``. ``rounds`` counts the completed probes."""
+
     commits: int = 0
     rounds: int = 0
     next_at: float = 0.0
@@ -168,7 +172,7 @@ class HealthMonitor:
             source_step = max([member.step for member in members if member not in healers], default=-1)
             for member in healers:
                 member.health.must_heal = member.step <= source_step
-        # With ``committed_in=0``, a replica counts as behind its peers, which forces it to heal.
+        # Clearing ``committed_in`` makes a replica count as behind its peers, so it loads a peer's state.
         return [
             member.request._replace(committed_in=0) if member.health.must_heal else member.request
             for member in members
@@ -176,7 +180,9 @@ class HealthMonitor:
         ]
 
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
-        """Return the instructions for a quorum: how to rotate the data batches, and which batches are bad.
+        """Return the instructions for a quorum about its data batches.
+
+        They list the batches on which steps fail, and say how far to rotate the batches among the replicas.
 
         A member that sends no step reports runs an earlier release, which cannot follow instructions. The
         instructions are empty if the quorum has such a member, and None if it has only such members.

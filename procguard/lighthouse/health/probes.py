@@ -30,7 +30,7 @@ class _ProbeRound:
     finished: Finished
     expires_at: float
     pending: dict[Slot, dict[str, str]] = field(default_factory=dict)
-    """For each rank that has not answered, its peers' replica IDs by address."""
+    """For each rank (``Slot``) that has not answered, its peers' replica IDs by address."""
     failed: set[Link] = field(default_factory=set)
 
 
@@ -64,7 +64,7 @@ def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozens
 
 
 class Probes:
-    """The running probe rounds of all jobs."""
+    """The running probe rounds of all jobs. ``numbers`` returns the ID for each new round."""
 
     def __init__(self, outbox: Outbox, numbers: Callable[[], int]) -> None:
         self._outbox = outbox

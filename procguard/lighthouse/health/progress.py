@@ -2,7 +2,7 @@
 
 Commits are seen through heartbeats and quorum requests, so each time is accurate to one heartbeat interval.
 A *gap* is the time between two observed commits, without pauses. A *pause* is a state transfer, or a period
-that a replica has declared as a pause. A *run* lasts until the job finishes or has no members left.
+in which a replica has suspended stall detection. A *run* lasts until the job finishes or has no members left.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ STALL_FLOOR_S = 10.0
 FIRST_STEP_S = 600.0
 """The stall threshold before the first commit, which may include compilation."""
 WARM_UP_FLOOR_S = 60.0
+"""The lowest automatic stall threshold until enough steps have been timed. Then ``STALL_FLOOR_S`` applies."""
 SAMPLE_S = 1.0
 HISTORY_MAX = 240
 
@@ -62,7 +63,7 @@ class Progress:
     """The committed steps of one job.
 
     Attributes:
-        step: the job's step.
+        step: the highest step that a member of the current quorum has reached.
         commits: steps committed since the lighthouse started, including steps that were repeated.
         committed_at: when the last commit was seen.
         has_committed: whether the current run has committed a step.
@@ -163,5 +164,5 @@ class Progress:
         return min(1.0, self._productive_s / available_s) if self.commits and available_s > 0 else None
 
     def replica_left(self) -> None:
-        """Stop expecting a replica that has left gracefully."""
+        """Record that a replica has left gracefully, so that its absence does not lower the goodput."""
         self.full_size = max(1, self.full_size - 1)

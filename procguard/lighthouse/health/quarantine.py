@@ -35,6 +35,7 @@ from procguard.wire.messages import Failure, Participant, StepReport
 from procguard.wire.snapshot_messages import HealthIncidentKind
 
 CLEAN_STEPS_MIN = 2
+"""How many consecutive trial steps must succeed before a probe tests the replica's connections."""
 FORGET_STRIKES_S = 600.0
 """How long a replica must train before its strikes are reset. A strike is a quarantine or a failed probe."""
 BACKOFF_S_MAX = 600.0
@@ -86,7 +87,7 @@ def in_quarantine(job: Job) -> list[Member]:
 
 
 def cleared_by(job: Job, name: str) -> list[Member]:
-    """Return the members that are in quarantine only because they cannot exchange data with this replica.
+    """Return the members that are in quarantine only because of a bad link to the replica ``name``.
 
     A bad link between replicas A and B can be blamed on either of them. If A is quarantined and B then also
     fails to reach C, the fault is B's, and A should not be in quarantine.
@@ -199,7 +200,7 @@ class Quarantines:
             return
         others = [m for m in job.members.values() if m.live and m.health.quarantine is None]
         if others and not any(other.request for other in others):
-            # The other members have not requested a quorum, and may be about to finish training.
+            # Do not readmit yet: no other member has requested a quorum, so training may be about to finish.
             return
         missing = max(1, job.min_replicas) - len(others)
         candidates = [m for m in members if not _is_final(m) and not _has_finished_without(job, m)]
@@ -298,6 +299,7 @@ def _names(members: Sequence[Member]) -> list[str]:
 
 
 def _is_final(member: Member) -> bool:
+    """Return whether the member has failed too many probes and must exit."""
     return member.health.quarantine is not None and member.health.quarantine.is_final
 
 
@@ -313,10 +315,10 @@ def _has_finished_without(job: Job, member: Member) -> bool:
 
 
 def _has_source(job: Job, member: Member) -> bool:
-    """Return whether a member outside quarantine has a later state than this one."""
+    """Return whether a member outside quarantine is at a later step than ``member``."""
     return any(m.health.quarantine is None and m.step > member.step for m in job.live())
 
 
 def _is_superseded(job: Job, member: Member) -> bool:
-    """Return whether another member has a later state, or the job has finished without this member."""
+    """Return whether a member outside quarantine is ahead, or the job has finished without ``member``."""
     return _has_source(job, member) or _has_finished_without(job, member)

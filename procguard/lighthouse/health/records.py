@@ -24,7 +24,7 @@ FIRST_STEPS_S = 60.0
 
 
 class HealthOptions(NamedTuple):
-    """See ``configs/lighthouse.yaml``."""
+    """Settings for stall detection and quarantine. ``configs/lighthouse.yaml`` describes each one."""
 
     stall_timeout_s: float = 0.0
     quarantine_after: int = 3
@@ -86,6 +86,7 @@ class MemberHealth:
     report: StepReport | None = None
     """The report in ``request``. A replica of an earlier release sends none, and is never quarantined."""
     asked_at: float = 0.0
+    """When the lighthouse received ``request``."""
     is_current: bool = False
     """Whether the member holds the job's newest state.
 
@@ -104,7 +105,10 @@ class MemberHealth:
     is_at_fault: bool = False
     """Whether the member itself, rather than its training data, is known to cause its errors."""
     missed: tuple[int, StepReport] | None = None
-    """The quorum whose step the member missed (``QuorumId.packed``), and a timed-out peer's report."""
+    """Set if a peer timed out in a step, and this member had not yet requested the next quorum.
+
+    Holds the ID of that step's quorum (``QuorumId.packed``) and the peer's report.
+    """
     strikes: int = 0
     has_error_strikes: bool = False
     """Whether the member's last quarantine was for reported errors. If so, a commit resets ``strikes``."""
@@ -124,7 +128,10 @@ class MemberHealth:
     eviction: Blame | None = None
     """Why the member will be quarantined when the next quorum forms."""
     first_commit: float = -inf
-    """The job's commit count when the member entered its first quorum, if this lighthouse formed it."""
+    """The job's commit count when the member entered its first quorum.
+
+    It stays ``-inf`` if an earlier lighthouse formed that quorum.
+    """
     first_steps_s: float = FIRST_STEPS_S
     """How long the member may take for each of its first steps before it is evicted as hung.
 
@@ -144,6 +151,7 @@ class Stall:
     """
     stack: str = ""
     stack_of: str = ""
+    """The ID of the replica whose stack trace is in ``stack``."""
 
 
 @dataclass(eq=False)
@@ -151,6 +159,7 @@ class JobHealth:
     progress: Progress = field(default_factory=Progress)
     history: History = field(default_factory=History)
     batches: Batches = field(default_factory=Batches)
+    """The training batches of the current step that have failed."""
     state: HealthState = HealthState.STARTING
     state_since: float | None = None
     checked_at: float | None = None
@@ -162,6 +171,7 @@ class JobHealth:
     is_aborted: bool = False
     """Whether the members of ``quorum`` were told to abort because one of them failed the step."""
     reviewed_commits: int = 0
+    """The job's commit count when the members' step reports were last evaluated."""
     form_at: float = -inf
     """The earliest time for the next quorum. Used to back off if steps keep failing but no member is
     quarantined.
@@ -190,5 +200,5 @@ class JobHealth:
 
     @property
     def cut(self) -> frozenset[Link]:
-        """The links that have failed a probe since the last commit."""
+        """The connections between members that have failed a probe since the last commit."""
         return self.failed_links if self.probed_commits == self.progress.commits else frozenset()

@@ -24,7 +24,10 @@ EXTRA_ERRORS_MAX = 100
 BACKOFF_AFTER = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LAST_S = 1.0
-"""The longest backoff. It is shorter than the two seconds of silence after which a client reconnects."""
+"""The longest delay of the next quorum while steps keep failing.
+
+It is shorter than the two seconds of silence after which a client reconnects.
+"""
 _NO_STEP = StepReport()
 
 
@@ -91,7 +94,7 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
-            # Healing alone brings a member to the quorum's first step, so only a later step proves a commit.
+            # A member can reach first_step just by healing. Only a higher step proves that it has committed.
             has_committed = record.request is not None and record.request.step > first_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
@@ -141,7 +144,8 @@ class Review:
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed = last.quorum_id.packed, waiter
-        # If one member has healed, the others may have failed only because the peer they heal from was busy.
+        # If one member has healed, do not blame the members that failed to heal. The peer that sends the
+        # state may only have been busy.
         if _has_healed_another(job, returned):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._describe(job, reports, blamed, now)
@@ -163,7 +167,10 @@ class Review:
     def _review_batches(
         self, job: Job, reports: Mapping[str, StepReport], *, can_rotate: bool, now: float
     ) -> set[str]:
-        """Return the replicas whose errors are explained by a bad batch."""
+        """Return the replicas whose errors are explained by a bad batch.
+
+        ``can_rotate`` is whether a failed batch can be retried on another replica, to test the data.
+        """
         findings = job.health.batches.review(reports, can_rotate=can_rotate)
         for name in findings.at_fault & job.members.keys():
             job.members[name].health.is_at_fault = True

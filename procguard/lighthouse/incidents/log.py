@@ -39,7 +39,7 @@ INCIDENTS_MAX = 200
 KEPT_S = 86400.0
 """How long a job without members is kept after its last failure."""
 TEXT_MAX = 500
-"""The maximum length of a cause's text, because a snapshot contains all incidents."""
+"""The maximum length of a cause's text, because the lighthouse's status snapshot contains all incidents."""
 
 
 @dataclass(eq=False)
@@ -60,14 +60,16 @@ class Incident:
     done_before: int = 0
     """The number of steps that the job had executed when the next quorum formed."""
     step_at: float | None = None
+    """When the job first committed a step in a quorum that formed after the incident."""
     next_step: int | None = None
     steps_lost: int = 0
     seconds_lost: float = 0.0
     healed_at: float | None = None
     healed_steps: int | None = None
+    """The number of steps that the job executed after the incident until the replica committed one again."""
 
     def view(self, now: float, pending_s: float) -> IncidentView:
-        """Return the view for a snapshot. ``pending_s`` is the time lost so far waiting for a new quorum."""
+        """Return the incident's status. ``pending_s`` is the time lost so far waiting for a new quorum."""
         return IncidentView(
             self.number,
             self.notice.replica_id,
@@ -95,8 +97,9 @@ class Incident:
 class IncidentLog:
     """The incidents of one job since the lighthouse started.
 
-    It must receive failures, departures, steps, requests and quorums in order. ``answer`` is the last quorum
-    that the reporting member received. A report is ignored unless ``answer`` is the job's last quorum.
+    It must receive failures, departures, steps, requests and quorums in order. The ``answer`` argument of
+    ``stepped`` and ``requested`` is the last quorum that the reporting member received. Both methods ignore
+    the report unless that quorum is the job's last one.
     """
 
     def __init__(self) -> None:
@@ -111,14 +114,17 @@ class IncidentLog:
         self._quorum: Quorum | None = None
         """The last quorum that this lighthouse formed."""
         self._claim: QuorumClaim | None = None
+        """The quorum whose members are cached in ``_members``."""
         self._members: frozenset[tuple[str, Incarnation]] = frozenset()
-        """A cache of the last quorum's members. ``_claim`` is the quorum that they were taken from."""
         self._first_step = 0
         """Steps that had been committed when the last quorum formed."""
         self._steps = 0
         """Steps that have been committed by now."""
         self._done = self._first_done = 0
-        """Steps executed by now, and by the time the last quorum formed. Repeats after a rollback count."""
+        """``_done`` is the number of steps executed so far, including steps repeated after a rollback.
+
+        ``_first_done`` is what that number was when the last quorum formed.
+        """
         self._progress_at = 0.0
         """When the last step was reported or the last quorum formed."""
         self._asked_at: float | None = None

@@ -33,10 +33,11 @@ class Launch:
     """One launch of a job. It is kept after the members have failed or left.
 
     Attributes:
+        record: the launch's newest committed step and the departures of its replicas.
         members: the latest member of each replica group.
         holders: the members of the last quorum, which hold the training state, by replica ID. If one of them
             rejoins without a restart, its new ``Member`` replaces the old one.
-        synced: the holders that were up to date at some point and have been in every quorum since.
+        synced: the holders that once had the newest state and have been in every quorum since then.
         synced_at_finish: the value of ``synced`` when a replica finished. These holders may still repeat the
             finished replica's last steps.
         nodes: the last report of each launcher, by node rank.
@@ -46,6 +47,8 @@ class Launch:
             quorum.
         previous_phase: the record of the previous launch, if both launches ran in the same processes. This
             happens when a script trains in several phases.
+        waiting_since: when the lighthouse began to delay a quorum, or its answer to a late launcher, in
+            order to wait for other replicas. ``inf`` if there is no such wait.
     """
 
     def __init__(self, previous: Launch | None = None) -> None:
@@ -74,7 +77,10 @@ class Launch:
         return self.record
 
     def has_finished_previous_phase(self, group: str, attempt: str) -> bool:
-        """Return whether this ``attempt`` of ``group`` finished the script's previous training phase."""
+        """Return whether ``group`` finished the script's previous training phase and has not restarted.
+
+        ``attempt`` identifies the group's current start, and changes with each restart.
+        """
         last = self.previous_phase.departures.get(group) if self.previous_phase else None
         return last is not None and last.reason is LeaveReason.FINISHED and last.attempt == attempt
 
@@ -89,7 +95,7 @@ class Launch:
         )
 
     def replaceable_below(self, member: Member) -> int:
-        """Return the lowest step at which ``member`` would have state that no peer can restore.
+        """Return a step limit: a peer can restore ``member``'s state if ``member`` is at a lower step.
 
         A peer at the same step as ``member`` can restore the state only if all of the peer's ranks are
         requesting a quorum. Otherwise, the peer may be blocked too.

@@ -1,7 +1,8 @@
-"""Reports a job's progress and outcome to its launchers, and names the replica groups they can stop. Pure.
+"""Reports a job's progress and outcome to its launchers, and names the replica groups they can stop. No I/O.
 
 A *launcher* starts and restarts the replica groups of one node. A *launch* is one start of the job, including
 all replica restarts. The launch's *record* holds the newest committed step and each group's last departure.
+A *departure* describes how a group left the job.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            # A script may train in phases, and leave the job after each one. A departure that is reported for
-            # a running group may then belong to the previous phase.
+            # A script may train in phases, and leave the job after each one. Ignore the departure of a group
+            # that is still running, because it may date from the previous phase.
             is_outdated = launch.previous_phase and group.exit_code is None
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
@@ -105,8 +106,8 @@ class Launchers:
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            # The last quorum rolled back after another replica was evicted. The evicted replica then
-            # finished training, so the job no longer needs this group.
+            # Another replica was evicted, and the last quorum rolled back to an earlier step. The evicted
+            # replica then finished training, so the job no longer needs this group.
             return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 

@@ -49,7 +49,8 @@ class Start(NamedTuple):
     """How a quorum relates to the job's earlier progress.
 
     Attributes:
-        lost_step: the step that the job had reached, if the quorum is late or starts at an earlier step.
+        lost_step: the step that the job had reached, if ``is_late`` or if the quorum starts at an earlier
+            step. Otherwise 0.
         is_late: whether the replicas are rejected because the job has already ended.
         loss: a description of what happened, for messages.
     """
@@ -81,7 +82,10 @@ class Launches:
         del self._by_id[job_id, launch_id]
 
     def open(self, job_id: str, launch_id: str) -> Launch:
-        """Return the launch with this ID. An unknown ID continues the latest launch, or begins the next."""
+        """Return the launch with this ID.
+
+        An unknown ID is assigned to the latest launch if that launch is running, and otherwise to a new one.
+        """
         launch = self.find(job_id, launch_id)
         if launch is None:
             launch = self.latest.get(job_id)
@@ -99,7 +103,7 @@ class Launches:
     # --- members
 
     def joined(self, job: Job, member: Member, hello: Hello, earlier: Member | None) -> None:
-        """Assign a new member to a launch. ``earlier`` is the previous member of the same process."""
+        """Assign a new member to a launch. If its process is rejoining, ``earlier`` is its old entry."""
         is_new = earlier is None and hello.claim is None and not hello.rounds
         launch = (earlier and earlier.launch) or self._launch_of(job.job_id, member, is_new=is_new)
         last = launch.members.get(member.group)
@@ -313,7 +317,7 @@ def _may_return(member: Member, now: float) -> bool:
 def _may_wait(launch: Launch, members: Sequence[Member], limit_s: float, now: float) -> bool:
     """Return whether these members may keep waiting for other replicas.
 
-    The wait ends after ``limit_s`` or after half of their quorum timeout, whichever comes first.
+    The wait ends after ``limit_s``, or halfway to the earliest timeout of their quorum requests if sooner.
     """
     asked_at = min([member.health.asked_at for member in members])
     launch.waiting_since = max(asked_at, min(launch.waiting_since, now))

@@ -3,7 +3,8 @@
 A departure affects the outcome only until the job commits a later step. If a replica finishes early, the job
 therefore counts as finished only until its peers commit their next step.
 
-The lighthouse keeps this record. A launcher evaluates a copy if it cannot reach the lighthouse.
+The lighthouse keeps this record. A launcher, the process that starts and restarts replicas, evaluates a copy
+of the record if it cannot reach the lighthouse.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class JobRecord:
         if last and last.has_returned and self._is_decisive(last) and not completes and self.is_final:
             return
         if last and not last.has_returned and last.exit_code == DONE != departure.exit_code:
-            return  # a delayed report from the trainer's listener or from a replaced node
+            return  # a delayed report from the trainer's monitor process or from a replaced node
         self.departures[departure.group] = departure
         if len(self.departures) > GROUPS_KEPT_MAX:
             del self.departures[next(iter(self.departures))]
@@ -60,7 +61,7 @@ class JobRecord:
             self._stopped_at = self.step
 
     def returned(self, group: str, *, retracts: bool = False) -> None:
-        """Record that a group has restarted. The restart implies that its previous processes did not succeed.
+        """Record that a group has restarted. If its last exit code is unknown, that exit counts as failed.
 
         Args:
             retracts: change a ``FINISHED`` departure to ``FAILED``, because the script deliberately exited
@@ -99,7 +100,7 @@ class JobRecord:
         )
 
     def resumed(self, step: int, lost: int = 0, why: str = "") -> None:
-        """Record a quorum that trains from ``step``, and the committed steps that it has to repeat."""
+        """Record a quorum that trains from ``step`` and has to repeat ``lost`` committed steps."""
         if self.is_final and step < self.step and not lost:
             return  # the quorum repeats the last step, which only the finished replica had committed
         # After a rollback, departures at or beyond the new step must not finish or stop the job.

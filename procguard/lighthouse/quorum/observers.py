@@ -62,7 +62,8 @@ class Observers:
     def take(self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float) -> bool:
         """Handle an observer's request, or a repeat of a request that a transfer quorum has answered.
 
-        Return False for any other request, which the caller must handle.
+        Return False for any other request, which the caller must handle. ``peer`` identifies the connection
+        that receives the reply.
         """
         participant = request.participant
         observes = participant.report is not None and participant.report.observes
@@ -119,8 +120,8 @@ class Observers:
                 served.append(member)
                 sources |= ready
             elif not ahead or job.shrink_only or self._has_waited(job, request, now):
-                # The observer gets no state. List the replicas that are ahead without their ranks, so that it
-                # only learns their step.
+                # The observer gets no state. Its quorum lists the replicas that are ahead, but omits their
+                # ranks' addresses, so the observer only learns their step.
                 busy = [each.health.request._replace(ranks=()) for each in ahead if each.health.request]
                 self._send(job, record, [member], {}, busy)
         newest = max([(each.step, each.committed_in) for each in sources.values()], default=None)
@@ -142,6 +143,10 @@ class Observers:
         sources: dict[Member, Participant],
         busy: list[Participant],
     ) -> None:
+        """Send a transfer quorum to ``observers`` and to the ``sources`` that serve their state.
+
+        The replicas in ``busy`` are listed in the quorum, but do not receive it.
+        """
         requesting = sources | {member: record.waiting.pop(member).participant for member in observers}
         participants = [
             each._replace(

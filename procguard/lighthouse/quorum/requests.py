@@ -81,8 +81,8 @@ class QuorumRequests:
     def request(self, peer: bytes, request: QuorumRequest, now: float) -> None:
         """Handle ``QuorumRequest``.
 
-        A repeated request gets the same answer again, unless that answer may still be in transit. The answers
-        to a thousand groups total a gigabyte, and resending them would only delay their delivery.
+        A repeated request gets the same answer again, unless that answer may still be in transit. With a
+        thousand replica groups, the answers total a gigabyte, so resending them would only delay delivery.
         """
         slot = self._members.find(peer, request.token)
         if slot is None:
@@ -186,7 +186,7 @@ class QuorumRequests:
     def invalidate_standing(self, job: Job, standing: StandingQuorum, now: float) -> None:
         """End a standing quorum if a member requests a quorum, a replica can join, or a member must stop.
 
-        Call this before the job's notifications are published.
+        This queues a notification for the members, so call it before the job's notifications are published.
         """
         requesting = _pending_requests(job)
         steps = [

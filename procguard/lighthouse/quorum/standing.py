@@ -1,10 +1,12 @@
-"""The standing quorum, which its members reuse for every step until it is invalidated. Pure.
+"""The standing quorum, which its members reuse for every step until it is invalidated. Does no I/O.
 
 A step's collectives need all members of the quorum, so no step can complete once a member requests another
 quorum or has definitely exited. Until one of these two events is reported, the lighthouse assumes that all
 members are training, even if they send no heartbeats. The assumption also ends when the quorum's lease
-expires. While it holds, no other quorum forms. A member stops using the quorum after one lease period without
-contact with the lighthouse.
+expires. While the assumption holds, no other quorum forms.
+
+The *lease* is the time for which the quorum stays valid without contact between its members and the
+lighthouse. A member stops using the quorum after one lease period without such contact.
 
 A new replica joins at a step far enough ahead that all members are notified before they reach it.
 """

@@ -1,5 +1,7 @@
 """Pure functions that decide when a round forms and assign group ranks.
 
+A round is one formation of the worker group across all nodes. Each restart of the workers begins a new round.
+
 1. A round needs at least ``min_nodes`` nodes.
 2. The round waits for the live nodes of the previous round, which must first stop their workers. A node that
    takes longer than ``STOP_S`` joins later as a new node.

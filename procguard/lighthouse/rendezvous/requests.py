@@ -1,7 +1,8 @@
 """Handles the messages of elastic agents. The ``run`` module holds a run's state and decisions.
 
 A *run* is the rendezvous of the agents that share a run ID. The lighthouse tracks these agents as the members
-of one job. A *round* is one attempt to run the workers on a fixed set of nodes.
+of one job. A *round* is one attempt to run the workers on a fixed set of nodes. A ``Slot`` is the
+lighthouse's record of one member process, here an agent.
 
 The lighthouse handles several messages at a time. This module then checks every run whose job has changed:
 which nodes are gone, whether a round forms, and which nodes to notify.
@@ -144,8 +145,8 @@ class RendezvousRequests:
         """Return whether to postpone a silent node's eviction, which would restart all workers of the run.
 
         The eviction is postponed while no other node sends heartbeats either, which indicates a lighthouse
-        outage. It is also postponed while the run's workers hold the only up-to-date state of a job, or have
-        finished training and not exited yet.
+        outage. It is also postponed while the run's workers hold the only up-to-date copy of the training
+        state, or have finished training and not exited yet.
         """
         member = slot.member
         run = self.runs.get(member.job_id)
@@ -198,7 +199,8 @@ class RendezvousRequests:
         if run.called_off or not run.unaccounted(live, ended):
             self._timers.stop(Timer.NODES_RETURN, job)
         elif run.round and not (settling or self._timers.runs(Timer.NODES_RETURN, job)):
-            replica = run.round.nodes[0].offer.replica  # a node is missing since the lighthouse restarted
+            # A node of this round has not reconnected after the lighthouse restarted.
+            replica = run.round.nodes[0].offer.replica
             if self._postpones_node_eviction(replica, now - run.claimed_at):
                 self._timers.start(Timer.NODES_RETURN, job, now, RECHECK_S)
         settling |= self._timers.runs(Timer.NODES_RETURN, job)
@@ -234,7 +236,7 @@ class RendezvousRequests:
                 self._leases.set_minimums(slot, run.keep_alive_s, grace_s, now)
 
     def _set_timer(self, run: Run, now: float) -> None:
-        """Run the wait timer, and restart it whenever the reason for waiting changes."""
+        """Start or stop the timer that limits the wait for nodes. Restart it if the wait's reason changed."""
         length_s = wait_timeout_s(run.waiting, run.limits) if run.limits else None
         if run.last_status is None or run.waiting.reason is not run.last_status.waiting.reason:
             self._timers.stop(Timer.NODES_AWAITED, run)
@@ -243,8 +245,8 @@ class RendezvousRequests:
     def _broadcast_status(self, run: Run) -> None:
         """Broadcast a change of status.
 
-        ``waiting`` changes with every new node, so a change of that field alone is not broadcast. Nodes
-        receive it in the answers to their reports.
+        The status field ``waiting`` describes what the next round waits for. It changes with every new node,
+        so a change of that field alone is not broadcast. Nodes receive it in the answers to their reports.
         """
         before, run.last_status = run.last_status, run.status(self._ids.epoch)
         status = run.last_status
@@ -289,7 +291,7 @@ def _change_messages(run: Run, before: RunStatus) -> list[str]:
 
 
 def _ended(job: Job, present: RoundAssignment | None) -> dict[str, Cause]:
-    """Return the nodes of the given round that are known to have failed or left, each with the cause."""
+    """Return the nodes of the round ``present`` that are known to have failed or left, with the causes."""
     return {
         node.name: job.cause_of_end(node.name, node.incarnation)
         for node in (present.nodes if present else ())

@@ -1,8 +1,8 @@
 """The rendezvous state of one run: its nodes, its current round, and why that round was canceled. No I/O.
 
-A round continues until one of its nodes is lost, a worker fails, or a new node can join the next round. It is
-then canceled, and its nodes are told why. They stop their workers and request to join the next round. The
-``formation`` module decides when that round forms.
+A round is one rendezvous and the run of the workers that follows it. A round is canceled when one of its
+nodes is lost, a worker fails, or a new node can be added. Its nodes are then told why. They stop their
+workers and request to join the next round. The ``formation`` module decides when that round forms.
 
 The run succeeds only when the workers of every node in one round have succeeded. It also ends when a node
 aborts it or the restart limit is reached.
@@ -37,10 +37,11 @@ NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
 
 
 class LiveNode(NamedTuple):
-    """A member of the run's job that has neither failed nor left."""
+    """A node that has joined the lighthouse, and has neither failed nor left."""
 
     incarnation: Incarnation
     suspect: bool
+    """Whether the node's connection is lost and its grace period for reconnecting is running."""
 
 
 class Node:
@@ -51,7 +52,9 @@ class Node:
     def __init__(self, incarnation: Incarnation) -> None:
         self.incarnation = incarnation
         self.peer = b""
+        """The ID of the connection on which the node's last report arrived."""
         self.serial = 0
+        """The serial number of the node's last report."""
         self.can_restart = True
         """False once torchrun's agent has entered its exit barrier."""
         self.offer: NodeOffer | None = None

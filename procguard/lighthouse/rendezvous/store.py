@@ -1,4 +1,4 @@
-"""The key-value store of one rendezvous round. It is in the lighthouse, so it survives node failures. Pure.
+"""The key-value store of one rendezvous round. It is in the lighthouse, so it survives node failures. No I/O.
 
 It holds the data that agents exchange at the start of a round, and its size is limited. It closes when the
 round ends and notifies waiting nodes, so that they do not wait for a node that is gone.

@@ -21,6 +21,7 @@ class IdleCheck:
         self._tree: tuple[float, Usage] | None = None
         """The sample of the tree from the start of the current idle period."""
         self._not_before = -math.inf
+        """The earliest time to sample the tree again after its memory reached the threshold."""
         self.busy = False
         """Whether the last sample of the root showed activity."""
 
@@ -65,13 +66,15 @@ class IdleCheck:
 class UrlCheck:
     """Schedules health URL requests one at a time, and counts consecutive failures, including timeouts.
 
-    With ``counts=False``, a failure is not added to ``failures``. This is for workers that are starting.
+    While a worker is starting, pass ``counts=False`` to ``done`` and ``time_out``. A failed request then does
+    not increase ``failures``.
     """
 
     def __init__(self, rule: UrlCheckRule, now: float, number: int = 0) -> None:
         self.rule = rule
         self.failures = 0
         self.text = ""
+        """A description of the last request's result."""
         self.ever_succeeded = False
         self._next_at = now
         self.number = number
@@ -83,7 +86,7 @@ class UrlCheck:
         self._deadline: float | None = None
 
     def due(self) -> float:
-        """Return when ``overdue`` or ``next`` must next be called."""
+        """Return when the next request is due or the current request times out, whichever is earlier."""
         return self._next_at if self._deadline is None else min(self._next_at, self._deadline)
 
     def overdue(self, now: float) -> bool:

@@ -59,11 +59,13 @@ class Rules:
     start_period_s: float = 30.0
     stop_timeout_s: float = 10.0
     ready_expected: bool = False
+    """Whether the worker must send ``READY=1`` when it has started."""
     idle_fails: bool = True
+    """Whether an idle worker is marked as failed."""
     cpu_threshold_percent: float = 1.0
-    """Percent of one CPU."""
+    """A worker counts as idle only while it uses less than this percentage of one CPU."""
     memory_threshold_bytes: float = 0.0
-    """Resident memory."""
+    """A worker counts as idle only while its resident memory is below this size."""
     sample_interval_s: float = 1.0
     url: UrlCheckRule | None = None
 

@@ -46,6 +46,7 @@ class FailureDetails:
     started_at: float | None
     exit: Exit | None
     history: Sequence[dict[str, Any]]
+    """The worker's recent processes, oldest first, each with its PID and when it started and exited."""
     stack_signals: Sequence[tuple[int, int]] = ()
     """A ``(pid, signal)`` pair for each process that dumps its stacks when it receives that signal."""
     status_text: str | None = None

@@ -153,8 +153,8 @@ class ProcessMonitor:
         self._poll_at = -math.inf
         """The time of the next periodic check.
 
-        The check detects a monitor stall and a deleted socket file. It also detects whether a process that
-        sends progress reports has exited or been suspended.
+        The check detects a monitor stall and a deleted socket file. For each worker process that reports its
+        own progress to the monitor, it also detects whether the process has exited or been suspended.
         """
         self._starting = threading.Lock()
         self._subscribed = False
@@ -192,8 +192,8 @@ class ProcessMonitor:
     def set_failure_callback(self, callback: FailureCallback | None) -> None:
         """Set the callback that receives the IDs of failed workers.
 
-        Calls run one at a time on a dedicated thread. Failures during a call are batched into the next one.
-        Exceptions are logged.
+        Calls run one at a time on a dedicated thread. Workers that fail while the callback runs are passed
+        together to the next call. Exceptions from the callback are logged.
         """
         self.set_failure_details_callback(
             None
@@ -216,7 +216,7 @@ class ProcessMonitor:
     def environment(self, worker_id: str) -> dict[str, str]:
         """Return the environment variables that a worker needs to send ``sd_notify`` messages.
 
-        Set these variables each time the worker starts. The worker must not inherit the guard's own
+        Set these variables each time the worker starts. The worker must not inherit this process's own
         ``WATCHDOG_PID``. Without a ``state_dir``, the result is empty until :meth:`start` is called.
         """
         running = self._running
@@ -287,7 +287,7 @@ class ProcessMonitor:
         return self._workers.usage(worker_id)
 
     def report(self, worker_id: str) -> dict[str, Any] | None:
-        """Return the worker's latest failure report, including from a previous guard, or None."""
+        """Return the worker's latest failure report, or None. An earlier monitor may have saved it."""
         return self.reports.newest(worker_id)
 
     # --- events from other threads ---
@@ -321,6 +321,7 @@ class ProcessMonitor:
         self._workers.receive_datagrams(notify.receive())
 
     def _end_of_turn(self) -> None:
+        """Apply the health rules and plan the next wake-up. Runs after each event loop iteration (turn)."""
         if (running := self._running) is None:
             return
         now = self._clock()

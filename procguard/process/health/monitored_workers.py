@@ -88,7 +88,8 @@ class Inbox:
 class MonitoredWorkers:
     """The workers of one monitor. Thread-safe, and calls no user code.
 
-    If ``watches_exits`` is True, this class detects exits itself, with a pidfd for each process.
+    If ``watches_exits`` is True, this class detects exits itself, with a pidfd for each process. If a process
+    exits before its pidfd is opened, the worker ID and the exit message are passed to ``post``.
     """
 
     def __init__(
@@ -113,6 +114,7 @@ class MonitoredWorkers:
         self._early_messages: dict[str, tuple[float, Message]] = {}
         """The last start or exit of each unregistered worker."""
         self._unclaimed = UnclaimedDatagrams()
+        """``sd_notify`` datagrams from processes that do not belong to a known worker yet."""
         self._reporters: dict[int, str] = {}
         """The worker ID by PID, for the processes that have sent a progress report."""
         self._failed: list[FailureDetails] = []
@@ -200,7 +202,12 @@ class MonitoredWorkers:
     def advance(
         self, now: float, reset_deadlines: bool, polls: bool
     ) -> tuple[list[FailureDetails], list[StatusChange]]:
-        """Read the inbox, check the deadlines, and return what happened since the last call."""
+        """Read the inbox, check the deadlines, and return the new failures and status changes.
+
+        Args:
+            reset_deadlines: Restart all deadlines before checking them, as after a stall of the monitor.
+            polls: Also check whether each process that has sent a progress report is suspended or dead.
+        """
         with self._lock:
             self._read_inbox()
             for pid in [pid for pid in self._reporters if polls and proc.state_of(pid) in "TX"]:

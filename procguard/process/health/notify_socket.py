@@ -57,6 +57,7 @@ PATH_BYTES_MAX = 107
 TIMEOUT_US_MAX = 24 * 60 * 60 * 1_000_000
 UNCLAIMED_MAX = 64
 UNCLAIMED_S = 5.0
+"""How long to hold an *unclaimed* datagram, whose sender does not belong to a known worker yet."""
 UNCLAIMED_LOG_INTERVAL_S = 1.0
 
 STACK_SIGNAL = "X_PROCGUARD_STACK_SIGNAL"

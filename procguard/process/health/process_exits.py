@@ -26,6 +26,7 @@ class ProcessStart:
     pid: int
     at: float | None = None
     adopted: bool = False
+    """Whether an earlier guard started the process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +67,7 @@ def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
 
 
 def _process_exit(exit_: Exit, *, defunct: bool = False) -> ProcessExit:
+    """Build the exit event. ``defunct`` means that the process has not been reaped yet."""
     never_started = exit_.kind is ExitKind.ERROR and exit_.code is None
     text = exit_.text or exit_.kind.value
     return ProcessExit(Ended(exit_.kind in OWN_FAULTS, text, defunct, never_started), exit_)

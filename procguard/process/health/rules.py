@@ -13,16 +13,16 @@ Heartbeats stopped                      UNRESPONSIVE after ``heartbeat_timeout_s
 ``WATCHDOG=trigger``                    UNRESPONSIVE immediately
 Consecutive health URL failures         UNHEALTHY; in the start period, failures count only after
                                         the first success
-Idle: low CPU and memory use, and no    UNRESPONSIVE after ``heartbeat_timeout_s``; only with
-heartbeat, output, or successful        ``idle_fails``, and never in the start period
-health check
+Idle: low CPU and memory use, and no    UNRESPONSIVE after ``heartbeat_timeout_s``; only if
+heartbeat, output, or successful        the ``idle_fails`` option is set, and never in the start
+health check                            period
 Not ready when the start period ends    UNRESPONSIVE, if the worker must send ``READY=1``
 Still running after ``STOPPING=1``      UNRESPONSIVE after ``stop_timeout_s``
 ======================================  ============================================================
 
 A process is reported as failed only once, unless it recovers in between. The heartbeat timeout applies only
 after a worker's first heartbeat, and does not run while the worker reports that it is paused.
-``MonitorStalled`` resets every deadline instead of failing workers.
+If the monitor itself stalls (``MonitorStalled``), every deadline is reset instead of failing the workers.
 """
 
 from __future__ import annotations
@@ -196,7 +196,7 @@ class WorkerHealth:
             return ()
         self._alive = False
         if self.started_at is None:
-            self.started_at = now  # it started before monitoring began
+            self.started_at = now  # the process started before monitoring began
         if not event.failed:
             self._stopped, self.failure = True, None
             return ()

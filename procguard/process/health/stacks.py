@@ -64,10 +64,11 @@ def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stac
 def dump(thread: int, number: int, path: str | Path, quiet_s: float = POLL_S) -> str:
     """Signal a process or one of its threads, and return what it then appends to the regular file ``path``.
 
-    The dump is complete once the handler has returned and the file has not grown for ``quiet_s``.
+    ``thread`` is the process or thread ID, and ``number`` is the signal. The dump is complete once the signal
+    handler has returned and the file has not grown for ``quiet_s``.
     """
     data = b""
-    with suppress(OSError):  # it has exited, or belongs to another user
+    with suppress(OSError):  # the process has exited, or belongs to another user
         if number in signal.valid_signals() and proc.catches(thread, number) and os.path.isfile(path):
             with open(path, "rb") as file:
                 file.seek(0, os.SEEK_END)

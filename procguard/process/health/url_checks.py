@@ -6,7 +6,7 @@ ignored, because the check must reach the worker itself.
 ``urllib`` applies its timeout per read, so a server that trickles bytes could hold a thread for hours. This
 module instead limits each socket operation to the time that remains until the request's deadline. A DNS
 lookup has no timeout and can block a thread. The pool therefore uses a limited number of daemon threads, and
-``rules`` counts an overdue request as failed.
+the health rules (the ``rules`` module) count an overdue request as failed.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class UrlChecks:
         self._closed = False
 
     def start(self, worker_id: str, number: int, url: str, timeout_s: float) -> None:
-        """Queue a request without blocking.
+        """Queue a request without blocking. ``number`` identifies the request in its events.
 
         If no thread can be started, the request completes without a start event. It then counts as neither a
         success nor a failure, and the next one is scheduled as usual.

@@ -52,7 +52,9 @@ class WatchedWorker:
         self._exit: Exit | None = None
         self._history: deque[dict[str, Any]] = deque(maxlen=HISTORY_COUNT_MAX)
         self._stack_signals: dict[int, int] = {}
+        """By PID, the signal that makes the process dump its stacks."""
         self._unsupported: set[str] = set()
+        """The unsupported ``sd_notify`` fields that the worker has sent so far."""
         self._measurements: deque[_Measurement] = deque(maxlen=2)
         """The last two measurements, at least ``CPU_WINDOW_S_MIN`` apart so that frequent queries stay
         accurate."""

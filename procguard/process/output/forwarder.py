@@ -29,6 +29,7 @@ STALL_S = 1.0
 CLOSE_TIMEOUT_S = 10.0
 
 ReadLog = Callable[[int | None, int], LogPart]
+"""Reads a log, given a byte offset and a maximum size. With the offset None, it reads the end of the log."""
 
 
 class _Source:

@@ -1,10 +1,11 @@
 """Closes, in a forked child, the TCP sockets that libzmq opened in the parent.
 
 An inherited descriptor keeps a connection open, so the lighthouse would not notice a killed trainer until its
-lease expired, and an abandoned port would still accept connections. libzmq does not expose its descriptors,
-and opens new ones on its own thread at any time. Each socket is therefore marked with an unusual send buffer
-size. libzmq sets that size before connecting or listening, and accepted sockets inherit it. The child scans
-its descriptors and closes the marked ones.
+heartbeats timed out, and an abandoned port would still accept connections.
+
+libzmq does not expose its descriptors, and opens new ones on its own thread at any time. Each socket is
+therefore marked with an unusual send buffer size. libzmq sets that size before connecting or listening, and
+accepted sockets inherit it. The child scans its descriptors and closes the marked ones.
 """
 
 from __future__ import annotations

@@ -16,9 +16,10 @@ authentication, only a peer with a listed key can do so: libzmq buffers nothing 
 Third, a peer can end another peer's subscription by unsubscribing from the same topic. To do so, it must know
 the topic, and each listener (a trainer's monitor process) keeps its own topic private.
 
-With keys, all traffic is encrypted and only keys on the allow list can connect (see ``authenticator``). The
-handshake checks a key only once, so the key of each frame's sender is also looked up in the current list. A
-lookup costs a third of a microsecond, so peers with a member's key are cached until the list changes.
+With authentication, all traffic is encrypted and only keys on the allow list can connect (see
+``authenticator``). The handshake checks a key only once, but the list can change later. The key of each
+frame's sender is therefore also looked up in the current list. To save that lookup (a third of a microsecond
+per frame), peers with a member's key are cached until the list changes.
 
 Only ``wake`` is thread-safe. A forked child must not use an inherited transport, and ``close`` does nothing
 in the child.
@@ -118,6 +119,7 @@ class ZmqLighthouseTransport:
         self._context = server_context()
         self._authenticator = Authenticator(self._context, keys.allowed) if keys else None
         self._plain_members: set[bytes] = set()
+        """The routing IDs of peers that are known to have a member's key rather than an operator's."""
         self._list_seen_at = time.monotonic()
         curve_options = keys.server_options() if keys else None
         self._router = open_socket(self._context, zmq.ROUTER, ROUTER, curve_options)

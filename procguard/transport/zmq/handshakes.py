@@ -63,7 +63,7 @@ class Handshakes:
         self._notice_port = notice_port
         self._with_keys = with_keys
         self._fresh: set[int] = set()  # open descriptors accepted since the last successful handshake
-        self._explained = False
+        self._explained = False  # a handshake has failed, so the next disconnect needs no message of its own
 
     def failure(self, event: bytes) -> str | None:
         """Return a message for the operator if this event shows that a connection failed.

@@ -99,7 +99,7 @@ _ALLOWED_HEAD = (
 
 
 def add_key(directory: Path, listed: Listed) -> Path:
-    """Create a key, add it to the allow-list, and return its file.
+    """Create a key with the role and name in ``listed``, add it to the allow-list, and return its file.
 
     Raises:
         UsageError: the name is taken or invalid.
@@ -280,6 +280,7 @@ class _Unreadable(ConfigError):
 
 
 def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
+    """Read an ASCII file. If its mode has a ``forbidden`` bit, raise an error that includes ``why``."""
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
@@ -344,6 +345,7 @@ class AllowList:
         return self._entries.get(public)
 
     def refresh(self) -> str:
+        """Reload the file if it has changed. Return a message to log, or "" if there is nothing new."""
         seen = self._signature()
         if seen == self._seen:
             return ""

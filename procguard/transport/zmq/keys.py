@@ -2,7 +2,7 @@
 
 The lighthouse, each member and each operator have a key pair. Members know the lighthouse's public key in
 advance, and the lighthouse accepts only public keys on its allow-list, so neither side can be impersonated.
-All traffic is encrypted.
+All traffic is encrypted. A *member* is a process that takes part in a job, such as a trainer.
 
 Keys are 32 bytes, stored as 64 hexadecimal digits in files and in memory. No ``repr`` includes a secret. File
 access is in a separate module, ``key_files``. A listener (the process that monitors a trainer) does not need

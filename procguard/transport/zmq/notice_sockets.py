@@ -1,5 +1,7 @@
 """``NoticeSockets``: the lighthouse's publishers, several XPUB sockets that share one port.
 
+They publish failure notifications to the *listeners*, which are the monitor processes of the trainers.
+
 libzmq scans all topics of an XPUB whenever one of its connections closes, and each listener has its own
 topic. With a single XPUB, the end of a 3,000-trainer job blocks the lighthouse, and so all other jobs, for
 9 s. The kernel distributes connections among the sockets on a port, so each socket has few topics.
@@ -47,10 +49,12 @@ class NoticeSockets:
         """The number of sockets with a subscriber, by topic."""
 
     def listen(self, reference: Socket, bind: str, port: int) -> int:
-        """Listen on the same address as ``reference``, and return the port. Port 0 picks a free one.
+        """Listen on the host address of the bound socket ``reference``, and return the port.
+
+        Port 0 picks a free one. ``bind`` is the configured address, and is used only in error messages.
 
         Raises:
-            UsageError: the port is in use or not allowed. The message names ``bind``.
+            UsageError: the port is in use or not allowed.
         """
         return listen_together(self._sockets, reference, bind, port)
 

@@ -1,4 +1,4 @@
-"""The ZeroMQ server for the ranks of a replica group: a ROUTER, usually in rank 0's listener.
+"""The ZeroMQ server for the ranks of a replica group: a ROUTER, usually in rank 0's monitor process.
 
 Ranks connect with ``ZmqMemberTransport``, as they would to a lighthouse. With authentication, all ranks hold
 their replica's key. The server uses that key and accepts no other.

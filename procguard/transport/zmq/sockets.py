@@ -39,7 +39,11 @@ NOTICE_QUEUE_COUNT_MAX = 250
 A full queue fits in libzmq's initial allocation, so 1,000 listeners that never read cost only 16 MiB.
 """
 SUBSCRIPTION_BYTES_MAX = ONE_WAY_BYTES_MAX = 2048
-"""The largest frame that a listener can send on its notification connection."""
+"""The largest frame that a listener can send on its notification connection.
+
+The lighthouse enforces ``SUBSCRIPTION_BYTES_MAX``. A client sends a message that needs no reply on that
+connection only if the message fits in ``ONE_WAY_BYTES_MAX``.
+"""
 CURVE_BYTES = 33
 """Encryption overhead per frame."""
 WAIT_S_MAX = 3600.0
@@ -121,8 +125,11 @@ class Advice(NamedTuple):
     """Suggested fixes for bind errors. Each server has its own, because the option names differ."""
 
     in_use: str
+    """What to do if the port is in use."""
     port: str
+    """How to choose another port, such as "with --port"."""
     address: str
+    """What to do about any other error, such as an address of another machine."""
 
 
 LIGHTHOUSE_ADVICE = Advice(

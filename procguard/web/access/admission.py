@@ -7,8 +7,8 @@
 - A request forwarded by a local proxy counts as remote.
 
 Wrong tokens are rate limited, and repeating the same wrong token counts as a single guess. The correct token
-is accepted even from a rate-limited address, because a launcher may share an address with an attacker. The
-real protection against guessing is the token's length.
+is accepted even from a rate-limited address, because a valid client may share an address with an attacker.
+The real protection against guessing is the token's length.
 """
 
 from __future__ import annotations

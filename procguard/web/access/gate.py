@@ -33,6 +33,7 @@ class Gate:
     """Authorizes requests before passing them to ``app``.
 
     Args:
+        admission: The server's access policy.
         cookie: The name of the token cookie. It includes the port, because cookies are not scoped by port.
     """
 

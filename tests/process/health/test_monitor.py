@@ -380,7 +380,7 @@ def test_worker_fails_when_its_heartbeats_stop() -> None:
         recorder.until_status("w", HealthStatus.HEALTHY)
 
 
-def test_idle_worker_fails_and_busy_worker_stays_healthy(tmp_path: Path) -> None:
+def test_idle_worker_fails_and_a_worker_that_writes_output_stays_healthy(tmp_path: Path) -> None:
     busy = "import os, time\nwhile True: time.sleep(0.01); os.write(1, b'.')"
     settings: dict[str, Any] = {
         "heartbeat_timeout": 0.5,

@@ -35,7 +35,13 @@ class Buffer:
     def arrange(
         self, chunks: tuple[Chunk, ...], end: int, spare_bytes: Callable[[], int], pins: bool
     ) -> None:
-        """Allocate and map the memory for a layout. Raises ``MemoryError``."""
+        """Allocate and map the memory for ``chunks``. Raises ``MemoryError``.
+
+        Args:
+            end: the byte offset at which the tensor data ends.
+            spare_bytes: returns how much more memory may be allocated.
+            pins: whether to page-lock the memory for faster CUDA copies.
+        """
         self.unmap()
         self.slot.reserve(end + INDEX_BYTES, spare_bytes)
         try:

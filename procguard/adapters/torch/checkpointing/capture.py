@@ -44,6 +44,7 @@ class Source(NamedTuple):
     tensor: torch.Tensor
     """The tensor as it appears in the state. Its version counter reveals in-place changes."""
     data: torch.Tensor
+    """The values on this rank, as a dense tensor. For a DTensor, this is the local shard."""
     is_trained: bool
     """Whether this is a parameter or optimizer state, which normally only ``optimizer.step`` changes."""
 
@@ -56,10 +57,12 @@ class _Sharding(NamedTuple):
 
 
 class _Described(NamedTuple):
-    """The cached description of a tensor, valid while its memory stays the same."""
+    """The cached description of a tensor."""
 
     memory: tuple[Any, ...]
+    """The tensor's address, layout, dtype and sharding. If any of them changes, the description is stale."""
     node: list[Any]
+    """The list that replaces the tensor in ``Capture.structure``."""
     form: Form
     is_trained: bool
 

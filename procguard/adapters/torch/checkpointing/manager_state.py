@@ -19,7 +19,7 @@ from procguard.client.checkpoint.state_tree import by_path, is_under, transform
 from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 
 NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
-"""The names of parts in a checkpoint. Other parts keep the key under which they were registered."""
+"""Maps the key under which a part is registered to its name in a checkpoint. Other parts use their key."""
 OPTIONAL = "discovered"
 """The name of the part with automatically discovered schedulers and scalers. It is not saved if empty."""
 
@@ -51,6 +51,11 @@ class ManagerState:
         """The names of the parts in the resumed checkpoint that have not been registered yet."""
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
+        """Set the Manager's registered state and this replica's ID.
+
+        ``may_differ`` lists the key paths whose values may differ between replicas. When this replica loads
+        a part that another replica saved, it keeps its current values under those paths.
+        """
         self._state, self._replica, self._may_differ = state, replica, may_differ
 
     def read(self) -> dict[str, Any]:

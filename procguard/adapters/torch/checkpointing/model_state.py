@@ -72,7 +72,7 @@ class ModelState:
         return None
 
     def spans(self, ranks: int) -> bool:
-        """Return whether all ranks train one model together, as opposed to pipeline stages."""
+        """Return whether the model is replicated or sharded over ``ranks`` ranks (not a pipeline stage)."""
         meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
         return ranks in (len(self.shared_by), *meshes)
 

@@ -1,4 +1,4 @@
-"""The checkpoint arguments that ``prepare``, the frameworks and ``Checkpointer`` share."""
+"""The checkpoint arguments that ``prepare``, the framework integrations and ``Checkpointer`` share."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class CheckpointOptions:
 
     @classmethod
     def take(cls, arguments: dict[str, Any]) -> CheckpointOptions | None:
-        """Remove the options from ``arguments``. Returns None without a ``checkpoint_dir``."""
+        """Remove the options from ``arguments`` and return them. Returns None if no option is set."""
         values = {each.name: arguments.pop(each.name, None) for each in fields(cls)}
         given = {name: value for name, value in values.items() if value is not None}
         if (directory := given.pop("checkpoint_dir", None)) is None:
@@ -59,7 +59,7 @@ class CheckpointOptions:
         return cls(path, **given)
 
     def buffers(self, has_keeper: bool) -> int:
-        """Return how many snapshots to hold.
+        """Return how many snapshots (in-memory copies of the training state) to hold.
 
         The default is two, or three if ``snapshot_every`` is set. With three buffers, snapshots can alternate
         between two of them while a checkpoint is written from the third.

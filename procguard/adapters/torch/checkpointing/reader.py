@@ -41,6 +41,11 @@ PIECE_BYTES = 1 << 20
 class Reader:
     """An open snapshot or checkpoint. Reads raise ``Damaged`` or ``OSError``.
 
+    Args:
+        descriptor_of: returns the file descriptor of a holder's data. A holder is the rank that saved a chunk
+            of a tensor.
+        verifies: whether to verify the checksums of the tensors.
+
     Attributes:
         part: the state that this rank saved, or another rank's state if this rank saved none.
         skeleton: the structure and plain values of ``part``, without the contents of its arrays.

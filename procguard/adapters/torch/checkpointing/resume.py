@@ -53,6 +53,8 @@ class Resumption:
     def run(self, read: Callable[[Reader], dict[str, Any]], files: ExitStack) -> Resumed | None:
         """Call ``read`` on each candidate until one is intact. Returns None if there are no candidates.
 
+        Checkpoint files stay open until the caller closes ``files``.
+
         Raises:
             CheckpointError: all checkpoints are damaged, or the file system failed.
             UsageError: from ``read``, or the format is unknown.
@@ -127,7 +129,7 @@ class Resumption:
         snapshots, self._snapshots = list(self._snapshots.values()), {}
         nodes = self._ranks.gather(snapshots and [snapshots[0].name, min(snapshots[0].held)])
         if not snapshots or nodes.index(nodes[self._ranks.rank]) != self._ranks.rank:
-            snapshots = []  # one rank writes for each node
+            snapshots = []  # only the first rank on each node writes that node's snapshots
         for write in (Snapshot.write, Snapshot.write_alone):
             try:
                 any(write(each, self._directory) for each in snapshots)

@@ -92,7 +92,8 @@ class Snapshotter:
     """Takes one rank's snapshots and writes its checkpoints. All ranks must create it.
 
     Args:
-        read: returns the state other than the model, the optimizer and the random number generators.
+        read: returns the extra state to save, such as a scheduler's. The model, the optimizer and the random
+            number generators are saved without it.
         job: identifies the job that this replica belongs to. None if the job has no other replicas.
         exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this if the process
             handles SIGTERM as a stop request. The SIGTERM that ``procguard-run`` sends for a restart does not
@@ -121,6 +122,7 @@ class Snapshotter:
         self._copier = JobThread("procguard-snapshot")
         self._resources.callback(self._copier.close, STALL_S)
         self._is_symmetric = all(ranks.gather(model.spans(ranks.size)))
+        """False if the ranks may hold different stages of the model. Resuming then needs as many ranks."""
         self._capturer = Capturer(model, ranks.rank)
         self._layout: tuple[list[Form], tuple[Chunk, ...], int] | None = None
         self._volatile: set[str] = set()
@@ -131,12 +133,15 @@ class Snapshotter:
         self._resumed_slot: Slot | None = None
         self._write: Write | None = None
         self._is_write_direct = False
+        """Whether the current write reads the live tensors instead of a snapshot."""
         self._votes: Callable[[], list[int]] | None = None
         self._own_vote = Vote()
         self._rounds = 0
+        """The number of ``vote`` calls so far."""
         self._committed_round = 0
-        """The number of ``vote`` calls up to the last commit. All ranks name the committed state by it."""
+        """The number of ``vote`` calls up to the last commit. All ranks put it in the saved state's name."""
         self._cost_s: float | None = None
+        """The time that the last snapshot took from training. None for a buffer's first use."""
         self._disk = DiskStatus(self.directory, STALL_S)
 
     def _connect(self, job: Job | None) -> None:
@@ -158,8 +163,9 @@ class Snapshotter:
         self._session = sessions[0]
         self._job = job or Job("a job with one replica", (nodes[0] or self._session,))
         self._link = link if all(nodes) else None
-        # If procguard-run does not keep snapshots across restarts, a snapshot is only used to write a
-        # checkpoint. One copy of each tensor is then enough, so treat all ranks as one node.
+        # Each node keeps its own copy of a replicated tensor. If procguard-run does not keep snapshots across
+        # restarts, a snapshot is only used to write a checkpoint. One copy in total is then enough, so treat
+        # all ranks as one node.
         self._nodes = nodes if self._link else ("",) * ranks.size
         self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
         if self._link is None:
@@ -464,7 +470,7 @@ class Snapshotter:
         # Remove the files of earlier checkpoints that stayed incomplete because another rank's write failed.
         self.directory.remove_staged(part.step, self._session)
         write.write(part, read)
-        if not write.is_published:  # ``status`` must still report the checkpoint if it is published later
+        if not write.is_published:  # ``status`` must report the checkpoint if another rank completes it later
             self._disk.expect(part.step)
 
     def _is_writing(self) -> bool:
@@ -498,7 +504,7 @@ class Snapshotter:
         Args:
             step: the step to save. Pass None if the live state may be inconsistent, to write the newest
                 snapshot instead.
-            has_failed: an exception ends the training, perhaps on this rank only.
+            has_failed: whether training is ending because of an exception, perhaps on this rank only.
             waits: return only when the other ranks have written their parts too.
             leads: False if another replica is expected to write the same step.
 

@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 class Write:
-    """A write in progress.
+    """A write in progress. ``keep`` is the number of checkpoints to retain in the directory.
 
     Attributes:
         is_published: whether the complete checkpoint is known to be on disk.
@@ -37,7 +37,7 @@ class Write:
         self._progress_at = time.monotonic()
 
     def start(self, work: Callable[[Write], None]) -> None:
-        """Run ``work``, which calls ``write`` and ``await_others``."""
+        """Run ``work(self)`` on a background thread, or on this thread if no thread can be started."""
         try:
             threading.Thread(target=self._run, args=(work,), name="procguard-writer", daemon=True).start()
         except RuntimeError:  # since Python 3.12, an exit handler cannot start threads
@@ -75,7 +75,10 @@ class Write:
         self.is_published = self._directory.write(part, pieces, self._keep)
 
     def await_others(self, quiet_s: float, check: Callable[[], None] = lambda: None) -> None:
-        """Wait until the checkpoint is published, or all its writers have been idle for ``quiet_s``."""
+        """Wait until the checkpoint is published, or all its writers have been idle for ``quiet_s``.
+
+        ``check`` is called on each poll, and may raise to end the wait.
+        """
         seen, changed_at = None, time.monotonic()
         while not self._directory.has_reached(self.step):
             if (activity := self._directory.activity(self.step)) != seen:
