@@ -154,7 +154,7 @@ class RunHistory:
         """The number of failure notifications that match no injected fault."""
         self.proactive = proactive
         self._quorums: dict[str, int] = dict.fromkeys(self.names, 0)
-        self._unexplained_losses: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        self._unexplained_lost_steps: defaultdict[int, Counter[str]] = defaultdict(Counter)
         """Uncommitted attempts that belong to no incident, by step number and then by process."""
 
     # --- queries ---
@@ -177,7 +177,7 @@ class RunHistory:
     @property
     def steps_lost(self) -> int:
         """Steps that had to be repeated, whatever the reason."""
-        stray = sum(max(attempts.values()) for attempts in self._unexplained_losses.values())
+        stray = sum(max(attempts.values()) for attempts in self._unexplained_lost_steps.values())
         return stray + sum(incident.steps_lost for incident in self.incidents)
 
     @property
@@ -252,7 +252,7 @@ class RunHistory:
         incident = self._open
         if not entry.committed:
             if self.milestones:
-                self._unexplained_losses[entry.step][entry.name] += 1
+                self._unexplained_lost_steps[entry.step][entry.name] += 1
         elif incident is not None:  # committed before the fault, but read after it
             incident.quorum = max(incident.quorum, entry.quorum)
             if entry.name == incident.victims[incident.fault.rank]:
@@ -274,7 +274,7 @@ class RunHistory:
         elif name not in incident.resumed:
             incident.lost[name] += 1
         else:
-            self._unexplained_losses[entry.step][name] += 1
+            self._unexplained_lost_steps[entry.step][name] += 1
 
     @staticmethod
     def _has_healed(incident: Incident, entry: Stepped) -> bool:

@@ -505,16 +505,16 @@ class OrphanSweeper:
         requested, self._requested = self._requested, {}
         searches = {worker: search for worker in requested if (search := worker.orphan_search)}
         if requested:
-            found = self._context().orphans.find(searches.values(), self._own_pids())
+            found = self._context().orphans.find(searches.values(), self._managed_pids())
             for worker, search in searches.items():
                 worker.end_orphans(found[search.key], kill=requested[worker])
 
     def reap(self) -> None:
         context = self._context()
-        context.orphans.reap(self._own_pids())
+        context.orphans.reap(self._managed_pids())
         context.loop.call_at("orphans", context.clock() + ORPHANS_INTERVAL_S, self.reap)
 
-    def _own_pids(self) -> list[int]:
+    def _managed_pids(self) -> list[int]:
         """Return the PIDs of the workers' main processes and of the reaper process, which are not orphans."""
         main_pids = [worker.main_pid for worker in self._workers()]
         return [pid for pid in (*main_pids, self._context().reaper.pid) if pid is not None]

@@ -32,7 +32,7 @@ class TrainLoader:
         self.is_catching_up = False
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
-        self._is_counted = False
+        self._loop_calls_epochs = False
         """Whether the training loop calls ``epochs()``. Such a loop expects batches in every pass."""
 
     def connect(self, elastic: ElasticLoader) -> None:
@@ -88,7 +88,7 @@ class TrainLoader:
 
     def epochs(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but skips completed epochs and ends after a graceful stop."""
-        self._is_counted = True
+        self._loop_calls_epochs = True
         while self.epoch < count and not self._has_stopped():
             self.set_epoch(self.epoch)
             yield self.epoch
@@ -105,7 +105,7 @@ class TrainLoader:
         while self._has_batches_left or (elastic.epoch == epoch and not self._has_stopped()):
             accelerator.begin_step()  # may load a peer's state, which can change the epoch
             if elastic.epoch != epoch:
-                if not self._is_counted:
+                if not self._loop_calls_epochs:
                     self.is_catching_up = True
                     return
                 accelerator.manager.heal_again(f"the job has moved on to epoch {elastic.epoch}")
@@ -125,4 +125,4 @@ class TrainLoader:
         still yielded so that the loop reaches ``optimizer.step()``.
         """
         sampler = self.elastic.sampler
-        return self._is_counted and sampler.is_serving_step() and not sampler.has_all_batches
+        return self._loop_calls_epochs and sampler.is_serving_step() and not sampler.has_all_batches

@@ -319,7 +319,7 @@ class BufferPool(Generic[M]):
         self._make = make
         self._lock = threading.Lock()
         self._free: dict[tuple[Hashable, int], list[M]] = {}
-        self._wanted_at: dict[tuple[Hashable, int], int] = {}
+        self._last_taken_at: dict[tuple[Hashable, int], int] = {}
         """For each kind and size, the number of the ``take`` call that last requested it."""
         self._count = 0
 
@@ -327,7 +327,7 @@ class BufferPool(Generic[M]):
         """Return an uninitialized array for the caller's exclusive use."""
         with self._lock:
             self._count += 1
-            self._wanted_at[kind, size] = self._count
+            self._last_taken_at[kind, size] = self._count
             free = self._free.get((kind, size))
             if free:
                 return free.pop()
@@ -337,6 +337,6 @@ class BufferPool(Generic[M]):
         """Return an array to the pool. It must no longer be read or written."""
         with self._lock:
             self._free.setdefault((kind, size), []).append(memory)
-            for key in [key for key, at in self._wanted_at.items() if self._count - at > IDLE_COUNT_MAX]:
-                del self._wanted_at[key]
+            for key in [key for key, at in self._last_taken_at.items() if self._count - at > IDLE_COUNT_MAX]:
+                del self._last_taken_at[key]
                 self._free.pop(key, None)

@@ -25,7 +25,7 @@ _COMMUNICATION = re.compile(
     r"|\ARuntimeError: .*(gloo/transport|Gloo connectFullMesh|NCCL communicator was aborted|monitoredBarrier)"
     r"|\ARuntimeError: (Operation timed out!|Wait timeout|Socket Timeout)"
 )
-_CONSUMES = re.compile(r"/queue\.py|/concurrent/futures/")
+_QUEUE_OR_FUTURE_FILES = re.compile(r"/queue\.py|/concurrent/futures/")
 """Matches the source files in which a thread waits for a queue or a future."""
 _TIMEOUT = re.compile(r"timed out|timeout|failed to pass monitoredBarrier", re.IGNORECASE)
 
@@ -184,7 +184,7 @@ class RankState(msgspec.Struct, frozen=True):
     def blocker(self) -> Helper | None:
         """The thread or child process that keeps its main thread from running."""
         blocking = [helper for helper in self.helpers if helper.is_blocking]
-        needs_item = any(_CONSUMES.search(frame.file) for frame in library_frames(self.stack))
+        needs_item = any(_QUEUE_OR_FUTURE_FILES.search(frame.file) for frame in library_frames(self.stack))
         if not blocking and needs_item and len(self.helpers) == 1 and not self.is_waiting:
             return self.helpers[0]
         return blocking[0] if blocking else None

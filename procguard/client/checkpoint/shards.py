@@ -101,7 +101,9 @@ class Unpacker:
         self._examples = {_mesh_key(tensor.device_mesh): tensor for tensor in tensors}
         """One of this rank's DTensors for each device mesh."""
         self._placements = {repr(each): each for tensor in tensors for each in tensor.placements}
-        self._uses = Counter(_memory(value) for value in own.values() if hasattr(value, "untyped_storage"))
+        self._tensors_per_storage = Counter(
+            _memory(value) for value in own.values() if hasattr(value, "untyped_storage")
+        )
         """For each storage, the number of this rank's tensors that use it."""
         self._optimizers = tuple(f"{path}state." for path, each in own.items() if _is_optimizer_state(each))
         self._moved: dict[int, Any] = {}
@@ -150,7 +152,7 @@ class Unpacker:
             own is not None and not own.is_cpu and (own.dtype, own.shape) == (fetched.dtype, fetched.shape)
         )
         # Do not reuse a tensor that shares its memory with another: the two may be distinct on the peer.
-        if is_reusable and self._uses[_memory(own)] == 1:
+        if is_reusable and self._tensors_per_storage[_memory(own)] == 1:
             self._writes.append((own.detach(), fetched))
             return own.detach()
         if id(fetched) not in self._moved:  # tied weights arrive as one tensor

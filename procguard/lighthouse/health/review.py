@@ -146,7 +146,7 @@ class Review:
                     member.health.missed = last.quorum_id.packed, waiter
         # If one member has healed, do not blame the members that failed to heal. The peer that sends the
         # state may only have been busy.
-        if _has_healed_another(job, returned):
+        if _any_member_has_healed(job, returned):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._describe(job, reports, blamed, now)
         over_limit = {}
@@ -205,7 +205,7 @@ class Review:
             self._outbox.log(text, job.job_id, level=logging.WARNING)
 
 
-def _has_healed_another(job: Job, returned: Sequence[Member]) -> bool:
+def _any_member_has_healed(job: Job, returned: Sequence[Member]) -> bool:
     """Return whether a member that was behind in the last quorum has caught up."""
     last = job.health.quorum
     assert last is not None
