@@ -34,7 +34,9 @@ class Phase(Enum):
     RUNNING = auto()
     STOPPING = auto()
     FINISHED = auto()
+    """All local workers have succeeded, and the agent waits for the other nodes. A restart is possible."""
     ENDED = auto()
+    """The run has its final outcome on this node, and the agent ignores further events."""
 
 
 class Ending(Enum):
@@ -46,6 +48,7 @@ class Ending(Enum):
     UNFIT = auto()
     """The node check or a worker found this node unusable. The job continues without the node."""
     SIGNALED = auto()
+    """The agent received a stop signal."""
     NOT_STARTED = auto()
     """The workers cannot be started, and a restart would not help."""
     NO_RESOURCES = auto()

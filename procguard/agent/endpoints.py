@@ -1,4 +1,4 @@
-"""Translates torchrun's address options into a rendezvous plan. Pure."""
+"""Translates torchrun's address options into a rendezvous plan. This module does no I/O."""
 
 from __future__ import annotations
 

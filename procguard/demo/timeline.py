@@ -114,6 +114,7 @@ class Stage(Enum):
     """All replicas have begun to train together."""
     FAULT_INJECTED = auto()
     NOTIFIED = auto()
+    """Every survivor has detected the failure."""
     RESUMED = auto()
     """Every survivor has committed a step without the victim."""
     RETURNED = auto()

@@ -54,17 +54,27 @@ class Trigger(Enum):
     """An event that can change a member's state."""
 
     HELLO = auto()
+    """A rank registered or reconnected by sending a ``Hello`` message."""
     HEARTBEAT = auto()
     CONNECTION_LOST = auto()
     GRACE_EXPIRED = auto()
+    """A disconnected or unresponsive rank did not reconnect within its grace period."""
     LEASE_EXPIRED = auto()
+    """A rank sent no heartbeat within its heartbeat timeout."""
     OBITUARY = auto()
+    """An exit report arrived for a rank whose process ended without leaving gracefully."""
     STOPPED = auto()
+    """A rank's process stayed suspended (SIGSTOP) for too long."""
     STALLED = auto()
+    """A rank made no progress, or kept its peers waiting, for too long."""
     SUPERSEDED = auto()
+    """A newer incarnation took the member's replica ID."""
     SILENT_TOGETHER = auto()
+    """A rank timed out, but stays suspect instead of failing, as when its whole quorum is unreachable."""
     NOT_RETURNED = auto()
+    """The member did not reconnect with all of its ranks in time after a lighthouse restart."""
     OPERATOR = auto()
+    """An operator evicted the member with a ``Kill`` request."""
     LEAVE = auto()
 
 

@@ -49,8 +49,11 @@ class StopReason(str, Enum):
     GAVE_UP = "gave_up"
     """Recovery has failed permanently, so the worker is stopped and not restarted."""
     WATCHDOG = "watchdog"
+    """The worker was found to be hung."""
     SHUTDOWN = "shutdown"
+    """The guard (the supervisor) is shutting down."""
     RELOAD = "reload"
+    """A configuration reload removes or restarts the worker."""
 
 
 class ExitKind(str, Enum):
@@ -62,6 +65,7 @@ class ExitKind(str, Enum):
     SIGNAL = "signal"
     OOM = "oom"
     WATCHDOG = "watchdog"
+    """Stopped by ProcGuard because the worker was hung."""
     OPERATOR = "operator"
     """Stopped on request: by an operator, recovery, a reload, or guard shutdown."""
     UNKILLABLE = "unkillable"

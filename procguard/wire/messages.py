@@ -139,15 +139,22 @@ class CauseKind(IntEnum):
     """Why a membership ended."""
 
     LEFT = 0
+    """The replica announced that it was leaving, exited with code 0, or exited on a termination signal."""
     PROCESS_EXIT = 1
     PROCESS_REPLACED = 2
+    """The process replaced itself with another program by calling ``exec``."""
     HEARTBEAT_TIMEOUT = 3
     CONNECTION_LOST = 4
     STOPPED = 5
+    """The process stayed suspended (SIGSTOP) for too long."""
     STALLED = 6
+    """The process made no progress, or kept its peers waiting, for too long."""
     SUPERSEDED = 7
+    """A newer incarnation took the replica ID."""
     LOST_IN_RESTART = 8
+    """The replica did not reconnect with all of its ranks in time after a lighthouse restart."""
     OPERATOR = 9
+    """An operator evicted the replica with a ``Kill`` request."""
 
 
 _IN_WORDS = {
@@ -197,10 +204,15 @@ class Phase(IntEnum):
 
     STARTING = 0
     COMPUTE = 1
+    """Running the training script's own code, such as data loading or the forward and backward passes."""
     QUORUM = 2
+    """Waiting for a quorum to form."""
     COLLECTIVE = 3
+    """Waiting for peers in a collective or in the commit vote."""
     HEAL = 4
+    """Sending training state to a peer, or fetching and loading a peer's state."""
     PAUSED = 5
+    """In a declared pause, such as a ``pause_progress()`` block."""
 
 
 PHASE_SIGNALS = dict.fromkeys(Phase, Signal.PAUSE) | {
@@ -412,8 +424,11 @@ class LeaveReason(IntEnum):
     UNSTATED = 0
     """The replica exited with code 0 without calling ``shutdown()``, or runs an earlier release."""
     FINISHED = 1
+    """The replica completed its training loop."""
     STOPPED = 2
+    """This replica stopped gracefully before the end of training."""
     JOB_STOPPED = 3
+    """The replica stopped because a graceful stop was agreed for the whole job."""
     FAILED = 4
 
 
@@ -522,11 +537,16 @@ class Welcome(NamedTuple):
 
 
 class Rejection(IntEnum):
+    """Why a registration request (``Hello``) was rejected."""
+
     ID_IN_USE = 0
+    """Another live process has the replica ID."""
     MIN_REPLICAS_CONFLICT = 1
+    """The replica's minimum number of replicas conflicts with the job's."""
     BURIED = 2
     """The lighthouse has already received an exit report for this process."""
     UNSUPPORTED = 3
+    """The server cannot serve this client, for example because their versions are incompatible."""
     FULL = 4
     """The lighthouse has reached its limit on jobs or members."""
     RUN_CONFLICT = 5
@@ -648,10 +668,15 @@ class Reason(IntEnum):
     """Why there is no quorum yet."""
 
     NOBODY_ASKED = 0
+    """No eligible replica has requested a quorum."""
     TOO_FEW_REPLICAS = 1
+    """Fewer than ``min_replicas`` replicas are ready, or the only up-to-date replica is not ready."""
     NO_MAJORITY = 2
+    """The requesting replicas are not a majority of the live replicas."""
     PREVIOUS_MEMBERS_MISSING = 3
+    """Some members of the last quorum have not requested a new one yet."""
     MEMBERS_MISSING = 4
+    """Enough replicas have requested a quorum, but the lighthouse still waits for other replicas."""
     SETTLING = 5
     """The lighthouse has restarted, and is waiting for its members to reconnect."""
     QUORUM_STANDS = 6
@@ -718,7 +743,9 @@ class OperatorResult(IntEnum):
     DONE = 0
     """Also returned if the incarnation had already ended, for any reason."""
     NOT_ALLOWED = 1
+    """The request was not sent with an operator's key."""
     UNKNOWN = 2
+    """The lighthouse does not know the job, the replica or the incarnation."""
 
 
 class OperatorAnswer(NamedTuple):

@@ -89,6 +89,7 @@ class RunEnd(IntEnum):
     """Whether and how a run has ended for all its nodes."""
 
     OPEN = 0
+    """The run has not ended."""
     SUCCEEDED = 1
     FAILED = 2
 
@@ -97,6 +98,7 @@ class Finish(IntEnum):
     """Whether a node's workers have succeeded."""
 
     NOT_YET = 0
+    """The workers have not all succeeded: they have yet to start, are running, or have failed."""
     FOR_NOW = 1
     """The workers have succeeded, but will restart with all other workers if the round is canceled."""
     FOR_GOOD = 2

@@ -44,6 +44,7 @@ class SnapshotRequest(NamedTuple):
 class MemberState(IntEnum):
     ALIVE = 0
     SUSPECT = 1
+    """A rank is disconnected or unresponsive, but the member has not been marked as failed yet."""
     FAILED = 2
     LEFT = 3
 
@@ -201,6 +202,7 @@ class HealthState(IntEnum):
     DEGRADED = 3
     """Steps commit, but a replica is missing, quarantined or a straggler."""
     STALLED = 4
+    """The job is unfinished but is not committing steps."""
     FINISHED = 5
     """All replicas have left, because the job finished or was stopped. ``JobView.outcome`` says which."""
 

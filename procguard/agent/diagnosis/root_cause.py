@@ -1,4 +1,4 @@
-"""Names the ranks that caused a hang or failure, from the states of all ranks. Pure.
+"""Names the ranks that caused a hang or failure, from the states of all ranks. This module does no I/O.
 
 A rank is blamed only if there is evidence against it: it failed with an error of its own, it called a
 different operation than its peers, or it did not enter an operation in which its peers are waiting. Waiting

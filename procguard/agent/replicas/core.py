@@ -123,7 +123,9 @@ class _State(Enum):
     EXITED = auto()
     """The group's agent has exited, and the launcher has not yet decided whether to restart it."""
     PARKED = auto()
+    """The group's agent has exited, and is restarted only if the job turns out to continue."""
     DONE = auto()
+    """The group's agent is not running and will not be started, whether or not it succeeded."""
 
 
 @dataclass

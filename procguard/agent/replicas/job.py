@@ -46,9 +46,9 @@ class Job:
     port: int | None
     launch_id: str = ""
     may_be_late: bool = False
-    """Whether each node generated its own ``launch_id``, the ID of one run of the command.
+    """Whether the job has several nodes that share no ``launch_id`` (the ID of one run of the command).
 
-    A new ID may then come from a node that started after the others had finished.
+    The lighthouse then checks whether this node belongs to a launch that the other nodes have already ended.
     """
     refills: bool = False
     """Whether each committed step resets the restart count that ``max_restarts`` limits."""

@@ -1,4 +1,4 @@
-"""Assigns replica groups to nodes, and a node's GPUs to its groups. Pure."""
+"""Assigns replica groups to nodes, and a node's GPUs to its groups. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""``StuckWorkers``: detects workers that stay in uninterruptible sleep (state D) for too long. Pure.
+"""``StuckWorkers``: detects workers that stay in uninterruptible sleep (state D) for too long.
 
 Such a worker still holds its device, so a new worker could not use that device. The agent therefore ends the
-run instead of restarting the workers.
+run instead of restarting the workers. This module does no I/O.
 """
 
 from __future__ import annotations

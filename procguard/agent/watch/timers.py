@@ -1,4 +1,4 @@
-"""Watchdog timers that workers set for themselves. Pure.
+"""Watchdog timers that workers set for themselves. This module does no I/O.
 
 A worker is considered hung if one of its timers expires before the worker releases that timer.
 

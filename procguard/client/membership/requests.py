@@ -64,6 +64,7 @@ class RequestKind(Enum):
     WITHDRAWAL = auto()
     """Withdraws a quorum request."""
     LOOKUP = auto()
+    """Requests the address of this replica group's rank 0."""
     LEAVE = auto()
 
 

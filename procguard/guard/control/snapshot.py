@@ -20,6 +20,7 @@ class GuardState(str, Enum):
     RECOVERING = "recovering"
     STOPPING = "stopping"
     GAVE_UP = "gave_up"
+    """Recovery has failed, so the guard no longer restarts workers automatically."""
 
 
 class StepState(str, Enum):

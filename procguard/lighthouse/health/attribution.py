@@ -38,12 +38,20 @@ Link = tuple[str, str]
 
 
 class Fault(Enum):
+    """What a replica is blamed for."""
+
     ERROR = auto()
+    """The replica's training loop reported an error."""
     UNREACHABLE = auto()
+    """The replica cannot exchange data with one or more peers."""
     LATE = auto()
+    """The replica computes for so long that its peers time out, and the step fails."""
     CANNOT_HEAL = auto()
+    """The replica failed to fetch the training state from a peer."""
     NONFINITE = auto()
+    """The replica's gradients contained NaN or infinity in consecutive steps."""
     STRAGGLER = auto()
+    """Steps commit, but the replica is persistently slower than the median replica."""
 
 
 class Blame(NamedTuple):

@@ -1,4 +1,6 @@
-"""``StepTimes``: the cumulative time that a job has spent on its steps. Pure and bounded.
+"""``StepTimes``: the cumulative time that a job has spent on its steps.
+
+This module does no I/O, and its memory use has a fixed limit, however long the job runs.
 
 When a job rolls back to a checkpoint, this gives the time spent on the lost steps. A *mark* stores the
 cumulative time at one step, and initially every step gets one. When there are more than ``MARKS_MAX``, every

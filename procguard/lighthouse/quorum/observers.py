@@ -1,9 +1,9 @@
-"""Lets a starting replica fetch the job's state without becoming a member of a quorum. Pure.
+"""Lets a starting replica fetch the job's state without becoming a member of a quorum.
 
 Such a replica is an *observer*. The quorum rules never see its request, so no quorum waits for an observer or
 counts it. When the replicas that are ahead reach a step boundary, they and the observers get a *transfer
 quorum*, which only transfers state and runs no step. The replicas that served their state then request their
-regular quorum again.
+regular quorum again. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules that decide which replicas form the next quorum. Pure, and independent of time.
+"""The rules that decide which replicas form the next quorum. This module does no I/O and reads no clock.
 
 Members are compared by ``(replica_id, incarnation)``, so a process that failed and rejoined is a different
 member. A suspect member, which has lost its connection and is in its grace period, cannot be in the new

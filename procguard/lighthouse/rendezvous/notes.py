@@ -1,4 +1,6 @@
-"""Notes that the nodes of a run leave for each other, such as the states of their workers. Pure.
+"""Notes that the nodes of a run leave for each other, such as the states of their workers.
+
+This module does no I/O.
 
 Unlike the key-value store of a rendezvous round, notes remain readable after the round is canceled. A
 lighthouse restart loses the notes, but the nodes then write them again. A note is sent as a store request

@@ -33,12 +33,18 @@ class Cause(str, Enum):
 
     DIED = "died"
     DEFUNCT = "defunct"
+    """The process has exited, but its parent has not reaped it (a zombie)."""
     NO_HEARTBEAT = "no_heartbeat"
     WATCHDOG_TRIGGERED = "watchdog_triggered"
+    """The worker reported its own failure by sending the sd_notify message ``WATCHDOG=trigger``."""
     URL_FAILS = "url_fails"
+    """Too many consecutive checks of the worker's health URL failed."""
     IDLE = "idle"
+    """The worker had no heartbeat or output for too long, and CPU and memory use below the thresholds."""
     NOT_READY = "not_ready"
+    """The worker did not report that it was ready within ``start_period``."""
     NOT_STOPPING = "not_stopping"
+    """The worker sent the sd_notify message ``STOPPING=1``, but did not exit within the stop timeout."""
 
 
 @dataclass(frozen=True, slots=True)

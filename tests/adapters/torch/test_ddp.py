@@ -194,7 +194,7 @@ def test_batch_norm_statistics_are_averaged_across_replicas(world: World) -> Non
         assert torch.equal(model[1].running_mean, torch.full((4,), 0.1))
 
 
-def test_two_wrapped_models_may_share_an_optimizer(world: World) -> None:
+def test_shared_optimizer_step_commits_and_averages_batch_norm_buffers_of_both_models(world: World) -> None:
     models = [[torch.nn.BatchNorm1d(4) for _ in range(2)] for _ in world.replicas]
 
     def step(rank: int, replica: Replica) -> None:
