@@ -118,7 +118,7 @@ class MemberList:
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
-                # The text must not be empty, or peers would conclude that training is complete.
+                # Peers take a departure with an empty ``Cause.text`` to mean that training is complete.
                 text = text or "before the end of training"
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
         elif slot is not None and not slot.member.live:  # the member was evicted after its last step

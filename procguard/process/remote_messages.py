@@ -72,7 +72,7 @@ class WorkerReport(_Message):
     pid: Annotated[int, Field(gt=0)] | None = None
     started_at: Time | None = None
     restarts: Number = 0
-    """Starts after the first one."""
+    """How often the worker was restarted."""
     next_start_in_s: Time | None = None
     stays_down: bool = False
     """The worker finished or was stopped. The launcher will not restart it, even if the guard is down."""

@@ -76,7 +76,7 @@ def handlers(backend):
 
 @pytest.mark.parametrize("max_restarts", [0, 1])
 @pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=pytest.mark.chaos)])
-def test_nodes_using_torch_rendezvous_get_the_same_result(tmp_path, backend, max_restarts):
+def test_with_torch_rendezvous_a_worker_failure_fails_or_restarts_all_nodes(tmp_path, backend, max_restarts):
     script = f"id=$TORCHELASTIC_RESTART_COUNT-$RANK-$WORLD_SIZE; touch {tmp_path}/$id; [ $id != 0-2-3 ]"
 
     def run(handler, size):

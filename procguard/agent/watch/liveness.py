@@ -40,10 +40,11 @@ READ_BYTES = 1 << 16
 
 
 class Hang(NamedTuple):
-    """A process whose timeout has expired or, if ``why`` is empty, is about to expire."""
+    """A process whose timeout has expired, or is about to expire."""
 
     pid: int
     why: str
+    """Describes the expired timeout. Empty if the timeout has not expired yet."""
     timer: Timer | None = None
     stacks: str = ""
     """The process's stack dump, if available."""

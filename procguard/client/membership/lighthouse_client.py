@@ -62,7 +62,7 @@ RECEIVE_MAX = 1
 """Frames per read. The first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 HELLO_ROUNDS_MAX = 2
-"""A Hello counts a rank's quorum requests up to this value. The lighthouse treats higher counts the same."""
+"""Caps the number of earlier quorum requests that a Hello reports. Higher counts would change nothing."""
 WAIT_LOG_AFTER_S = 10.0
 """How long a quorum request waits before logging why. The message repeats whenever the wait has doubled."""
 
@@ -164,8 +164,8 @@ class LighthouseClient:
             get_end: returns the listener's report that this incarnation has ended, or None. Polled during the
                 wait.
             waited_s: the time that the caller has already waited, for the error message.
-            stops: returns what this process wants to stop gracefully, such as its own replica, or
-                ``StopScope.NONE``. Polled during the wait.
+            stops: returns the scope of a requested graceful stop: this replica, the whole job, or
+                ``StopScope.NONE`` without a request. Polled during the wait.
 
         Raises:
             QuorumTimeout: no quorum formed in time. The message names what was missing.

@@ -200,7 +200,7 @@ class ListenerSupervisor:
     def is_lease_valid(self) -> bool:
         """Return whether the last quorum's lease, the period in which it may be reused, still holds.
 
-        The lease runs from when this trainer was last known to have all of the lighthouse's notifications.
+        The lease starts at the last contact with the lighthouse at which no notification was missing.
         """
         last = self._in_quorum
         return last is not None and self._clock() < self._heard_at + last.quorum.lease_s

@@ -159,7 +159,7 @@ class Reload:
         """Compare the current workers with the new settings.
 
         Args:
-            due: the workers whose pending start is already due. They are treated as having outdated settings.
+            due: workers to treat as outdated, so that they are started again with the new settings.
         """
         self._configs.update(self._manager.adopt_strangers())
         statuses = self._manager.statuses()

@@ -253,14 +253,14 @@ def test_a_copy_of_the_model_has_the_same_state_and_does_not_start_a_step(start)
 
 
 def test_several_optimizers_roll_back_together_and_resume(tmp_path):
-    def train(steps, failures=(), ported=True):
+    def train(steps, failures=(), uses_prepare=True):
         actor, critic, target = Net(1), Net(2), Net(3)
         optimizers = [torch.optim.Adam(each.parameters(), 0.01) for each in (critic, actor)]
         optimizers.append(torch.optim.SGD([*critic.parameters(), *actor.parameters()], 0.01, momentum=0.9))
         models, failures = [actor, critic, target], list(failures)
-        if ported:
+        if uses_prepare:
             manager, _, optimizers, _ = prepare(models, optimizers, None, checkpoint_dir=tmp_path)
-        for number in manager.steps(steps) if ported else range(steps):
+        for number in manager.steps(steps) if uses_prepare else range(steps):
             for index, optimizer in enumerate(optimizers[: 3 if number % 2 else 2]):
                 optimizer.zero_grad()
                 (loss_of(actor, [number]) * loss_of(critic, [number + 1])).backward()
@@ -268,12 +268,12 @@ def test_several_optimizers_roll_back_together_and_resume(tmp_path):
                     failures.remove(number)
                     manager.report_error(RuntimeError("injected"))
                 optimizer.step()
-        if ported:
+        if uses_prepare:
             manager.shutdown()
         return [each.state_dict() for each in models]
 
     train(3, failures=[0, 1])
-    torch.testing.assert_close(train(6, failures=[4]), train(6, ported=False), rtol=0, atol=0)
+    torch.testing.assert_close(train(6, failures=[4]), train(6, uses_prepare=False), rtol=0, atol=0)
 
 
 def test_each_optimizer_can_loop_over_the_micro_batches():

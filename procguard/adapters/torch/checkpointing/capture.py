@@ -24,7 +24,7 @@ PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 class Form(NamedTuple):
-    """The part of a tensor that a rank has."""
+    """Describes one rank's shard of a tensor: its position, its size and the ranks that hold it."""
 
     key: str
     group: int
@@ -39,7 +39,7 @@ class Form(NamedTuple):
 
 
 class Source(NamedTuple):
-    """The tensor that holds the values of a ``Form``."""
+    """The tensor from which a shard's values are copied."""
 
     tensor: torch.Tensor
     """The tensor as it appears in the state. Its version counter reveals in-place changes."""
