@@ -93,11 +93,11 @@ class TestJoinTimeout:
         scenario.request_quorum("a", "b")
         for _ in range(121):
             scenario.advance(0.5)
-            scenario.send(b"connected anew", c.heartbeat())
+            scenario.send(b"new connection", c.heartbeat())
         (received,) = [
             e for e in scenario.effects if isinstance(e, SendMessage) and isinstance(e.message, Excluded)
         ]
-        assert received.peers == (b"connected anew",)
+        assert received.peers == (b"new connection",)
 
     def test_the_join_timeout_runs_only_while_a_majority_has_requested_a_quorum(self) -> None:
         scenario = scenario_of("a", "b", "c", "d", "e")

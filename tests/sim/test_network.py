@@ -111,9 +111,9 @@ def test_a_disconnect_loses_frames_in_flight_and_the_member_reconnects(net: Reco
     net.lighthouse.send(connection.peer, b"lost too")
     connection.cut(0.0, 0.0)
     net.clock.run_until(2.0)
-    member.send(b"anew")
+    member.send(b"again")
     net.clock.run_until(3.0)
-    assert net.frames() == [b"anew"]
+    assert net.frames() == [b"again"]
     assert member.receive(10) == []
     assert not net.lighthouse.send(connection.peer, b"to nobody")
     assert list(net.lighthouse.connections) != [connection.peer]
