@@ -35,7 +35,7 @@ def test_guard_guide_configuration_loads(tmp_path):
 
 def test_public_modules_page_lists_only_modules_in_the_released_api_snapshot():
     named = re.findall(r"`(procguard[\w.]*)`", text_of("docs/reference/public-modules.md"))
-    recorded = json.loads(text_of("tests/compatibility/releases/431dd16e/api.json"))
+    recorded = json.loads(text_of("tests/compatibility/releases/8ae80b1f/api.json"))
     assert named and set(named) <= set(recorded)
 
 
