@@ -1,16 +1,14 @@
-"""Plans a recovery without I/O: which workers stop, where their tasks go, and when they restart.
+"""Pure functions that plan a recovery: which workers stop, where their tasks go, and when they restart.
 
-A **task** is a unit of work that is assigned to a worker. A **step** is one stage of a recovery, such as
-stopping the workers, and not a training step.
+The *guard* is ProcGuard's process supervisor, and a *task* is a unit of work that it assigns to a worker. A
+recovery is a sequence of *steps*, such as stopping the workers. They are unrelated to training steps.
 
-Each recovery has a **journal** of its failures and its next step. A step's completion and its decisions are
-saved in one write, so after a guard crash the step is either pending or fully recorded. A step may begin
-twice but completes only once. That is safe because stops and starts are idempotent, and tasks move in the
-write that completes the step.
+The guard saves each recovery's progress in a *journal*. After a crash, the next guard repeats the unfinished
+step. This is safe because stops and starts are idempotent, and tasks are reassigned in the same atomic write
+that completes the stop step.
 
-A task never runs on two workers, because every worker that loses or gains it has exited before the move.
-None of these workers starts until the move is saved. If another worker fails before the move is saved, the
-running recovery handles that failure too. A failure after that point begins the next recovery.
+A task never runs on two workers: its old and new owners both exit before it is reassigned, and neither
+restarts until the reassignment is saved.
 """
 
 from __future__ import annotations
@@ -51,14 +49,12 @@ class Step(str, Enum):
     RESTART = "restart"
     """Start the workers in dependency order."""
     READY = "ready"
-    """Wait until the communication adapter reports that the workers are ready."""
+    """Wait until the workers are ready."""
     RESUME = "resume"
-    """Notify the checkpoint adapter of the restarted workers."""
+    """Call the checkpoint adapter's hook for restarted workers."""
 
 
 class Rules(NamedTuple):
-    """The user's recovery policy."""
-
     stop_all: bool = True
     """Whether a recovery also stops all healthy workers."""
     reassign: bool = False
@@ -66,25 +62,23 @@ class Rules(NamedTuple):
 
 
 class WorkerView(NamedTuple):
-    """The facts about a worker that planning needs."""
+    """A snapshot of a worker's state and settings, as input for planning."""
 
     state: WorkerState
     wanted: bool | None = None
-    """True if the worker should run, and False if an operator stopped it. If None, ``state`` decides."""
+    """True if the worker was asked to start, False if an operator stopped it, or None if neither."""
     out: bool = False
-    """Whether an earlier recovery left the worker stopped, so that only an operator can start it."""
+    """Whether an earlier recovery decided not to restart the worker."""
     takes_tasks: bool = True
     """Whether the worker may receive other workers' tasks."""
     may_restart: bool = True
-    """False if the worker is configured with ``restart: never``."""
     runs_always: bool = False
-    """Whether the worker restarts even after a clean exit."""
     policy: RestartPolicy = RestartPolicy()
     restarts: RestartHistory = RestartHistory()
     start_due: float | None = None
     """The time of a pending start, in monotonic seconds."""
     failed_permanently: bool = False
-    """Whether a recovery left the worker stopped for a reason other than a successful exit."""
+    """Like ``stays_stopped``, but False for a worker that exited successfully."""
 
     @property
     def living(self) -> bool:
@@ -100,7 +94,6 @@ class WorkerView(NamedTuple):
 
     @property
     def to_run(self) -> bool:
-        """Whether the worker is running or should be."""
         if self.wanted is False or self.out:
             return False
         waits = self.state is WorkerState.WAITING
@@ -131,7 +124,7 @@ class Journal:
     left_out: tuple[tuple[str, str], ...] = ()
     """The workers that will not restart, with the reason for each."""
     counted: tuple[str, ...] = ()
-    """The workers whose failure is already in their restart history. Later attempts do not add it again."""
+    """Workers whose failure already counts toward their restart limit, so a retry does not count it twice."""
     trouble: str = ""
     """Why the last attempt failed."""
     hopeless: str = ""
@@ -139,9 +132,9 @@ class Journal:
     context: Mapping[str, Any] | None = None
     """A description of the workers when the recovery began, for diagnostics."""
     finished: bool = False
-    """Whether the workers in ``failed`` exited cleanly and only need a restart.
+    """True if the workers in ``failed`` actually exited cleanly and only need a restart.
 
-    Failures cannot be added to such a recovery.
+    Real failures are then handled by a separate recovery.
     """
 
     @property
@@ -150,17 +143,17 @@ class Journal:
 
     @property
     def restarts_decided(self) -> bool:
-        """Whether the restarts have been decided, after which no failure can be added."""
+        """Whether the stop step is complete."""
         return self.at > self.steps.index(Step.STOP)
 
 
 class Decision(NamedTuple):
-    """The decisions that follow the stop step. They are saved atomically."""
+    """The restarts and task moves that are decided at the end of the stop step."""
 
     journal: Journal
     moves: tuple[Move, ...]
     due: Mapping[str, float]
-    """The start time of each restarting worker, in monotonic seconds."""
+    """When to start each worker, in monotonic seconds."""
     restarts: Mapping[str, RestartHistory]
     left_out: Mapping[str, str]
     exhausted: frozenset[str]
@@ -180,13 +173,7 @@ def new_journal(
     context: Mapping[str, Any] | None = None,
     finished: bool = False,
 ) -> Journal:
-    """Return the journal of a new recovery.
-
-    Args:
-        saves: whether to include the steps that call a checkpoint adapter.
-        ready: whether to wait until the communication adapter reports that the workers are ready.
-        finished: the workers in ``failed`` exited cleanly.
-    """
+    """Return the journal of a new recovery. Set ``finished`` if the workers in ``failed`` exited cleanly."""
     steps = [Step.STOP, Step.RESTART]
     steps = [Step.CHECKPOINT, *steps] if saves else steps
     steps += [Step.READY] if ready else []
@@ -218,7 +205,7 @@ def with_failures(
 def back_to_stop(
     journal: Journal, failed: Collection[str], views: Mapping[str, WorkerView], table: TaskTable
 ) -> Journal:
-    """Return the journal rewound to the stop step, when workers fail after the restarts were decided."""
+    """Rewind the journal to the stop step, to include workers that failed after that step."""
     counted = tuple([worker_id for worker_id in journal.failed if worker_id not in failed])
     back = replace(journal, at=journal.steps.index(Step.STOP), counted=counted)
     return with_failures(back, failed, views, table)
@@ -234,7 +221,7 @@ def decide_restarts(
 ) -> Decision:
     """Decide restarts and task moves after the workers in ``journal.stop`` have exited.
 
-    ``chance`` returns a random number for backoff jitter. Workers in ``unkillable`` are not restarted.
+    Workers in ``unkillable`` are not restarted.
     """
     failed = [w for w in journal.failed if w in views and w not in journal.counted and w not in unkillable]
     decisions = {w: decide_restart(views[w].restarts, views[w].policy, now, chance()) for w in failed}
@@ -288,21 +275,20 @@ def decide_restarts(
 
 
 def next_step(journal: Journal) -> Journal:
-    """Return the journal advanced to the next step."""
     return replace(journal, at=journal.at + 1)
 
 
 def next_attempt(journal: Journal, trouble: str, *, from_stop_step: bool) -> Journal:
-    """Return the journal for the next attempt, which resumes at the current step or at the stop step."""
+    """Return the journal for a retry after an error. ``trouble`` is the error message."""
     at = journal.steps.index(Step.STOP) if from_stop_step else journal.at
     return replace(journal, attempt=journal.attempt + 1, trouble=trouble, at=at)
 
 
 def start_order(starting: Collection[str], depends_on: Mapping[str, Collection[str]]) -> list[list[str]]:
-    """Group the starting workers so that each group depends only on earlier groups.
+    """Sort the workers topologically into groups, each of which depends only on earlier groups.
 
-    Dependencies are transitive: given a -> b -> c, where only a and c start, c starts first. Workers in a
-    cycle, which the configuration rejects, start together.
+    Indirect dependencies count: if A depends on B and B on C, then C starts before A even if B is not
+    starting. Config validation rejects cycles, but if one occurs, its workers start together.
     """
     needs = {worker_id: all_dependencies(worker_id, depends_on) for worker_id in sorted(starting)}
     groups: list[list[str]] = []
@@ -314,9 +300,9 @@ def start_order(starting: Collection[str], depends_on: Mapping[str, Collection[s
 
 
 def stop_order(stopping: Collection[str], depends_on: Mapping[str, Collection[str]]) -> dict[str, set[str]]:
-    """Return, for each worker, the other stopping workers that must exit before it is signaled.
+    """Map each worker to its dependents in ``stopping``, which must exit before it is stopped.
 
-    Workers in a cycle, which the configuration rejects, do not wait for each other.
+    Workers in a dependency cycle do not wait for each other.
     """
     needs = {worker_id: all_dependencies(worker_id, depends_on) for worker_id in stopping}
     dependents: dict[str, set[str]] = {worker_id: set() for worker_id in stopping}
@@ -328,16 +314,16 @@ def stop_order(stopping: Collection[str], depends_on: Mapping[str, Collection[st
 
 
 def longest_stop(timeouts_s: Mapping[str, float], depends_on: Mapping[str, Collection[str]]) -> float:
-    """Return how long a stop in dependency order can take, given each worker's ``stop_timeout``."""
+    """Return the worst-case time to stop all workers in dependency order, given their stop timeouts."""
     dependents = stop_order(timeouts_s, depends_on)
     exits: dict[str, float] = {}
-    for worker_id in sorted(dependents, key=lambda name: len(dependents[name])):  # dependents sort first
+    # Sorting by the number of dependents visits each worker after all of its dependents.
+    for worker_id in sorted(dependents, key=lambda name: len(dependents[name])):
         exits[worker_id] = timeouts_s[worker_id] + max((exits[w] for w in dependents[worker_id]), default=0)
     return max(exits.values(), default=0)
 
 
 def all_dependencies(worker_id: str, depends_on: Mapping[str, Collection[str]]) -> set[str]:
-    """Return the direct and indirect dependencies of a worker."""
     reached: set[str] = set()
     ahead = list(depends_on.get(worker_id, ()))
     while ahead:
@@ -349,7 +335,6 @@ def all_dependencies(worker_id: str, depends_on: Mapping[str, Collection[str]]) 
 
 
 def _is_wanted(view: WorkerView) -> bool:
-    """Return True unless an operator has stopped the worker."""
     return view.wanted is not False
 
 

@@ -1,14 +1,14 @@
-"""Applies a changed configuration file to the workers of a running guard.
+"""Applies a changed configuration file to a running guard (ProcGuard's process supervisor).
 
-New workers start, removed ones stop, changed ones restart, and the rest keep running. If a guard is killed
-during a reload, the next guard stops any removed or changed workers that are still running. It does not need
-to know how far the reload got. The process records show which workers are outdated or no longer configured,
-and the state file shows which workers should start. This works even if the configuration has changed again.
+New workers start, removed ones stop, changed ones restart, and the rest keep running. These stops do not
+count as failures, and each worker that a reload starts has its failure history reset.
 
-A stop for a reload is not a failure, and a reload clears the failure history of the workers that it starts. A
-removed worker's tasks go to the worker whose configuration now lists them, or else to the next worker that
-starts. The tasks move only after all processes of the removed worker have exited, so that two workers never
-hold the same task.
+If the guard is killed during a reload, the next guard completes it by comparing the running workers with the
+current configuration. This works even if the file has changed again.
+
+A removed worker's tasks (its assigned units of work) go to the worker whose configuration now lists them, or
+else to the next worker that starts. They move only after all processes of the removed worker have exited, so
+that a task never runs on two workers.
 """
 
 from __future__ import annotations
@@ -42,8 +42,6 @@ _log = logging.getLogger(__name__)
 
 
 class ReloadResult(NamedTuple):
-    """The result of a reload."""
-
     workers: Mapping[str, str]
     """The action per worker, in file order: ``started``, ``restarted``, ``stopped`` or ``unchanged``."""
     troubles: Mapping[str, str]
@@ -60,7 +58,6 @@ class ReloadResult(NamedTuple):
         return "; ".join(f"{what} {', '.join(ids)}" for what, ids in by_what.items()) or "no workers changed"
 
     def log(self) -> None:
-        """Log the result."""
         _log.info("Configuration reloaded: %s", self)
         for worker_id, why in self.troubles.items():
             _log.error("Reload incomplete: %s %s", worker_id, why)
@@ -69,11 +66,7 @@ class ReloadResult(NamedTuple):
 
 
 class Reload:
-    """Applies reloads. This is the only writer of ``configs``, the workers' current settings.
-
-    Args:
-        is_known: returns whether a local or remote worker has this ID.
-    """
+    """Applies configuration reloads. No other class modifies ``configs``, the workers' current settings."""
 
     def __init__(
         self,
@@ -94,10 +87,10 @@ class Reload:
         self._adapter = adapter
 
     def apply(self, before: GuardConfig, after: GuardConfig) -> ReloadResult:
-        """Make the running workers match ``after``. A stopped worker starts only if its settings changed.
+        """Update the workers to match the new configuration, ``after``.
 
-        Call ``finish`` afterward. Skip that call if the guard is shutting down, so that the next guard
-        continues the reload.
+        A stopped worker is started only if its settings changed. Call ``finish`` afterward, unless the guard
+        is shutting down. In that case, the next guard completes the reload.
         """
         fixed = [config.model_dump(exclude={"workers"}) for config in (before, after)]
         self._state.update_anyway(lambda document: replace(document, reloading=True), durable=True)
@@ -112,7 +105,8 @@ class Reload:
             return [*change.stopped, *change.to_start]
 
         def start(desired: DesiredState, _: Collection[str]) -> None:
-            # Stop once more, because a recovery may have restarted a worker with its old settings.
+            # Stop outdated workers again, because a concurrent recovery may have restarted one with its old
+            # settings.
             unkillable = self._apply_change(desired, change, configs)
             errors.update(dict.fromkeys(sorted(unkillable), "could not be stopped"))
             self._update_adapter(before, after)
@@ -133,10 +127,10 @@ class Reload:
         )
 
     def resume(self, desired: DesiredState) -> None:
-        """Continue a killed guard's reload, or just forget removed workers if no reload was in progress.
+        """Complete a reload that the previous guard left unfinished, if any, and forget removed workers.
 
-        Call this after adopting running workers. The normal startup then starts the workers that are not
-        running.
+        Call this at startup, after adopting the previous guard's running workers. It does not start any
+        workers.
         """
         if not self._state.document.reloading:
             self._forget_removed()
@@ -149,18 +143,12 @@ class Reload:
         self._apply_change(desired, self._change_to(configs, due), configs)
 
     def finish(self) -> None:
-        """Mark the reload as complete."""
         if self._state.document.reloading:
             self._state.update_anyway(lambda document: replace(document, reloading=False), durable=True)
 
     # --- internals
 
     def _change_to(self, after: Mapping[str, WorkerConfig], due: Collection[str] = ()) -> Change:
-        """Compare the current workers with the new settings.
-
-        Args:
-            due: workers to treat as outdated, so that they are started again with the new settings.
-        """
         self._configs.update(self._manager.adopt_strangers())
         statuses = self._manager.statuses()
         return change_between(
@@ -185,7 +173,8 @@ class Reload:
             self._manager.register_worker_config(worker_id, after[worker_id])
             self._monitor.register_worker(worker_id, after[worker_id])
         self._forget_removed()
-        desired.create_tasks(change.to_start)  # a recovery may start these workers before the reload does
+        # Create the tasks now, because a concurrent recovery may start these workers before the reload does.
+        desired.create_tasks(change.to_start)
         return unkillable
 
     def _unregister(self, worker_id: str) -> None:
@@ -198,7 +187,7 @@ class Reload:
         del self._configs[worker_id]
 
     def _forget_removed(self) -> None:
-        with contextlib.suppress(StateError):  # a full disk, which the state manager logs
+        with contextlib.suppress(StateError):  # StateManager has already logged the write error
             known = [w for w in self._state.document.workers if self._is_known(w)]
             statuses = self._manager.statuses()
             starting = [w for w in self._configs if w in statuses and statuses[w].state not in LIVING]
@@ -221,14 +210,16 @@ class Reload:
 def forget_removed_workers(
     state: StateManager, configured: Collection[str], state_dir: Path, new_owners: Mapping[str, str]
 ) -> list[str]:
-    """Forget the workers that are no longer configured and have no processes, and return their IDs.
+    """Delete the state of workers that were removed from the configuration and have exited.
 
-    Workers that no guard has ever run are kept, such as remote workers that appear only in the state file.
+    Return their IDs.
+
+    Workers that were never started are kept, because they may be remote workers.
 
     Args:
-        state_dir: the directory of the process manager that ran them.
-        new_owners: maps each task to the stopped worker whose settings now list it. That worker receives the
-            task immediately, because a recovery might start other workers first.
+        state_dir: the ``ProcessManager``'s state directory, used to find the workers' processes.
+        new_owners: maps a task ID to the worker that the new configuration assigns it to. These tasks bypass
+            the task queue, so that no other worker takes them first.
 
     Raises:
         StateError: the change was applied in memory but could not be saved.
@@ -260,10 +251,6 @@ def forget_removed_workers(
 
 
 def _living(worker_ids: Collection[str], state_dir: Path) -> set[str]:
-    """Return the workers that have a live process.
-
-    A process is found by the PID that the process manager recorded, or by a tag in its environment.
-    """
     book = RecordBook(state_dir)
     keys = {book.key_of(worker_id): worker_id for worker_id in worker_ids}
     tagged = {keys[key] for key in find_by_token(keys.keys())}

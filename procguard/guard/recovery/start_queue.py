@@ -1,11 +1,11 @@
-"""Workers that are due to start but may have to wait for their ``depends_on``.
+"""Delays the start of each worker until the workers in its ``depends_on`` are ready.
 
-No method blocks on a dependency. Whichever thread holds the recovery lock calls ``advance``, so a slow
-dependency delays only the workers that depend on it.
+The queue never blocks on a dependency, so a slow one delays only its dependents. Instead, callers poll
+``advance`` while holding the *recovery lock*, which serializes failure recovery and operator commands.
 
-A worker is skipped if a dependency fails permanently while the worker is waiting for it. A dependency that
-failed before the wait began does not prevent the start, so that a running job survives the loss of a helper
-process.
+A worker is skipped if a dependency fails permanently while the worker is waiting for it. If the dependency
+had already failed before the wait, the worker starts anyway. This lets a running job survive the loss of a
+helper process.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ OnError = Callable[[str, str], object]
 @dataclass(slots=True)
 class _PendingStart:
     due: float
-    """The earliest start time."""
     deadline: float
     """When to start the worker even if its dependencies are not ready."""
     on_error: OnError
@@ -38,17 +37,17 @@ class _PendingStart:
     predecessors: set[str]
     """Direct and indirect dependencies. Any that are also queued must start before this worker."""
     timeouts: dict[str, float] = field(default_factory=dict)
-    """When the ``start_period`` expires, for each dependency that was seen starting."""
+    """When to stop waiting for each dependency that is still starting."""
 
 
 class StartQueue:
-    """Starts each queued worker once its dependencies are ready. Requires the recovery lock.
+    """Starts each queued worker once its dependencies are ready. Callers must hold the recovery lock.
 
     Args:
         start: Starts a worker, given its ID and its earliest start time on the monotonic clock. Returns an
             error message, or an empty string on success.
-        skip: Receives a worker that will not be started, and its dependency that has failed permanently.
-        recovers: Whether failed workers are restarted. If not, every failure is permanent.
+        skip: Called with the IDs of a skipped worker and of its failed dependency.
+        auto_recovery: Whether failed workers are restarted. If not, every failure is permanent.
     """
 
     def __init__(
@@ -64,7 +63,7 @@ class StartQueue:
         self._recovers = recovers
         self._calls: deque[Callable[[], object]] = deque()
         self._awaited: defaultdict[str, set[str]] = defaultdict(set)
-        """The dependencies that each worker has waited for. Kept when a recovery queues the worker again."""
+        """The dependencies that each worker has waited for. Preserved if the worker is requeued."""
         self._workers = workers
         self._clock = clock
         self._start = start
@@ -84,7 +83,7 @@ class StartQueue:
         unordered = set(due)
         for group in plan.start_order(due, depends_on):
             for worker_id in group:
-                # Ignore dependencies that do not come earlier in the start order. They occur only in a cycle.
+                # Exclude dependencies that form a cycle, to avoid a deadlock.
                 predecessors = plan.all_dependencies(worker_id, depends_on) - unordered
                 self._pending[worker_id] = _PendingStart(
                     due[worker_id], deadline, on_error, depends_on.get(worker_id, ()), predecessors
@@ -93,7 +92,6 @@ class StartQueue:
         self._added.update(due)
 
     def cancel(self, worker_ids: Iterable[str]) -> None:
-        """Remove workers from the queue without starting them."""
         for worker_id in worker_ids:
             self._pending.pop(worker_id, None)
 
@@ -103,19 +101,15 @@ class StartQueue:
             self._awaited.pop(worker_id, None)
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        """Run ``call`` in the next ``advance``, on whichever thread holds the lock. Requires no lock."""
+        """Schedule ``call`` for the next ``advance``, which may run on another thread. Requires no lock."""
         self._calls.append(call)
 
     def run_calls(self) -> None:
-        """Run the calls from ``call_soon``."""
         while self._calls:
             self._calls.popleft()()
 
     def watch(self, worker_ids: Iterable[str]) -> None:
-        """Count these workers as newly queued, even if another thread queued them.
-
-        The next ``take_added`` returns those that are still queued, so that the caller can wait for them.
-        """
+        """Include these workers in the next ``take_added`` result, if they are still queued then."""
         self._added.update(worker_ids)
 
     def take_added(self) -> set[str]:
@@ -135,12 +129,11 @@ class StartQueue:
             if not ready:
                 return
             for worker_id in ready:
-                # This loop may already have removed the worker, because its dependency failed to start.
+                # A worker is no longer queued if its dependency failed to start earlier in this loop.
                 if worker_id in self._pending:
                     self._release(worker_id, views)
 
     def _release(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> None:
-        """Remove a worker from the queue, and start or skip it."""
         pending, awaited = self._pending.pop(worker_id), self._awaited.pop(worker_id, set())
         for dependent, other in self._pending.items():
             if worker_id in other.dependencies:
@@ -162,7 +155,6 @@ class StartQueue:
                     self._pending.pop(dependent).on_error(dependent, error)
 
     def _failed(self, names: Iterable[str], views: Mapping[str, plan.WorkerView]) -> list[str]:
-        """Return the workers among these that have failed permanently."""
         return [
             name
             for name in names
@@ -172,7 +164,8 @@ class StartQueue:
 
     def _is_ready(self, worker_id: str, views: Mapping[str, plan.WorkerView]) -> bool:
         if views[worker_id].living:
-            # Starting a worker that is still exiting would block with the lock held.
+            # Wait until the worker's old process has exited. Starting it now would block while holding the
+            # recovery lock.
             return views[worker_id].state is not WorkerState.STOPPING
         pending, seen, now = self._pending[worker_id], self._awaited[worker_id], self._clock.now()
         if self._failed(seen.intersection(pending.dependencies), views):

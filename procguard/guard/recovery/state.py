@@ -1,12 +1,14 @@
-"""The guard's persistent state: which workers should run, task assignments and recovery progress.
+"""The persistent state of the guard (ProcGuard's process supervisor).
 
-Thread-safe. The in-memory state and the file have separate locks, so that readers normally do not wait for
-the disk. Changes that arrive during a write are saved together in the next write. Each call returns once its
-change is saved, unless ``auto_save`` is off. No callback is notified while a lock is held.
+It records which workers should run, the tasks (units of work) assigned to each, and the progress of a
+recovery.
 
-A full disk raises ``StateError`` once. The state then continues in memory, and each change retries the write.
-Some changes, such as moving a task to another worker, must not be lost in a crash. They take effect only
-after they have been written.
+By default, each update blocks until it is saved, and concurrent updates are batched into one write. Readers
+normally do not wait for the disk.
+
+If writes start to fail, for example on a full disk, only the first failure raises ``StateError``. Updates are
+still applied in memory, and each one retries the write. Use ``update_if_kept`` for a change that must not
+take effect unless it is saved.
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ _log = logging.getLogger(__name__)
 OWN_FIELDS = frozenset({"wanted", "left_out", "exhausted", "start_due", "restarts", "tasks", "worker_id"})
 """Reserved fields that ``get_worker_state`` returns in addition to the custom ones."""
 NESTING = 16
-"""An upper bound on the number of JSON levels that enclose a custom value in the state file."""
+"""The JSON nesting depth reserved for the state file's own structure.
+
+A custom value is rejected unless it still parses when nested this deep.
+"""
 
 
 class StateManager:
@@ -61,11 +66,9 @@ class StateManager:
         self._changes_count = 0
         self._saved_count = 0
         self._durable_due = False
-        """Whether the next write must survive a power failure."""
         self.write_error = ""
         """Why the last write failed. Empty if it succeeded."""
         self._lock_existed = True
-        """Whether the lock file existed at the last check."""
         self._auto_save = auto_save
         self._file = StateFile(state_file) if state_file is not None else None
         self.load()
@@ -247,7 +250,7 @@ class StateManager:
 
         self.update(change)
 
-    # --- tasks: these raise StateError like ``update``, and UsageError for an invalid name
+    # --- tasks (updates raise StateError if the save fails, and UsageError for an invalid ID)
 
     def tasks(self) -> dict[str, dict[str, Any]]:
         """Return each task's ``worker_id``, ``payload``, and ``state`` (assigned, queued, or completed)."""
@@ -332,10 +335,10 @@ class StateManager:
         self.update(changed)
 
     def _write_up_to(self, change: int, always_raise: bool) -> None:
-        """Save the state, unless the change with this number is already saved.
+        """Save the state, unless change number ``change`` is already saved.
 
-        If several writes in a row fail, only the first one raises ``StateError``. With ``always_raise``,
-        every failed write does.
+        Of several consecutive write failures, only the first raises ``StateError``, unless ``always_raise``
+        is set.
         """
         if self._file is None:
             return
@@ -381,8 +384,7 @@ class StateManager:
         if found.boot_id == self._boot_id:
             return found
         workers = {
-            # The reboot killed all workers. Workers that should run get ``start_due=0.0``, so that they start
-            # immediately.
+            # The reboot killed all workers, so schedule an immediate start for those that should run.
             worker_id: replace(
                 record,
                 start_due=0.0 if record.wanted and not record.left_out else None,
@@ -394,17 +396,14 @@ class StateManager:
 
 
 def task_table(document: Document) -> TaskTable:
-    """Return the document's task table."""
     return TaskTable(document.tasks, document.task_queue)
 
 
 def with_task_table(document: Document, table: TaskTable) -> Document:
-    """Return the document with this task table."""
     return replace(document, tasks=table.tasks, task_queue=table.queue)
 
 
 def with_workers(document: Document, changed: Mapping[str, WorkerRecord]) -> Document:
-    """Return the document with these worker records updated."""
     return replace(document, workers={**document.workers, **changed})
 
 
@@ -423,7 +422,6 @@ def _state_of(document: Document, worker_id: str) -> dict[str, Any]:
 
 
 def _json(value: Any, what: str) -> Any:
-    """Return a copy of the value after a JSON round trip. Raises ``UsageError``."""
     try:
         text = json.dumps(value, allow_nan=False)
         from_json("[" * NESTING + text + "]" * NESTING)

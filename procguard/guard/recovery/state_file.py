@@ -1,15 +1,14 @@
-"""The state file: the guard's persistent state as one JSON document, replaced atomically by each write.
+"""Reads and writes the JSON file in which the guard (ProcGuard's process supervisor) keeps its state.
 
-Workers, tasks, the task queue and a recovery's progress share one file. One rename therefore both reassigns
-tasks and records that the recovery has reassigned them.
+Worker records, task assignments and recovery progress share one file, so that they can be updated atomically
+together.
 
-The content is always synced before the rename. The rename is synced only on request, because syncing it makes
-a write twenty times as slow. Task assignments are synced, because they must survive a power failure. A
-recovery's progress is not synced, because a power failure also kills the workers.
+Each write fsyncs a temporary file and renames it into place. A *durable* write also fsyncs the directory,
+which is about 20x slower. Task assignments are written durably. Recovery progress is not, because it is
+obsolete once a power failure has killed the workers.
 
-An invalid file is renamed, never overwritten. A file from a newer version is left untouched. A separate lock
-file ensures that only one guard uses the state file. The state file itself cannot be locked, because each
-write replaces it.
+A corrupt file is renamed, never overwritten, and a file from a newer version is left untouched. Only one
+guard may use the state file. The lock is on a separate file, because each write replaces the state file.
 """
 
 from __future__ import annotations
@@ -37,23 +36,18 @@ from procguard.system.files import Locked, lock_file, replace_file
 VERSION = 1
 FILE_BYTES_MAX = 256 << 20
 LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
-"""The reason recorded for a worker that was not started. The failed dependency's ID is appended."""
+"""The ``left_out`` value of a worker whose dependency failed. The dependency's ID is appended."""
 LEFT_OUT_FINISHED = "it has finished"
-"""The reason recorded for not restarting a worker that exited cleanly.
-
-If this guard is killed, the next guard does not restart such a worker.
-"""
+"""The ``left_out`` value of a worker that exited cleanly. It prevents a restart after a guard crash."""
 WRITE_HINT = "state_file must be a file in a writable directory with free space"
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerRecord:
-    """The persistent state of one worker. Immutable."""
-
     wanted: bool | None = None
     """True if the worker should run, False if an operator stopped it, or None if unspecified."""
     left_out: str = ""
-    """Why the worker is not restarted until an operator starts it. Empty for an active worker."""
+    """If not empty, the reason why the worker stays stopped instead of being restarted automatically."""
     exhausted: bool = False
     """The worker has reached its restart limit."""
     start_due: float | None = None
@@ -75,11 +69,9 @@ class PermanentFailure:
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """The contents of the state file. Immutable."""
-
     version: int = VERSION
     boot_id: str = ""
-    """The boot that the monotonic timestamps refer to."""
+    """The kernel's boot ID. Monotonic timestamps in this file are valid only within that boot."""
     workers: Mapping[str, WorkerRecord] = field(default_factory=dict)
     tasks: Mapping[str, Task] = field(default_factory=dict)
     task_queue: tuple[str, ...] = ()
@@ -98,7 +90,6 @@ _VERSIONED = TypeAdapter(dict[str, Any])
 
 
 def encoded(document: Document) -> bytes:
-    """Serialize the document."""
     return _DOCUMENT.dump_json(document, indent=1) + b"\n"
 
 
@@ -140,15 +131,13 @@ class StateFile:
                 f"{self.path}: in use by another guard (pid {error.pid}); stop that guard, or use a "
                 "different state.state_file"
             ) from None
-        own(self)  # makes forked children close the lock file, or the lock could outlive this process
+        own(self)  # close the lock file in forked children, so that the lock cannot outlive this process
 
     @property
     def lock_exists(self) -> bool:
-        """Whether the lock file still exists."""
         return self._sibling("lock").exists()
 
     def close(self) -> None:
-        """Release the lock."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -157,7 +146,8 @@ class StateFile:
         """Return the document, or None if the file is missing or invalid.
 
         Args:
-            on_broken: receives the new path of an invalid file, and the error.
+            on_corrupt: called after an invalid file has been renamed, with its new path and the error
+                message.
 
         Raises:
             StateError: the file cannot be read, or was written by a newer version.
@@ -175,20 +165,13 @@ class StateFile:
             return None
 
     def write(self, content: bytes, durable: bool) -> None:
-        """Replace the file atomically.
-
-        Args:
-            durable: make the write survive a power failure.
-
-        Raises:
-            StateError: the write failed. The previous file is intact.
-        """
+        """Replace the file atomically. If that fails, raise ``StateError`` and leave the old file intact."""
         with self._or_state_error("cannot be written"):
             replace_file(self.path, content, sync=True, sync_folder=durable)
 
     def _content(self) -> bytes | None:
         try:
-            # Do not block if the path is a FIFO.
+            # O_NONBLOCK keeps ``open`` from hanging if the path is a FIFO.
             opened = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         except FileNotFoundError:
             return None

@@ -1,11 +1,9 @@
-"""Pure functions that assign tasks to workers and reassign those of failed workers.
+"""Pure functions that assign tasks (units of work) to workers and reassign those of failed workers.
 
-A task that is not completed always belongs to exactly one worker or to the queue. Each change returns a new
-table, so the state file never holds an intermediate state.
+Each unfinished task is either assigned to exactly one worker or waiting in the queue.
 
-A task that was queued because its worker failed is an *orphan*. Orphans are reassigned at the next worker
-start, preferably to their original worker. Tasks that a user queued stay in the queue until they are
-explicitly assigned.
+A task that was queued because its worker failed is an *orphan*. Orphans are reassigned automatically when a
+worker starts. Tasks that a user queued stay in the queue until they are explicitly assigned.
 """
 
 from __future__ import annotations
@@ -18,13 +16,11 @@ from typing import Any, NamedTuple
 from procguard.errors import UsageError
 
 COMPLETED_COUNT_MAX = 10_000
-"""How many completed tasks are remembered. They do not run again, even if a worker's settings list them."""
+"""How many completed task IDs are remembered, so that these tasks are not run again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A unit of work."""
-
     payload: Any = None
     """JSON data for the worker that owns the task."""
     worker_id: str | None = None
@@ -35,8 +31,6 @@ class Task:
 
 
 class TaskTable(NamedTuple):
-    """All tasks. Never changed in place."""
-
     tasks: Mapping[str, Task] = {}
     queue: tuple[str, ...] = ()
     """Unassigned tasks in FIFO order."""
@@ -44,8 +38,6 @@ class TaskTable(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """The reassignment of one task."""
-
     task_id: str
     source: str
     target: str | None
@@ -58,7 +50,6 @@ def tasks_of(table: TaskTable, worker_id: str) -> list[str]:
 
 
 def task_counts(table: TaskTable) -> Counter[str]:
-    """Return the number of tasks per worker."""
     return Counter([task.worker_id for task in table.tasks.values() if task.worker_id is not None])
 
 
@@ -101,10 +92,7 @@ def complete(table: TaskTable, task_id: str) -> TaskTable:
 
 
 def dequeue(table: TaskTable, worker_id: str) -> tuple[TaskTable, str | None]:
-    """Assign the first queued task to a worker.
-
-    Returns the new table and the task's ID. The ID is None if the queue is empty.
-    """
+    """Assign the first queued task to a worker. Return the new table and the task's ID, if any."""
     if not table.queue:
         return table, None
     return assign(table, table.queue[0], worker_id), table.queue[0]
@@ -142,14 +130,13 @@ def assign_orphans(
     takers: Collection[str],
     configured: Mapping[str, str] | None = None,
 ) -> TaskTable:
-    """Return the table with queued orphans assigned to the starting workers.
+    """Return the table with queued orphans assigned to the workers in ``starting``.
 
-    An orphan goes to its original worker, or else to the worker whose configuration lists it, or else to the
-    starting worker in ``takers`` with the fewest tasks.
+    Each orphan goes to the first of these workers that is starting:
 
-    Args:
-        takers: the workers that may receive the orphans of any other worker.
-        configured: maps each task to the starting worker whose settings list it.
+    1. Its original worker.
+    2. The worker that ``configured_owners`` maps its task ID to.
+    3. The worker in ``eligible`` with the fewest tasks.
     """
     load = {worker_id: task_counts(table)[worker_id] for worker_id in sorted({*starting} & {*takers})}
     changed = {}

@@ -1,13 +1,12 @@
-"""The recovery's view of the workers: reads their states, stops them, and starts them with their tasks.
+"""Queries, stops and starts workers for failure recovery in the guard (ProcGuard's process supervisor).
 
-A worker receives its tasks only at startup, in ``PROCGUARD_TASKS`` (a JSON list of task IDs) and in the file
-named by ``PROCGUARD_TASKS_FILE`` (a JSON list of objects with ``task_id`` and ``payload``). A task moves only
-between one process's exit and another's start, so two workers never own it at once. To keep that guarantee,
-workers are stopped with signals, which target a process. A stop command sent through the communication
-adapter would target a worker ID, and could reach the worker's next process instead.
+A worker receives its tasks (units of work) only at startup, in ``PROCGUARD_TASKS`` (a JSON list of task IDs)
+and in the file named by ``PROCGUARD_TASKS_FILE`` (a JSON list of objects with ``task_id`` and ``payload``).
 
-This module combines the process manager's state and the monitor's readiness into one state. It makes no
-decisions, and returns worker errors as values instead of raising them.
+Workers are stopped with signals, not with stop messages. A message is addressed to a worker ID, so a delayed
+one could reach the restarted worker instead of the old process.
+
+Failures to start or stop a worker are returned, not raised.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from procguard.process.tasks_file import tasks_environment
 _log = logging.getLogger(__name__)
 
 DIRECTORY_SUFFIX = ".d"
-"""Appended to the state file's name to get the name of the directory for the guard's other files."""
+"""Names the guard's data directory after its state file: ``state.json`` becomes ``state.json.d``."""
 POLL_S = 0.02
 """Polling interval while waiting for a dependency."""
 _NOT_READY = (
@@ -46,7 +45,7 @@ _NOT_READY = (
 )
 """The health statuses of a worker that is running but not ready yet.
 
-A running worker can be ``UNKNOWN``, ``STOPPED``, ``DEAD`` or ``ZOMBIE`` until the monitor has seen it start.
+This includes stale statuses such as ``DEAD``, which persist until the health monitor notices the new process.
 """
 
 
@@ -59,10 +58,10 @@ class ManagesProcesses(Protocol):
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
-        """Start a worker. Also returns True if it is already running."""
+        """Start a worker. Return True if it was started or is already running."""
 
     def stop_workers(self, stops: Mapping[str, Stop], force: bool = False) -> Mapping[str, bool]:
-        """Stop workers concurrently. Returns True for each whose processes have all exited."""
+        """Stop workers concurrently. Return, for each worker, whether all of its processes have exited."""
 
 
 ConfigOf = Callable[[str], WorkerConfig | None]
@@ -89,9 +88,9 @@ class Workers:
 
     Args:
         config_of: returns a worker's settings, or None to use the defaults.
-        environment_of: returns additional environment variables for a worker's start.
-        health_of: returns a worker's health. A running worker counts as starting until its health shows that
-            it is ready. If None, every running worker is ready.
+        environment_of: returns extra environment variables for a worker.
+        health_of: returns a worker's health, which determines whether it is ready. If None, every running
+            worker is ready.
     """
 
     def __init__(
@@ -118,7 +117,6 @@ class Workers:
         return {w: s.pid if s.state in LIVING else None for w, s in self._manager.statuses().items()}
 
     def states(self) -> dict[str, WorkerState]:
-        """Return the state of each worker."""
         return {w: self._state_of(status) for w, status in self._manager.statuses().items()}
 
     def unreachable(self) -> set[str]:
@@ -126,11 +124,10 @@ class Workers:
         return {w for w, s in self._manager.statuses().items() if s.state is WorkerState.UNREACHABLE}
 
     def running_locally(self) -> set[str]:
-        """Return the running local workers."""
         return {w for w, s in self._manager.statuses().items() if s.state in LIVING and not s.host}
 
     def scheduled_locally(self) -> set[str]:
-        """Return this machine's workers that have a delayed start."""
+        """Return the local workers that are scheduled to start after a delay."""
         return {
             w for w, s in self._manager.statuses().items() if s.state is WorkerState.WAITING and not s.host
         }
@@ -144,9 +141,9 @@ class Workers:
     def views(
         self, document: Document | None = None, states: Mapping[str, WorkerState] | None = None
     ) -> dict[str, WorkerView]:
-        """Return the facts about each worker that are needed to plan a recovery.
+        """Return a snapshot of each worker for recovery planning.
 
-        ``document`` (the state file's content) and ``states`` default to their current values.
+        Both arguments default to their current values.
         """
         document = document or self._state.document
         states = self.states() if states is None else states
@@ -169,7 +166,7 @@ class Workers:
         )
 
     def describe(self, failed: Iterable[str]) -> dict[str, Any]:
-        """Describe the workers at the time of a failure, for diagnostics in the journal."""
+        """Return diagnostics: details of the failed workers, and the IDs of the live ones."""
         statuses = self._manager.statuses()
         document = self._state.document
         living = sorted(w for w, status in statuses.items() if status.state in LIVING)
@@ -191,11 +188,7 @@ class Workers:
         *,
         failed: Mapping[str, Stop] | None = None,
     ) -> set[str]:
-        """Stop workers concurrently, and return those that could not be stopped.
-
-        Args:
-            failed: the stop reason of each worker that has failed. It overrides ``reason`` for that worker.
-        """
+        """Stop workers concurrently, and return those that could not be stopped."""
         known = self._manager.statuses()
         stops = {w: (failed or {}).get(w, Stop(reason)) for w in worker_ids if w in known}
         try:
@@ -218,8 +211,8 @@ class Workers:
             while blockers or running:
                 ready = [worker_id for worker_id, dependents in blockers.items() if dependents <= exited]
                 blockers = {w: dependents for w, dependents in blockers.items() if w not in ready}
-                # ``stop`` returns only when all workers passed to it have exited, so a worker is stopped in a
-                # separate call if other workers wait for its exit.
+                # ``stop`` blocks until its whole batch has exited. A worker that others are waiting for
+                # therefore gets its own batch, so that its exit is noticed immediately.
                 batches = [[w] for w in ready if w in blocking] + [[w for w in ready if w not in blocking]]
                 running |= {pool.submit(self.stop, batch, reason): batch for batch in batches if batch}
                 for future in wait(running, return_when=FIRST_COMPLETED).done:
@@ -230,12 +223,15 @@ class Workers:
     # --- starting
 
     def start(self, worker_id: str, due: float) -> str:
-        """Start a worker at the monotonic time ``due``. Returns an error message, or an empty string."""
+        """Schedule a worker to start at monotonic time ``start_at``.
+
+        Return an error message, or "" on success.
+        """
         try:
             environment = {**self._environment_of(worker_id), **self._tasks_environment(worker_id)}
             delay_s = max(0.0, due - self._clock.now())
             started = self._manager.start_worker(worker_id, delay_s=delay_s, environment=environment)
-        except Exception as error:  # noqa: BLE001 - such as a missing command; the recovery reports it
+        except Exception as error:  # noqa: BLE001 - any error is returned to the caller
             return f"could not be started: {error}"
         return "" if started else "could not be started"
 
@@ -262,7 +258,7 @@ class Workers:
 def tasks_path(state_path: Path, worker_id: str) -> Path:
     """Return the path of a worker's task file.
 
-    The file is in the guard's own directory, because several guards may keep their state files in one place.
+    The path includes the state file's name, to avoid collisions between guards that share a directory.
     """
     directory = state_path.with_name(state_path.name + DIRECTORY_SUFFIX)
     return directory / "tasks" / f"{quote(worker_id, safe='')}.json"

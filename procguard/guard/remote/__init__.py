@@ -1,8 +1,10 @@
-"""Remote workers. A launcher (``procguard-worker``) runs each one and reports to the guard over HTTP.
+"""Support for workers that run on a different machine than the guard (ProcGuard's process supervisor).
 
-Start with ``workers``, which gives the guard a process manager's interface to them. ``session`` interprets a
-launcher's reports and tracks its pending commands without I/O. ``api`` is the interface that the HTTP server
-calls. The messages are defined in ``procguard.process.remote_messages``.
+A *launcher* (``procguard-worker``) runs each remote worker and reports to the guard over HTTP.
+
+Start with ``workers``, which lets the guard manage remote workers like local ones. ``session`` is the state
+machine for one launcher, and ``api`` is the interface that the HTTP server calls. The messages are defined in
+``procguard.process.remote_messages``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The interface that the HTTP server calls for launchers (``procguard-worker``). See ``Launchers``.
+"""The interface through which the HTTP server handles launcher requests. ``Launchers`` implements it.
 
-A launcher runs one worker on another machine, on behalf of the *guard* (ProcGuard's supervisor process).
+A *launcher* (``procguard-worker``) runs one worker on another machine, on behalf of the *guard* (ProcGuard's
+process supervisor). It sends heartbeats, and the guard replies with commands such as start and stop.
 
-All methods are thread-safe, and none waits for a launcher, a worker or the network. Use ``on_command`` to be
-notified of new commands.
+All methods are thread-safe, and none blocks on a launcher, a worker or the network.
 """
 
 from __future__ import annotations
@@ -28,8 +28,6 @@ class RemoteWorkerView(NamedTuple):
 
 
 class RemoteApi(Protocol):
-    """The guard's API for the launchers of remote workers."""
-
     def register(self, registration: Registration) -> Registered:
         """Register a new or reconnecting launcher.
 
@@ -40,37 +38,41 @@ class RemoteApi(Protocol):
         ...
 
     def heartbeat(self, worker_id: str, heartbeat: Heartbeat) -> HeartbeatAnswer:
-        """Process a launcher's report, and return the commands that it has not received yet.
+        """Process a launcher's heartbeat, and return the commands that the launcher has not received yet.
 
         Raises:
-            NotRegistered: the launcher must register, or register again.
+            NotRegistered: the launcher must register first.
         """
         ...
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:
-        """Return the commands whose number is greater than ``received``, for a long-polling heartbeat.
+        """Return the launcher's pending commands. The server uses this to answer a long-polling heartbeat.
 
-        Raises ``NotRegistered`` if the launcher must register.
+        Args:
+            received: the sequence number of the last command that the launcher received.
+
+        Raises:
+            NotRegistered: the launcher must register first.
         """
         ...
 
     def append_log(self, worker_id: str, launcher_id: str, stream: str, offset: int, content: bytes) -> int:
-        """Store part of a worker's output, and return the next offset that the guard expects.
+        """Store a chunk of a worker's output, and return the offset at which the next chunk should begin.
 
-        Duplicate bytes are dropped. If ``offset`` is beyond the end of the guard's copy, the copy has a gap.
+        Bytes that are already stored are ignored. An ``offset`` past the end leaves a gap in the stored log.
 
         Raises:
-            NotRegistered: the launcher must register, or register again.
+            NotRegistered: the launcher must register first.
             UsageError: there is no such stream.
         """
         ...
 
     def on_command(self, callback: Callable[[str], None]) -> None:
-        """Register a callback for new commands. It gets the worker ID on any thread and must not block."""
+        """Call ``callback(worker_id)`` for each new command. It may run on any thread and must not block."""
         ...
 
     def forget(self, worker_id: str) -> None:
-        """Remove a worker whose machine will not return.
+        """Remove a worker whose machine is permanently gone.
 
         The tasks that were assigned to this worker go to the next worker that starts.
 

@@ -1,7 +1,10 @@
-"""Persists the known launchers (``procguard-worker``), so that a restarted guard waits for them to reconnect.
+"""Persists the list of launchers, so that a restarted guard waits for them to reconnect.
 
-The file is replaced atomically but not synced, because launchers simply register again after a power failure.
-An invalid file is treated as empty.
+A *launcher* (``procguard-worker``) runs a worker on another machine for the *guard* (ProcGuard's process
+supervisor).
+
+The file is replaced atomically but not fsynced, because launchers simply register again if it is lost. An
+invalid file is treated as empty.
 """
 
 from __future__ import annotations
@@ -37,13 +40,10 @@ class _Content(BaseModel):
 
 
 class LauncherList:
-    """Reads and writes the launcher file in ``directory``."""
-
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE_NAME
 
     def read(self) -> dict[str, KnownLauncher]:
-        """Return the known launchers by worker ID."""
         try:
             return _Content.model_validate_json(self._path.read_bytes()).launchers
         except FileNotFoundError:
@@ -53,7 +53,7 @@ class LauncherList:
             return {}
 
     def write(self, launchers: Mapping[str, KnownLauncher]) -> None:
-        """Replace the file. Write errors are logged."""
+        """Replace the file. Write errors are logged, not raised."""
         content = _Content(launchers=dict(launchers)).model_dump_json(exclude_defaults=True)
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
