@@ -1,12 +1,14 @@
-"""Handles the Hello with which a process joins, resumes, or reconnects after a lighthouse restart.
+"""Handles ``Hello``, the message with which each rank joins a job or reconnects to the lighthouse.
 
-This module applies the rules in ``admission`` to the member list. A listener is the monitor process that runs
-next to a trainer. It subscribes to notifications under its own publish/subscribe topic. A member is one
-incarnation of a replica, and has one slot for each of its ranks.
+A *member* is one incarnation of a replica group, with one ``Slot`` per rank. A *listener* is a rank's monitor
+process, which subscribes to failure notifications under a unique pub/sub topic. ``admission`` decides whether
+to accept a Hello, and this module applies the decision.
 
-A restarted lighthouse knows no members. Each member reports ("claims") its incarnation and its last quorum,
-and the lighthouse adopts both. The other members of that quorum are suspect (possibly failed) until they
-reconnect. They are marked as failed unless they reconnect in time.
+A restarted lighthouse rebuilds its state from the Hellos of reconnecting members, which report their
+incarnation and their last quorum. The other members of that quorum are *suspect* (possibly failed), and are
+marked as failed unless they reconnect in time.
+
+A *standing quorum* is a quorum that its members reuse across steps.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ TOPICS_MAX = 20_000
 
 
 class JoinRequests:
-    """Answers ``Hello``."""
+    """Admits or rejects each ``Hello``, and replies with ``Welcome`` if it is admitted."""
 
     def __init__(
         self,
@@ -58,17 +60,10 @@ class JoinRequests:
         self._timers = timers
         self._outbox = outbox
         self._subscribed: dict[bytes, None] = {}
-        """Topics that have a subscriber."""
         self._welcomes: dict[bytes, tuple[bytes, Hello]] = {}
-        """The connection and Hello of each listener that has not subscribed yet, by topic.
-
-        The Welcome is sent when the listener subscribes.
-        """
-
-    # --- joining
+        """Maps a topic to the connection and Hello of a listener that has not subscribed to it yet."""
 
     def hello(self, peer: bytes, hello: Hello, now: float) -> None:
-        """Handle ``Hello``."""
         self._ids.observe(hello.epoch, hello.replica_id)
         known = self._members.by_token.get(hello.token)
         if known is not None and _names(known) != (hello.job_id, hello.replica_id, hello.group_rank):
@@ -85,7 +80,7 @@ class JoinRequests:
         self._admit(peer, hello, job, now)
 
     def _rejection(self, hello: Hello) -> Rejected | None:
-        """Run the checks that do not depend on the current holder of the replica ID."""
+        """Check for a dead or unsupported process, a conflicting ``min_replicas``, and capacity limits."""
         if hello.token in self._members.dead_tokens:
             return admission.reported_dead(self._members.dead_tokens[hello.token])
         unsupported = admission.unsupported(hello)
@@ -136,7 +131,7 @@ class JoinRequests:
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
         self._update(slot, hello, peer)
         self._leases.grant(slot, now)
-        # If this is the job's only member, overwrite any ``min_replicas`` left over from an earlier run.
+        # The job's only member overrides any ``min_replicas`` left over from an earlier run.
         if hello.min_replicas or len(job.members) == 1:
             job.min_replicas = self._min_replicas(hello)
         if hello.claim and hello.claim.quorum:
@@ -145,9 +140,9 @@ class JoinRequests:
         self._welcome(peer, hello, member)
 
     def _new_member(self, hello: Hello, now: float) -> Member:
-        """Add a member with its claimed incarnation, or with a new one if there is no claim."""
+        """Add a member. A reconnecting member keeps its incarnation."""
         incarnation = hello.claim.incarnation if hello.claim else Incarnation(*self._ids.next())
-        # A group that reconnects is suspect until all of its ranks have reconnected.
+        # A reconnecting replica group stays suspect until all of its ranks are back.
         awaits_ranks = hello.claim is not None and hello.group_world_size > 1
         state = MemberState.SUSPECT if awaits_ranks else MemberState.ALIVE
         member = Member(hello.job_id, hello.replica_id, incarnation, state, now)
@@ -158,7 +153,6 @@ class JoinRequests:
         return member
 
     def _new_slot(self, member: Member, hello: Hello, now: float) -> Slot:
-        """Add a rank to its member. The member has joined once all of its ranks have."""
         slot = member.slots[hello.group_rank] = Slot(member, hello, now)
         self._members.by_token[hello.token] = slot
         reconnected = hello.claim is not None
@@ -175,11 +169,10 @@ class JoinRequests:
         return slot
 
     def _update(self, slot: Slot, hello: Hello, peer: bytes) -> None:
-        """Record the listener that represents a rank. A new listener replaces the previous one.
+        """Update a rank from a Hello, unless the Hello comes from a stale listener.
 
-        Each listener has its own connection, so the Hello of an exited listener can arrive after its
-        replacement's Hello. The late Hello is ignored, because it would direct the group's other ranks to an
-        address that no longer serves the group.
+        Each listener has its own connection, so an exited listener's Hello can arrive after its
+        replacement's. Accepting it would point the group's other ranks at a dead address.
         """
         if hello.topic:
             is_subscribed, current_is_subscribed = (
@@ -198,11 +191,11 @@ class JoinRequests:
             slot.member.group_address = hello.group_address
 
     def _restore_listener(self, slot: Slot) -> None:
-        """Restore an earlier listener of a rank, if one is still subscribed.
+        """Fall back to a previous listener of this rank, if one is still subscribed.
 
-        When a listener dies, the trainer replaces it with a temporary thread and then with a new process. If
-        the thread's Hello arrives after the new process's Hello, the thread is recorded as the listener. When
-        the thread exits, the process must be recorded as the listener again.
+        This resolves a race. When a listener dies, the trainer starts a temporary listener thread and then a
+        new listener process. If their Hellos arrive out of order, the lighthouse takes the thread for the
+        current listener, and must switch back to the process when the thread exits.
         """
         while slot.earlier:
             listener = slot.earlier.pop()
@@ -212,12 +205,10 @@ class JoinRequests:
                 slot.member.group_address = listener.group_address or slot.member.group_address
                 return
 
-    # --- the answer
-
     def _welcome(self, peer: bytes, hello: Hello, member: Member) -> None:
-        """Answer a Hello.
+        """Send ``Welcome``.
 
-        A listener is answered only after it subscribes, so that it misses no notification.
+        For a listener, defer it until it has subscribed, so it misses no notification.
         """
         topic = hello.topic
         if topic and topic not in self._subscribed:
@@ -233,7 +224,7 @@ class JoinRequests:
         self._outbox.send(peer, welcome)
 
     def subscribed(self, topic: bytes) -> None:
-        """Record that a topic has a subscriber, and send a Welcome that was waiting for it."""
+        """Record a new subscription, and send the listener's deferred ``Welcome``, if any."""
         self._subscribed[topic] = None
         drop_oldest(self._subscribed, TOPICS_MAX)
         if topic not in self._welcomes:
@@ -245,16 +236,16 @@ class JoinRequests:
             self._send_welcome(peer, slot.member)
 
     def unsubscribed(self, topic: bytes) -> None:
-        """Record that a topic has lost its subscriber, which means that its listener has exited."""
+        """Handle the end of a subscription, which means that the listener has exited."""
         self._subscribed.pop(topic, None)
         slot = self._members.by_topic.get(topic)
         if slot is not None:
             self._restore_listener(slot)
 
-    # --- after a restart of the lighthouse
+    # --- recovery after a lighthouse restart
 
     def _learn_quorum(self, job: Job, quorum: QuorumClaim, claimant: Member, now: float) -> None:
-        """Learn the last quorum before the restart from one of its members."""
+        """Restore the quorum that ``reporter`` was in before the restart, unless a newer one is known."""
         if not claimant.has_requested and claimant.launch is not None and not claimant.launch.has_trained:
             claimant.launch.holders[claimant.replica_id] = claimant
         claimant.has_requested = True
@@ -280,27 +271,23 @@ class JoinRequests:
                 self._learn_member(job, replica_id, incarnation, claimant, now)
 
     def _learn_standing(self, job: Job, quorum: QuorumClaim, now: float) -> None:
-        """Record a claimed quorum as the job's last quorum, and restore it if it is a standing quorum.
-
-        Members reuse a standing quorum in each step instead of requesting a new quorum.
-        """
         job.previous, job.standing = quorum, None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
             job.standing.is_end_published = any(job.has_ended(*member) for member in quorum.members)
 
     def _invalidate(self, job: Job, quorum: QuorumClaim) -> None:
-        """Notify the members of a replaced standing quorum that they must request a new quorum."""
+        """If ``quorum`` is a standing quorum, notify its members that they must request a new one."""
         if quorum.formation:
             job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, 0, is_over=True))
 
     def _learn_member(
         self, job: Job, replica_id: str, incarnation: Incarnation, claimant: Member, now: float
     ) -> None:
-        """Record a member that another member lists in its claimed quorum.
+        """Add a member of a restored quorum as suspect, unless it has already reconnected.
 
-        If a later incarnation has the replica ID, the listed member is reported as superseded. If the listed
-        member has not reconnected yet, it is added and stays suspect until it reconnects.
+        If a newer incarnation is using its replica ID, publish a failure notification for the old one
+        instead.
         """
         holder = job.members.get(replica_id)
         superseded = Cause(CauseKind.SUPERSEDED)
@@ -322,7 +309,7 @@ class JoinRequests:
         self._timers.start(Timer.RETURN, member, now, return_timeout_s(self._options.settings))
 
     def expire(self, member: Member, now: float) -> None:
-        """Fail a member that has not reconnected with all of its ranks."""
+        """Mark a member as failed because some of its ranks did not reconnect in time."""
         self._members.end(member, Trigger.NOT_RETURNED, Cause(CauseKind.LOST_IN_RESTART), now)
 
 

@@ -1,11 +1,14 @@
-"""Leases: a rank counts as alive until a deadline that each of its heartbeats extends.
+"""Heartbeat-based failure detection for the lighthouse.
 
-A rank that loses its connection becomes *suspect*, and fails unless it reconnects within
-``disconnect_grace``. Heartbeats may also report that the process is *stopped* (as by SIGSTOP) or *stalled*
-(making no progress). Each of these conditions has its own timeout.
+Each rank (a ``Slot``) holds a *lease*, a deadline that its heartbeats extend. A member (a replica group) is
+evicted when any of its ranks:
 
-A *standing quorum* is reused across steps. It has a separate lease, during which its members can train
-without the lighthouse.
+- lets its lease expire;
+- loses its connection, which makes it *suspect*, and does not reconnect within ``disconnect_grace``;
+- stays *stopped* (as by SIGSTOP) or *stalled* (making no progress) for too long.
+
+A *standing quorum* is reused across steps. Its members can train without the lighthouse for a limited time,
+so they are not evicted immediately if they all become unreachable.
 """
 
 from __future__ import annotations
@@ -26,16 +29,15 @@ _SUSPECT = MemberState.SUSPECT
 RETURN_S_MAX = 12.0
 """The maximum extra time that a rank gets to reconnect after a network outage.
 
-A rank's listener (its monitor process) reconnects at least every 10 s while it receives nothing.
+This covers the client's reconnect interval, which is at most 10 s.
 """
 INTERVALS_TOGETHER = 2
-"""Members count as going silent together if their last heartbeats are at most this many intervals apart."""
+"""Ranks whose last heartbeats are within this many heartbeat intervals went silent simultaneously."""
 RECHECK_S = 1.0
-"""How often a postponed eviction is reconsidered."""
 
 
 class Leases:
-    """Renews the leases of ranks, and fails a member when one of its ranks loses its lease."""
+    """Tracks the timeouts of each rank, and evicts its member when one expires."""
 
     def __init__(self, settings: Settings, members: MemberList, timers: Timers, outbox: Outbox) -> None:
         self._settings = settings
@@ -43,10 +45,9 @@ class Leases:
         self._timers = timers
         self._outbox = outbox
         self.postpones: Callable[[Slot, float], bool] = lambda slot, now: False
-        """Returns whether a silent or stopped member must not be evicted yet."""
 
     def grant(self, slot: Slot, now: float) -> None:
-        """Grant a lease to a rank that sent a Hello."""
+        """Start or restart the lease of a rank that has joined or reconnected."""
         self._recover(slot, Trigger.HELLO, now)
         self._start(slot, now)
 
@@ -87,7 +88,7 @@ class Leases:
             self._progress(slot, heartbeat, now)
 
     def connection_lost(self, topic: bytes, now: float) -> None:
-        """Mark the rank whose listener subscribed to this topic as suspect."""
+        """Mark a rank as suspect, because its subscription to ``topic`` was disconnected."""
         slot = self._members.by_topic.get(topic)
         if slot is None or not slot.member.live:
             return
@@ -100,10 +101,10 @@ class Leases:
         self._members.changed(slot.member.job_id)
 
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
-        """Fail the member of a rank that was silent, disconnected, stopped or stalled for too long."""
+        """Handle an expired timer. Evict the rank's member, unless the eviction must be postponed."""
         text = ""
-        # Check that the rank is still stalled. Another rank of the member may have paused or made progress. A
-        # suspect rank may only appear stalled because its heartbeats were lost.
+        # Recheck the stall before evicting: another rank of the member may have made progress or paused stall
+        # detection, and a suspect rank may only look stalled because its heartbeats were lost.
         if timer is Timer.STALLED:
             due = None if slot.suspect else slot.member.watchdog.deadline(slot.progress_timeout_s)
             if due is None or due > now:
@@ -120,7 +121,7 @@ class Leases:
             text = f"none for {now - slot.heartbeat_at:.3f} s"
         elif timer is Timer.GRACE:
             trigger, kind = Trigger.GRACE_EXPIRED, CauseKind.CONNECTION_LOST
-        # If a stalled process is stopped (SIGSTOP), report the stop as the cause.
+        # If a stalled process is also stopped, report SIGSTOP as the root cause.
         elif timer is Timer.STOPPED or slot.stopped:
             trigger, kind = Trigger.STOPPED, CauseKind.STOPPED
         else:
@@ -135,12 +136,10 @@ class Leases:
             slot.member.transition(Trigger.SILENT_TOGETHER, now)
         self._timers.start(timer, slot, now, RECHECK_S)
 
-    # --- an unreachable standing quorum
-
     def _is_quorum_unreachable(self, slot: Slot, now: float) -> bool:
-        """Return whether all members of a standing quorum went silent together.
+        """Return whether all members of this rank's standing quorum went silent simultaneously.
 
-        Simultaneous silence indicates a network partition, so the members may still be training.
+        That suggests a network partition, so the members may still be training.
         """
         job = self._members.jobs[slot.member.job_id]
         standing = job.standing
@@ -154,7 +153,7 @@ class Leases:
         )
 
     def _keep_suspect(self, slot: Slot, now: float) -> None:
-        """Keep the rank suspect until a member of its quorum reconnects or the quorum's lease expires."""
+        """Postpone the rank's eviction while its standing quorum is unreachable but may still be training."""
         job = self._members.jobs[slot.member.job_id]
         assert job.standing is not None
         if not job.standing.is_unreachable:
@@ -170,10 +169,10 @@ class Leases:
         self._members.changed(job.job_id)
 
     def _extend_quorum_leases(self, job: Job, now: float) -> None:
-        """Extend the leases of a standing quorum's ranks, because one of them has reconnected.
+        """Give the ranks of a standing quorum extra time to reconnect once the first of them is back.
 
-        Each of the other ranks gets as much extra time as it has been silent, up to ``RETURN_S_MAX``, because
-        its retransmission and reconnect intervals have grown during the outage.
+        Their retries have backed off during the outage, so each lease is extended by the duration of the
+        rank's silence, up to ``RECONNECT_EXTRA_S_MAX``.
         """
         assert job.standing is not None
         job.standing.is_unreachable = False
@@ -185,10 +184,8 @@ class Leases:
         members = [job.members[name] for name in job.standing.members if name in job.members]
         return [slot for member in members if member.live for slot in member.slots.values()]
 
-    # --- the lease
-
     def set_minimums(self, slot: Slot, timeout_s: float, grace_s: float, now: float) -> None:
-        """Set lower bounds for one rank's timeouts, and restart the timers that are affected."""
+        """Set lower bounds on a rank's heartbeat timeout and disconnect grace period."""
         if timeout_s != slot.min_timeout_s:
             slot.min_timeout_s = timeout_s
             self._start(slot, now)
@@ -208,11 +205,7 @@ class Leases:
         self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + extra_s)
 
     def _recover(self, slot: Slot, trigger: Trigger, now: float) -> None:
-        """Mark a rank as no longer suspect.
-
-        The member is alive again once no rank is suspect. After a lighthouse restart, all of the member's
-        ranks must also have reconnected.
-        """
+        """Mark a rank as no longer suspect, and its member as alive once all of its ranks are connected."""
         member = slot.member
         standing = self._members.jobs[member.job_id].standing
         if (
@@ -232,10 +225,7 @@ class Leases:
         member.transition(trigger, now)
 
     def _progress(self, slot: Slot, heartbeat: Heartbeat, now: float) -> None:
-        """Record the rank's progress.
-
-        With a fixed progress timeout, also restart the stall timer, which runs only in the compute phase.
-        """
+        """Record the rank's progress. A fixed progress timeout applies only to the compute phase."""
         if heartbeat.phase is not slot.phase:
             slot.member.watchdog.step(PHASE_SIGNALS[heartbeat.phase], now, slot.group_rank)
         elif heartbeat.phase is Phase.HEAL:

@@ -1,12 +1,12 @@
-"""Stores the members of all jobs, records their failures and departures, and eventually forgets them.
+"""The lighthouse's registry of jobs and members, which also records failures and departures.
 
-A *member* is a replica, and an *incarnation* lasts from when it joins until it fails or leaves. Each rank
-registers with a ``Hello`` message, is stored as a ``Slot``, and is identified by a *token*, the unique ID of
-its process. A rank's *listener* is its monitor process, which subscribes to a ZeroMQ *topic* of its own.
+A *member* is one incarnation of a replica group: it lasts from joining until it *ends*, that is, fails or
+leaves. Each rank registers with a ``Hello`` message and is stored as a ``Slot``. A *token* is the unique ID
+of a rank's process. A rank's *listener* (its monitor process) subscribes to a unique ZeroMQ *topic*.
 
-Every exit from membership goes through ``end``, so an incarnation ends exactly once, with one notification.
-This module handles the messages that end an incarnation: ``Leave`` from the member, ``Obituary`` (an exit
-report) from a process that saw the exit, and ``Kill`` from an operator. ``leases`` detects silent failures.
+This module handles the messages that end a member, such as ``Leave``, ``Obituary`` (a report that a process
+has exited) and an operator's ``Kill``. ``leases`` handles timeouts. All paths go through ``MemberList.end``,
+so each member ends exactly once and its peers get exactly one notification.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ ENDED_KEPT_MAX = 1_000
 ENDED_KEPT_S = 3600.0
 """How many failed or departed members are kept per job, and for how long."""
 ENDED_JOBS_MAX = 100
-"""The number of jobs above which a job without members is deleted, even if it has incidents to show."""
+"""With more jobs than this, empty jobs are deleted immediately instead of being kept for inspection."""
 DEAD_TOKENS_MAX = 1_000
 TEXT_MAX = 4096
 
@@ -54,12 +54,9 @@ class MemberList:
     """Indexes members by job and replica ID, and their ranks by token and listener topic.
 
     Attributes:
-        jobs: jobs by job ID.
-        by_token: ranks by process token.
-        by_topic: ranks by the topic that their listener subscribes to.
-        changed_jobs: IDs of the jobs with pending notifications or quorum decisions, in order of change.
-        dead_tokens: processes that were reported dead, with the cause.
-        launches: the outcome record of each job.
+        changed_jobs: ordered set of the job IDs passed to ``mark_changed``.
+        dead_tokens: the exit cause of each process that was reported dead.
+        launches: tracks whether each run of a job has succeeded or failed.
     """
 
     def __init__(self, ids: IdSequence, timers: Timers, outbox: Outbox, launches: Launches) -> None:
@@ -73,10 +70,8 @@ class MemberList:
         self._timers = timers
         self._outbox = outbox
 
-    # --- lookup and registration
-
     def find(self, peer: bytes, token: bytes) -> Slot | None:
-        """Return the rank with this token. If there is none, request a Hello from the sender."""
+        """Return the rank with this token. If the token is unknown, ask ``peer`` to resend its ``Hello``."""
         slot = self.by_token.get(token)
         if slot is None:
             self._outbox.send(peer, HelloWanted(self._ids.epoch))
@@ -91,26 +86,25 @@ class MemberList:
         members[member.replica_id] = member
 
     def set_topic(self, slot: Slot, topic: bytes) -> None:
-        """Record the topic of a rank's new listener."""
         self._remove_topic(slot)
         self.by_topic[topic] = slot
 
     def changed(self, job_id: str) -> None:
-        """Schedule a job's notifications and quorum decision for after the current batch of messages."""
+        """Mark a job as dirty, so that its notifications are flushed and its quorum is reevaluated.
+
+        Both happen once per batch of incoming messages.
+        """
         self.changed_jobs[job_id] = None
 
     def send_rejoin(self, peer: bytes, slot: Slot, claimed: Incarnation) -> None:
-        """Notify a process that it must rejoin, because ``claimed``, the incarnation it uses, has ended."""
+        """Notify a process that its incarnation has ended and that it must rejoin."""
         cause = self.jobs[slot.member.job_id].cause_of_end(slot.member.replica_id, claimed)
         self._outbox.send(peer, Rejoin(slot.token, claimed, cause))
 
-    # --- failures and departures
-
     def leave(self, peer: bytes, leave: Leave, now: float) -> None:
-        """Handle ``Leave``."""
         slot = self.by_token.get(leave.token)
         if slot is None and leave.incarnation.epoch < self._ids.epoch:
-            # A restarted lighthouse does not know this token yet.
+            # The lighthouse has restarted, so the sender must register again before it can leave.
             self._outbox.send(peer, HelloWanted(self._ids.epoch))
             return
         if slot is not None and slot.member.live and slot.member.incarnation == leave.incarnation:
@@ -118,10 +112,10 @@ class MemberList:
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
-                # Peers take a departure with an empty ``Cause.text`` to mean that training is complete.
+                # Always give a cause: peers interpret a departure without one as the end of training.
                 text = text or "before the end of training"
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
-        elif slot is not None and not slot.member.live:  # the member was evicted after its last step
+        elif slot is not None and not slot.member.live:  # the member was evicted before its Leave arrived
             slot.member.step = max(slot.member.step, leave.step)
             self.launches.departed(slot.member, leave.reason)
             self.changed(slot.member.job_id)
@@ -136,7 +130,7 @@ class MemberList:
             self.end_rank(slot, Trigger.STALLED, Cause(CauseKind.STALLED, text=blocked.text), now)
 
     def exit_report(self, peer: bytes, exit_report: Obituary, now: float) -> None:
-        """Handle an exit report. The token is remembered, because the process's Hello may be in flight."""
+        """Handle the exit of a process. Its token is remembered, so that a delayed ``Hello`` is rejected."""
         cause = exit_report.cause
         if cause.kind is CauseKind.OPERATOR:
             self._outbox.counters["obituaries in an operator's name"] += 1
@@ -149,7 +143,7 @@ class MemberList:
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
-            # The member had already been marked as failed. Its exit proves that it has stopped training.
+            # An evicted member may have kept training. Its exit proves that it has stopped.
             elif (standing := self.jobs[member.job_id].standing) is not None:
                 standing.ended(member.replica_id, member.incarnation, cause.kind)
         if exit_report.token:
@@ -158,9 +152,10 @@ class MemberList:
         self._outbox.acknowledge(peer, Ack(KIND_OF[Obituary], exit_report.token))
 
     def _named_by(self, exit_report: Obituary) -> list[Slot]:
-        """Return the ranks that an exit report refers to. Match by token, or by process if there is no token.
+        """Return the ranks that an exit report refers to.
 
-        A process can match several ranks, because it can join as another member after an exec.
+        A report without a token is matched by process identity. It can match several ranks, because a process
+        can rejoin as another member after an exec.
         """
         if exit_report.token:
             slot = self.by_token.get(exit_report.token)
@@ -173,7 +168,7 @@ class MemberList:
         return [slot for slot in slots if slot.process[1:] == dead[1:]]
 
     def operator_request(self, peer: bytes, command: Kill | Drain, operator: str, now: float) -> None:
-        """Handle ``Kill`` and ``Drain``. Both apply only to the incarnation that they name."""
+        """Evict (``Kill``) or gracefully stop (``Drain``) the incarnation that an operator specifies."""
         if not operator:
             self._outbox.counters[
                 f"{type(command).__name__.lower()}s asked for without an operator's key"
@@ -198,7 +193,7 @@ class MemberList:
         return OperatorResult.DONE
 
     def stop_wanted(self, member: Member, scope: StopScope, reason: str = "") -> None:
-        """Schedule a member, or its whole job, to stop. The members learn of this from their next quorum."""
+        """Schedule a graceful stop of a member or its whole job. The next quorum announces the stop."""
         member.stops, member.stop_reason, member.stop_sent_step = scope, reason, None
         self.changed(member.job_id)
         who = f"Replica {member.replica_id} is" if scope is StopScope.GROUP else "All replicas are"
@@ -206,7 +201,7 @@ class MemberList:
         self._outbox.log(f"{who} scheduled to stop after a step{why}", member.job_id, member.replica_id)
 
     def end_rank(self, slot: Slot, trigger: Trigger, cause: Cause, now: float) -> None:
-        """End a member because one of its ranks has ended."""
+        """End the member that a rank belongs to, and name the rank in the cause."""
         member = slot.member
         if member.group_world_size > 1:
             text = f"rank {slot.group_rank}" + (f": {cause.text}" if cause.text else "")
@@ -216,7 +211,10 @@ class MemberList:
     def end(
         self, member: Member, trigger: Trigger, cause: Cause, now: float, slot: Slot | None = None
     ) -> None:
-        """End an incarnation and queue its notification. ``slot`` is the rank that caused it, if any."""
+        """Mark a member as failed or departed, and queue the notification for its peers.
+
+        ``slot`` is the rank that failed or left, if the cause is a single rank.
+        """
         member.transition(trigger, now)
         member.cause = cause
         member.request = None
@@ -247,9 +245,9 @@ class MemberList:
             self._outbox.alert("replica_failed", text, member.job_id, member.replica_id, step)
 
     def note_incidents(self, job: Job, batch: NoticeBatch, last: QuorumClaim | None, now: float) -> None:
-        """Open an incident (an entry in the job's failure history) for each notification in ``batch``.
+        """Add an entry to the job's failure history for each notification in ``batch``.
 
-        ``last`` is the job's quorum when the notifications were published.
+        ``last`` is the job's quorum at the time the notifications were published.
         """
         live = [member for member in job.members.values() if member.live]
         told_count = sum(bool(slot.topic) and not slot.suspect for m in live for slot in m.slots.values())
@@ -267,10 +265,8 @@ class MemberList:
         if batch.notices and not live:
             job.incidents.all_ended(batch.notices[-1].left, now)
 
-    # --- cleanup
-
     def forget_ended(self, job: Job, now: float) -> None:
-        """Forget members that ended long ago or exceed the limit, and delete a job without members.
+        """Garbage-collect old failed or departed members, and the job itself once it is empty.
 
         A job that had a failure is kept for a day, so that an operator can still inspect it.
         """
@@ -281,12 +277,11 @@ class MemberList:
                 self._forget(member)
                 del job.members[member.replica_id]
         if not job.members:
-            job.incidents.all_ended(gracefully=True, now=now)  # the next member starts a new run
+            job.incidents.all_ended(gracefully=True, now=now)  # close this run's failure history
             if len(self.jobs) > ENDED_JOBS_MAX or not job.incidents.is_worth_keeping(now):
                 del self.jobs[job.job_id]
 
     def _forget(self, member: Member) -> None:
-        """Drop a member's timers, tokens and topics."""
         self._timers.stop_all_of(member)
         for slot in member.slots.values():
             if self.by_token.get(slot.token) is slot:
@@ -299,6 +294,5 @@ class MemberList:
 
 
 def drop_oldest(table: dict[bytes, Any], count_max: int) -> None:
-    """Drop the oldest entry if the table exceeds ``count_max``."""
     if len(table) > count_max:
         del table[next(iter(table))]

@@ -1,9 +1,12 @@
-"""The records of jobs, members and ranks, and the transition table of member states.
+"""The lighthouse's records of jobs, members and ranks, and the state machine of a member.
 
-The table covers every transition that a peer can cause. Any other is a lighthouse bug and fails an assertion.
+A *member* is one incarnation of a replica group, with one ``Slot`` per rank. It fails as a unit: it is
+*suspect* (possibly failed) while any rank is, and it ends when any rank fails or leaves.
 
-A member is a replica group and fails as a unit: it is suspect while any of its ranks is, and ends when any
-rank ends. Per-process state is in the rank's ``Slot``.
+A rank registers by sending ``Hello``. Its *listener* is the monitor process or thread that sends its
+heartbeats. A *standing quorum* is reused across steps, so its members send no quorum requests.
+
+``TRANSITIONS`` covers every state change that a client can cause. Any other is a bug and fails an assertion.
 """
 
 from __future__ import annotations
@@ -43,10 +46,10 @@ if TYPE_CHECKING:
 
 LISTENERS_KEPT_MAX = 8
 STEPS_OVERDUE = 10
-"""How long a member may be idle before it is overdue, as a multiple of its longest step time.
+"""A member is overdue once it has been idle for this multiple of its longest step time.
 
-A member is idle while it neither requests a quorum nor takes a step. The limit is never shorter than
-``join_timeout``.
+Idle means neither requesting a quorum nor completing a step. With 30 s steps, for example, the limit is 300
+s, or ``join_timeout`` if that is longer.
 """
 
 
@@ -54,7 +57,6 @@ class Trigger(Enum):
     """An event that can change a member's state."""
 
     HELLO = auto()
-    """A rank registered or reconnected by sending a ``Hello`` message."""
     HEARTBEAT = auto()
     CONNECTION_LOST = auto()
     GRACE_EXPIRED = auto()
@@ -70,7 +72,7 @@ class Trigger(Enum):
     SUPERSEDED = auto()
     """A newer incarnation took the member's replica ID."""
     SILENT_TOGETHER = auto()
-    """A rank timed out, but stays suspect instead of failing, as when its whole quorum is unreachable."""
+    """A rank timed out but is not evicted yet, for example because its whole quorum is unreachable."""
     NOT_RETURNED = auto()
     """The member did not reconnect with all of its ranks in time after a lighthouse restart."""
     OPERATOR = auto()
@@ -99,8 +101,6 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
     (_SUSPECT, Trigger.STOPPED): _FAILED,
     (_ALIVE, Trigger.STALLED): _FAILED,
     (_SUSPECT, Trigger.STALLED): _FAILED,
-    # A member is superseded when a later incarnation joins with the same replica ID. A rejoining group is
-    # also superseded when a newly started process sends a Hello for one of its missing ranks.
     (_ALIVE, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.SUPERSEDED): _FAILED,
     (_SUSPECT, Trigger.NOT_RETURNED): _FAILED,
@@ -112,12 +112,12 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
 
 
 class ListenerInfo(NamedTuple):
-    """A rank's listener (the process or thread that sends its heartbeats), as described by its Hello."""
+    """The connection details of a rank's listener."""
 
     topic: bytes
     peer: bytes
     group_address: str
-    """The address of its group server, or empty if it runs none."""
+    """The address of the server that this listener runs for the group's ranks, or empty if it runs none."""
 
 
 class Slot:
@@ -158,7 +158,6 @@ class Slot:
         self.listener_peer = b""
         self.topic = b""
         self.earlier: deque[ListenerInfo] = deque(maxlen=LISTENERS_KEPT_MAX)
-        """Listeners that were replaced, oldest first."""
         self.suspect = False
         self.min_timeout_s = self.min_grace_s = 0.0
         """Lower bounds for this rank's heartbeat timeout and disconnect grace period."""
@@ -171,17 +170,14 @@ class Slot:
         self.step = 0
         self.heartbeat_at = now
         self.returned_at = -inf
-        """When the rank's heartbeats last resumed after a silence, or its process was last stopped or
-        continued.
-        """
+        """When the rank's heartbeats last resumed after an outage, or ``stopped`` last changed."""
         self.compute_us = self.nonfinite_steps = 0
         self.saved: tuple[SavedState, float] | None = None
-        """The last reported snapshot and checkpoint state, and when it was received."""
+        """The rank's latest report on its snapshots and checkpoints, and the time that the report arrived."""
         self.healed_at = -inf
-        """When the rank's state transfer last made progress."""
+        """When the rank last made progress in loading state from a peer."""
 
     def update(self, hello: Hello, peer: bytes) -> None:
-        """Record the process details from a Hello and, if a listener sent it, the listener's address."""
         self.process = hello.process
         self.progress_timeout_s = hello.progress_timeout_s
         if hello.topic:
@@ -245,74 +241,69 @@ class Member:
         self.state = state
         self.state_since = now
         self.slots: dict[int, Slot] = {}
-        """Ranks by group rank. Empty if the member is known only from a quorum that a peer reported."""
+        """Ranks by group rank. Empty after a lighthouse restart, until the member reconnects."""
         self.group_run = ""
         self.group_world_size = 1
         self.group_address = ""
-        """The address of rank 0's group server, or empty until it is reported."""
+        """The address at which the group's other ranks connect to rank 0, or empty if not yet known."""
         self.step = 0
         """The step in the member's last heartbeat or request."""
         self.step_seen = 0
-        """The value of ``step`` when ``idle_since`` was last reset."""
         self.cause: Cause | None = None
         """Why the member failed or left."""
         self.request: Participant | None = None
         """The pending quorum request."""
         self.request_peer = b""
-        """The connection of the last quorum request, to which the answer is sent."""
+        """The connection on which to answer the latest quorum request."""
         self.has_requested = False
-        """Whether the member has requested a quorum at least once."""
+        """Whether the member has ever requested a quorum."""
         self.idle_since = now
         """When the member last had a pending request or took a step. Valid only while ``request`` is None."""
         self.longest_step_s = 0.0
         """The member's longest step time, excluding the time that it spent waiting for a quorum."""
         self.answered_round = 0
-        """The sequence number of the quorum request that ``answer`` responds to."""
+        """The sequence number of the last quorum request that was answered."""
         self.answer: Quorum | None = None
         self.answered_at = now
         self.answered_to = b"", 0
-        """The connection on which ``answer`` was last sent, and the lighthouse's epoch at that time.
+        """The connection and lighthouse epoch (generation number) with which ``answer`` was last sent.
 
-        The epoch is the lighthouse's generation number. A member that has seen a later one ignores the
-        answer.
+        If either has changed, a retried request is answered again immediately.
         """
         self.stops = StopScope.NONE
-        """The scope of the graceful stop that follows the next step: none, this member, or the whole job.
-
-        The member or an operator can request a stop.
-        """
+        """What to stop gracefully after the next step: nothing, this member, or the whole job."""
         self.stop_reason = ""
         self.stop_sent_step: int | None = None
-        """The step at which all of the member's ranks were told to stop, in the answer to a quorum request.
+        """The step at which the member's ranks were told to stop, or stopped on their own.
 
-        If the member stopped without a quorum, this is the step at which it stopped.
+        None until then.
         """
         self.health = MemberHealth()
         self.watchdog = Watchdog(now)
         self.has_auto_timeout = False  # whether the member's progress_timeout is "auto"
         self.request_expires_at = inf
         self.rounds = 0
-        """The count of earlier quorum requests in the member's first ``Hello``. 0 for a new process."""
+        """The number of quorum requests made before this incarnation joined. 0 for a new process."""
         self.provenance: Provenance | None = None
         self.launch: Launch | None = None
         self.has_exited = False
-        """Whether a rank is known to have exited or left. An evicted member may still hold its state."""
+        """Whether a rank is known to have exited or left. Eviction alone does not imply this."""
         self.is_restarting = False
-        """Whether the member's agents are about to restart it, because one of its nodes was evicted."""
+        """Whether the member is about to be restarted, because one of its nodes was evicted."""
 
     @property
     def group(self) -> str:
-        """The launcher's name for this replica group, which survives restarts, or else the replica ID."""
+        """A name for the replica group that is stable across restarts. Falls back to the replica ID."""
         return (self.provenance and self.provenance.group) or self.replica_id
 
     @property
     def is_regathering(self) -> bool:
-        """Whether the member is rejoining without a restart, and some of its ranks are still missing."""
+        """Whether the group is rejoining in-process (without a restart) and still waits for some ranks."""
         return self.rounds > 0 and not self.has_requested and not self.complete
 
     @property
     def compute_s(self) -> float:
-        """The typical compute time of its slowest rank, or 0 if unknown."""
+        """The typical compute time of the slowest rank, or 0 if unknown."""
         return max([slot.compute_us for slot in self.slots.values()], default=0) / 1e6
 
     @property
@@ -321,16 +312,15 @@ class Member:
 
     @property
     def live(self) -> bool:
-        """Whether it is alive or suspect, as opposed to failed or left."""
+        """Whether the member is alive or suspect."""
         return self.state <= _SUSPECT
 
     @property
     def complete(self) -> bool:
-        """Whether all of its ranks have joined."""
+        """Whether all ranks have joined."""
         return len(self.slots) == self.group_world_size
 
     def transition(self, trigger: Trigger, now: float) -> None:
-        """Apply the transition in ``TRANSITIONS``."""
         state = TRANSITIONS.get((self.state, trigger))
         assert state is not None, f"{self.replica_id}: no transition from {self.state.name} on {trigger.name}"
         if state is not self.state:
@@ -338,27 +328,27 @@ class Member:
             self.state_since = now
 
     def begin_request(self, participant: Participant, now: float) -> None:
-        """Update the longest step time when a new quorum request arrives."""
+        """Update ``longest_step_s`` when a new quorum request arrives."""
         steps = max(1, participant.step - self.step_seen)
         self.longest_step_s = max(self.longest_step_s, (now - self.idle_since) / steps)
 
     @property
     def unsent_stop(self) -> StopScope:
-        """The scope of a scheduled stop that the member may not know about yet."""
+        """``stop_scope`` if the member has not been told to stop yet, otherwise ``StopScope.NONE``."""
         return self.stops if self.stop_sent_step is None else StopScope.NONE
 
     @property
     def is_leaving(self) -> bool:
-        """Whether the member knows that it has taken its last step. It may still be saving a checkpoint."""
+        """Whether the member has taken its last step and is shutting down or saving a final checkpoint."""
         return self.stops is not StopScope.NONE and self.stop_sent_step is not None and self.request is None
 
     def end_request(self, now: float) -> None:
-        """Clear the pending request, which was answered, withdrawn or has expired."""
+        """Clear the pending quorum request and reset the idle time."""
         self.request = None
         self.idle_since, self.step_seen = now, self.step
 
     def note_step(self, now: float) -> None:
-        """Reset the idle time if the step has changed. In a standing quorum, steps need no requests."""
+        """Reset the idle time if the step has changed, since a standing quorum trains without requests."""
         if self.step != self.step_seen and self.request is None:
             self.idle_since, self.step_seen = now, self.step
 
@@ -381,41 +371,37 @@ class Job:
         self.launch: Launch | None = None
         """The latest launch. A launch is one run of the job, including all replica restarts."""
         self.previous: QuorumClaim | None = None
-        """The last quorum."""
+        """The most recent quorum."""
         self.claimed = False
-        """Whether ``previous`` was reported by a member after a lighthouse restart, not formed here."""
+        """Whether ``previous`` predates a lighthouse restart and was restored from a member's report."""
         self.claim_invalidated = False
-        """Whether the lighthouse has declared ``previous`` invalid. It notifies only the members that have no
-        pending request.
-        """
+        """Whether the restored quorum was invalidated because some of its members never received it."""
         self.formed_at = 0.0
-        """When ``previous`` was formed, or when a restarted lighthouse learned of it from a member."""
+        """When ``previous`` was formed or restored."""
         self.standing: StandingQuorum | None = None
-        """The state of ``previous`` if it is a standing quorum, which members reuse without requests."""
+        """The state of ``previous`` if it is a standing quorum, otherwise None."""
         self.formations = 0
-        """The number of standing quorums formed."""
         self.shrink_only = False
         """Whether the last quorum admits no new replicas."""
         self.divergence: Divergence | None = None
         """The most recent divergence of replica states."""
         self.diverged_at = 0.0
         self.waiting: Waiting | None = None
-        """What the next quorum waits for, as last decided."""
+        """Why the next quorum cannot form yet, as of the last evaluation of the quorum rules."""
         self.requests_missing = 0
-        """The number of further requests that must arrive before the quorum rules are evaluated again.
+        """How many more quorum requests must arrive before the quorum rules are reevaluated.
 
-        This avoids evaluating them once per request in a large job.
+        This avoids one evaluation per request in a large job.
         """
         self.join_timeout_expired = False
-        """Whether ``join_timeout`` has just expired. Applies to the next decision only."""
+        """Set when ``join_timeout`` expires, and cleared when the quorum rules are next evaluated."""
 
     @property
     def stands(self) -> bool:
-        """Whether the last quorum is a standing quorum that can still complete steps."""
         return self.standing is not None and not self.standing.is_over
 
     def live(self) -> list[Member]:
-        """Alive and suspect members, sorted by replica id."""
+        """Return the alive and suspect members, sorted by replica ID."""
         return sorted([m for m in self.members.values() if m.state <= _SUSPECT], key=_REPLICA_ID)
 
     def saw_step(self, member: Member, step: int, now: float) -> None:
@@ -432,7 +418,7 @@ class Job:
                 progress.resume(step, len(self.previous.members), now)
 
     def note_end(self, member: Member, notice: Notice, now: float) -> None:
-        """Update the job's health for a member that has failed or left."""
+        """Update the job's health statistics after a member has failed or left."""
         progress, quarantine = self.health.progress, member.health.quarantine
         if quarantine is not None:
             quarantine.incident.ended_at = now

@@ -1,11 +1,12 @@
-"""The log of a job's failure notifications, from which a listener can recover those that it missed.
+"""The log of a job's failure notifications, which lets subscribers catch up on those that they missed.
 
-A listener is a trainer's monitor process. A batch is a group of notifications published as one message.
+Notifications are published in batches over a PUB socket, which can drop messages. Each batch therefore has a
+sequence number, and a subscriber that detects a gap requests a replay. If the missed batches are no longer in
+the log, it gets the latest notification for every replica instead. Duplicates are harmless, because applying
+a notification is idempotent.
 
-PUB sockets can drop messages, so each batch has a sequence number, and the log can replay the batches after a
-given number. If the log no longer has all the batches that a listener missed, the listener gets the last
-notification of every replica ID instead. Duplicates are harmless, because a listener applies each
-``(replica_id, incarnation)`` once.
+A batch can also carry a ``Regroup``, which tells the replicas to drop their cached quorum and request a new
+one.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from procguard.wire.messages import Notice, NoticeBatch, Regroup
 
 BATCHES_MAX = 256
 REPLICAS_MAX = 10_000
-"""The maximum number of replica IDs whose last notification is kept."""
+"""The maximum number of replicas whose latest notification is kept."""
 
 
 class NoticeLog:
@@ -29,7 +30,7 @@ class NoticeLog:
         self._recent: deque[tuple[float, NoticeBatch]] = deque(maxlen=BATCHES_MAX)
         self._last: dict[str, Notice] = {}
         self._regroup: Regroup | None = None
-        """The latest ``Regroup``, which supersedes all earlier ones."""
+        """The latest ``Regroup``. Earlier ones are never replayed."""
         self._regroup_seq = 0
         """The sequence number of the batch that carried ``_regroup``, or 0 if it is not published yet."""
 
@@ -42,10 +43,7 @@ class NoticeLog:
             del self._last[next(iter(self._last))]
 
     def regroup(self, regroup: Regroup) -> None:
-        """Add a ``Regroup`` to the next batch, unless it is older than the previous ``Regroup``.
-
-        A ``Regroup`` makes the members stop reusing their cached quorum and request a new quorum.
-        """
+        """Add a ``Regroup`` to the next batch, unless a newer one was already added."""
         if self._regroup is None or regroup.order >= self._regroup.order:
             self._regroup, self._regroup_seq = regroup, 0
 
@@ -63,12 +61,12 @@ class NoticeLog:
         return batch
 
     def since(self, seq: int, epoch: int, same_epoch: bool, asked_at: float = 0.0) -> NoticeBatch:
-        """Return one batch with everything that a listener has missed after batch ``seq``.
+        """Return one batch with everything that a subscriber has missed after batch ``seq``.
 
         Args:
             epoch: the lighthouse's current epoch, which increases with every start of the lighthouse.
             same_epoch: whether ``seq`` is from the current epoch. If not, ``seq`` is ignored.
-            asked_at: the time at which the listener sent its request. It is echoed in the batch.
+            asked_at: the timestamp of the subscriber's request, which the batch echoes.
         """
         kept_from = self.seq - len(self._recent)
         if same_epoch and kept_from <= seq <= self.seq:
@@ -80,7 +78,6 @@ class NoticeLog:
         return NoticeBatch(epoch, self.seq, tuple(notices), self._regroup if is_new else None, asked_at)
 
     def last_of(self, replica_id: str) -> Notice | None:
-        """Return the notification for the latest ended incarnation of a replica ID."""
         return self._last.get(replica_id)
 
     def newest(self, count_max: int) -> list[tuple[float, Notice]]:

@@ -1,7 +1,7 @@
 """Runs the dashboard in a separate process, so that HTTP requests never slow down the lighthouse's loop.
 
-The dashboard queries the lighthouse like ``procguard status``, and exits when the lighthouse exits for any
-reason. It is restarted if a signal kills it, for example from the OOM killer.
+The dashboard is an ordinary client of the lighthouse, like ``procguard status``. It exits when the lighthouse
+exits for any reason, and is restarted if a signal kills it (for example, from the OOM killer).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MODULE = "procguard.web.lighthouse_page"
 BACKLOG = 128
 RESTART_DELAY_S = 1.0
 PORT_WAIT_S = 2.0
-"""How long to wait for the HTTP port. If the previous lighthouse was killed, its dashboard may hold it."""
+"""How long to wait for the HTTP port, which the dashboard of a killed lighthouse may still hold."""
 
 
 @contextlib.contextmanager
@@ -59,8 +59,7 @@ def page_process(config: LighthouseConfig, port: int, folder: Path | None) -> It
         }
         dashboard = HelperProcess(MODULE, json.dumps(options), pass_fds=[listener.fileno()])
         with contextlib.closing(dashboard):
-            # Restart the dashboard only if a signal killed it. After any other exit, it has logged the cause
-            # and would fail again.
+            # Unless a signal killed the dashboard, a restart is pointless: it would hit the same error again.
             dashboard.keep_running("the dashboard", RESTART_DELAY_S, only_if_killed=True)
             yield
 

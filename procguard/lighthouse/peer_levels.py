@@ -1,6 +1,7 @@
-"""Tracks the capability levels that the lighthouse's peers announce.
+"""Tracks the capability level of each client, so that the lighthouse stays compatible with older releases.
 
-A peer's level determines which enum values its release can decode. See ``wire.capabilities``.
+A capability level is a protocol version that determines which enum values a client can decode. See
+``wire.capabilities``.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ PEERS_MAX = 100_000
 
 
 class PeerLevels:
-    """The level at which to encode each reply and broadcast."""
+    """Chooses the capability level at which to encode each reply and broadcast."""
 
     def __init__(self) -> None:
         self._connections: dict[bytes, int] = {}
         self._older_subscribers: dict[bytes, tuple[str, int]] = {}
-        """Job ID and level by topic, for subscribers below this release's level."""
+        """Maps the topic of each subscriber that runs an older release to its job ID and level."""
 
     def record(self, peer: bytes, message: Hello | SnapshotRequest) -> None:
         level = message.capability_level
@@ -39,11 +40,10 @@ class PeerLevels:
         return min([self._connections.get(peer, 0) for peer in peers], default=0)
 
     def for_job(self, job_id: str) -> int:
-        """Return the level for a broadcast.
+        """Return the highest level that all known subscribers of a job support.
 
-        The level of a subscriber is unknown until it sends ``Hello``, so a subscriber from an older release
-        may drop the broadcast. It then detects the gap in the sequence numbers and receives the notifications
-        in a direct reply.
+        An older subscriber that has not sent ``Hello`` yet may fail to decode a broadcast. This is harmless:
+        it detects the gap in the sequence numbers and requests a replay.
         """
         levels = [level for job, level in self._older_subscribers.values() if job == job_id]
         return min(levels, default=CAPABILITY_LEVEL)

@@ -1,30 +1,26 @@
-"""The lighthouse's event loop: reads messages, tracks time and performs the core's effects.
+"""The lighthouse's event loop, which does all I/O and timekeeping for ``Core``.
 
-The core is the state machine that tracks members, their heartbeat timeouts (leases) and quorums. The loop
-knows nothing about these. It passes events to the core, which returns effects: I/O to perform, such as
-sending a message. Each iteration of the loop is called a turn. The timing rules are:
+``Core`` is the state machine that tracks members (replicas), heartbeat timeouts and quorums. The loop feeds
+it events and executes the *effects* that it returns, such as sending a message. A *turn* is one iteration of
+the loop. The loop is designed to report failures quickly and to avoid false timeouts:
 
-- *Messages come before deadlines.* The loop first handles all received messages. It then compares the
-  deadlines with the time of the last read. A member whose heartbeat is queued therefore never times out.
-- *A message flood does not block timers.* The inbox is read for at most half a heartbeat interval before
-  deadlines are checked. Failure notifications and other effects are published after each batch of messages. A
-  flood cannot make a member time out: transports read their connections round-robin, so a heartbeat does not
-  queue behind the flood. In addition, a member's lease lasts at least three heartbeat intervals.
-- *A stall of the loop does not count against members.* If a turn starts more than a heartbeat interval late
-  or lasts longer than one interval, this process was stopped, suspended or starved of CPU. The core learns of
-  the stall before it checks deadlines. The loop waits for messages for at most half an interval, so it
-  detects every stall that is long enough to expire a lease.
-- *Notifications come first.* The first frame of a turn is handled alone, and its effects are sent before the
-  next frame is read. The loop then sleeps for up to a few milliseconds, or until the next frame arrives, to
-  leave the CPU to the notified members. Less urgent work, such as logging, follows.
-- *Heartbeats are batched.* Members send heartbeats together when they receive the periodic ``Beacon``. After
-  two heartbeats within half a millisecond, the loop reads once per millisecond until the burst ends.
+- Queued messages are handled before timeouts are checked, so a member whose heartbeat is already in the inbox
+  never times out.
+- A message flood cannot starve timers, because each turn reads for at most half a heartbeat interval. It
+  cannot starve heartbeats either, because transports read their connections round-robin and a heartbeat
+  timeout is at least three intervals.
+- If the loop itself stalls for more than a heartbeat interval (SIGSTOP, suspend, CPU starvation), the core is
+  informed before it checks timeouts, so members are not blamed. The loop wakes at least twice per interval,
+  so it detects every stall that could cause a timeout.
+- Failure notifications take priority. The first message of a turn is handled and answered before any other is
+  read. After sending, the loop briefly yields the CPU to the recipients. Logging comes last.
+- Members send their heartbeats in synchronized bursts. During a burst, the loop polls once per millisecond
+  instead of waking for each heartbeat.
 
-No peer can terminate the loop. Invalid frames are dropped and counted. If the core raises an exception
-because of a bug, the event that it was handling is lost. The error is logged with its traceback, counted and
-shown in each ``Snapshot``, and the loop continues. Exiting would affect all jobs, whereas the lost event at
-worst leaves one member's record incorrect until that member's next Hello. Errors that peers cannot cause,
-such as a broken transport, propagate.
+No client can crash the loop. Invalid frames are dropped and counted. If a bug in the core raises an
+exception, the loop logs and counts it, drops the event and continues. Exiting would affect all jobs, whereas
+a dropped event at worst leaves one member's record wrong until it reconnects. Errors that clients cannot
+cause, such as a broken transport, propagate.
 """
 
 from __future__ import annotations
@@ -72,17 +68,16 @@ from procguard.wire.protocol import Message
 from procguard.wire.snapshot_messages import SnapshotRequest
 
 BATCH_COUNT_MAX = 250
-"""The maximum frames per batch. A full batch delays a notification by about a millisecond."""
+"""The maximum number of frames to handle before notifications are published (about 1 ms of work)."""
 NOISY_BATCH_COUNT_MAX = 50
-"""The smaller batch limit after an invalid frame. Invalid frames are slower to handle than heartbeats."""
+"""Replaces ``BATCH_COUNT_MAX`` after an invalid frame, because invalid frames are slow to handle."""
 INTERVALS_PER_WAIT_MAX = 0.5
 INTERVALS_PER_READ_MAX = 0.5
 FAST_RATE_PER_S = 2_000
 COLLECT_S = 0.001
-"""How long to let heartbeats accumulate during a burst."""
 LOG_INTERVAL_S = 1.0
 YIELD_S = 0.003
-"""How long the loop idles so that members can process what it has sent."""
+"""How long the loop idles after sending, to leave the CPU to the recipients."""
 REFUSALS_KEPT_MAX = 100
 DESCRIPTORS_LOW = (
     "The lighthouse is using %d of %d file descriptors (three per trainer process). Trainers that cannot "
@@ -90,22 +85,22 @@ DESCRIPTORS_LOW = (
     "nofile= in Docker) and restart the lighthouse; training continues during the restart"
 )
 NO_PEER = b""
-"""Stands in for the sender of a frame from a one-way connection, on which the lighthouse cannot reply."""
+"""Placeholder for the sender of a frame that arrived on a one-way connection and cannot be answered."""
 
 logger = logging.getLogger(__name__)
 
 
 class Service:
-    """Drives a core over a transport.
+    """Runs the event loop that connects a ``Core`` to a transport.
 
     Args:
-        core: must have been created with a ``now`` from ``clock``.
+        core: must use the same time base as ``clock``.
         transport: already bound. The caller closes it.
         persist_epoch: durably stores the epoch, the lighthouse's generation number. If it raises
             ``StateError``, the error is logged and the lighthouse continues.
         clock: returns monotonic seconds.
         pause: sleeps for the given number of seconds.
-        alert: receives each incident for the webhook. It must not block.
+        alert: forwards an event, such as a replica failure, to the alert webhook. It must not block.
     """
 
     def __init__(
@@ -144,20 +139,20 @@ class Service:
         }
 
     def run(self, stop: Callable[[], bool]) -> None:
-        """Run turns until ``stop`` returns True. The transport's ``wake`` triggers an immediate check."""
+        """Run until ``stop()`` is true. Call ``transport.wake()`` to have it checked immediately."""
         while not stop():
             self.run_once()
-        self._step(BatchEnded(), self._clock())  # run deferred work
+        self._step(BatchEnded(), self._clock())  # flush the core's deferred work
         self._write_log()
 
     def run_once(self) -> None:
-        """Run one turn. It waits until the core's next deadline, but at most half a heartbeat interval."""
+        """Run one turn. Waits for a message or a timer for at most half a heartbeat interval."""
         deadline = self._core.next_deadline()
         wait_s = min(max(deadline - self._clock(), 0.0), INTERVALS_PER_WAIT_MAX * self._interval_s)
         if self._rate.fast:
             wait_s = min(wait_s, COLLECT_S)
             self._pause(wait_s)
-            self._transport.wait(0.0)  # refresh the poll result from before the pause
+            self._transport.wait(0.0)  # poll again for frames that arrived during the pause
         else:
             self._transport.wait(wait_s)
         now = self._check_clock(wait_s)
@@ -172,7 +167,7 @@ class Service:
         self._write_log()
 
     def _check_clock(self, waited_s: float = 0.0) -> float:
-        """Return the current time, and report to the core if this process stalled in or before this turn."""
+        """Return the current time, after reporting any stall of this process to the core."""
         now = self._clock()
         gap_s = now - self._turned_at - waited_s
         if gap_s > self._interval_s:
@@ -181,10 +176,10 @@ class Service:
         return now
 
     def _handle_first_frame(self, now: float, deadline: float) -> bool:
-        """Process the first frame of a turn, send its effects, and return whether the turn is complete.
+        """Handle the first frame of a turn, and send its effects immediately.
 
-        Normally that frame is a heartbeat that has no effects. If ``deadline`` has not been reached either,
-        the turn is complete, and the next turn reads any further frames.
+        Returns True if the rest of the turn can be skipped. This is the fast path for a routine heartbeat
+        when no timer is due.
         """
         is_heartbeat = False
         batch = self._transport.drain(1)
@@ -199,10 +194,7 @@ class Service:
         return False
 
     def _read_inbox(self, now: float) -> float:
-        """Read the inbox until it is empty, for at most half a heartbeat interval.
-
-        Return the time of the last read. The caller compares the deadlines with that time.
-        """
+        """Drain the inbox for at most half a heartbeat interval, and return the time of the last read."""
         read_until = now + INTERVALS_PER_READ_MAX * self._interval_s
         while True:
             count_max = NOISY_BATCH_COUNT_MAX if self._saw_invalid else BATCH_COUNT_MAX
@@ -212,7 +204,7 @@ class Service:
             if len(batch) < count_max or now >= read_until:
                 return now
             self._step(BatchEnded(), now)
-            if not self._saw_invalid:  # yielding the CPU in a flood only lets the backlog grow
+            if not self._saw_invalid:  # in a flood of invalid frames, yielding would only grow the backlog
                 self._yield_cpu()
             now = self._check_clock()
 
@@ -220,7 +212,7 @@ class Service:
         """Yield the CPU to the recipients of recent messages, unless there is more to read."""
         if self._has_sent:
             self._has_sent = False
-            os.sched_yield()  # the transport's I/O thread may need this core to send the messages
+            os.sched_yield()  # the transport's I/O thread may be waiting for this CPU
             self._transport.wait(YIELD_S)
 
     def _receive(self, inbound: Inbound, now: float) -> bool:
@@ -257,7 +249,7 @@ class Service:
         return False
 
     def _negotiate(self, frame: Frame | OperatorFrame, message: Message, now: float) -> bool:
-        """Record which protocol level the sender supports. Returns False if its release is unsupported."""
+        """Record the sender's protocol version, and return False if that version is unsupported."""
         if type(message) is Hello and is_legacy(frame.payload):
             rejected = reject_legacy("replica", message)
             self._counters["version mismatches"] += 1
@@ -281,10 +273,7 @@ class Service:
         return message
 
     def _log_refusal(self, text: str, now: float) -> None:
-        """Log each rejection once, because the rejected client retries indefinitely.
-
-        Only the last ``REFUSALS_KEPT_MAX`` messages are remembered.
-        """
+        """Log a rejection only once, because the rejected client retries indefinitely."""
         if text in self._refused:
             return
         if len(self._refused) >= REFUSALS_KEPT_MAX:
@@ -317,8 +306,8 @@ class Service:
         try:
             self._persist_epoch(effect.epoch)
         except StateError as error:
-            # A full disk must not stop training. The next lighthouse still avoids a lower epoch, because it
-            # also uses the wall clock and the epochs that members report.
+            # A full disk must not stop training. The epoch still increases after a restart, because it is
+            # also derived from the wall clock and from the epochs that members report.
             logger.error("Failed to save epoch %d: %s", effect.epoch, error)
 
     def _write_log(self) -> None:
@@ -344,14 +333,14 @@ class _Rate:
 
 
 class _LimitedLog:
-    """Limits one kind of log message, which peers can trigger at any rate, to one per second."""
+    """Logs at most one message per second, so that clients cannot flood the log."""
 
     def __init__(self) -> None:
         self._next_at = -inf
         self._suppressed = 0
 
     def suppresses(self, now: float) -> bool:
-        """Return whether it is too early for another line, and count that line as suppressed if so."""
+        """Return whether the rate limit blocks a message now. If so, count the message as suppressed."""
         too_early = now < self._next_at
         self._suppressed += too_early
         return too_early

@@ -1,7 +1,7 @@
 """Builds a ``Snapshot`` of the lighthouse's state for status commands, dashboards and scripts.
 
-A snapshot omits two kinds of secrets. The token with which a process identifies itself would let a reader
-impersonate that process. Checkpoint addresses contain a password.
+A snapshot must not leak secrets. It omits process tokens, which would let a reader impersonate a process, and
+checkpoint addresses, which contain a password.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def _job(job: Job, run: RunView | None, now: float) -> JobView:
     quorum = None
     waiting = job.waiting.message() if job.waiting else None
     if job.stands and waiting and waiting.reason is Reason.NOBODY_ASKED:
-        waiting = None  # the job reuses its quorum for every step, so no requests are expected
+        waiting = None  # a job that reuses its quorum is not waiting for quorum requests
     if job.previous:
         names = tuple([replica_id for replica_id, _ in job.previous.members])
         quorum = QuorumView(job.previous.quorum_id, now - job.formed_at, names, job.stands)
