@@ -1,29 +1,22 @@
-"""The server of a replica group, which combines its ranks' quorum requests and commit votes.
+"""The server that merges the quorum requests and commit votes of the ranks in one replica group.
 
-A *round* is one attempt at a step: a numbered quorum request, followed by a vote on whether to commit.
+The lighthouse sees a replica group as a single member, so the server sends it one request for all ranks. A
+*round* is one attempt at a training step: each rank requests a quorum, and later votes on whether to commit.
+If all ranks offer to reuse the same cached quorum, the server approves without contacting the lighthouse.
 
-The server is a state machine without I/O, and runs in rank 0's listener. If that listener is replaced, a new
-server starts at another address with no state. The ranks find the new server by retrying, and the server
-recovers as follows:
-- *Quorum.* A rank that already has the quorum no longer requests it, so the server cannot wait for all ranks.
-  The server instead asks the lighthouse to resend the quorum (``AnswerWanted``).
-- *Vote.* Votes are repeated until there is a decision. A rank that has received the decision includes it in
-  its next request (``RankRequest.last``), and the new server passes it to the other ranks. If a rank's
-  request for the next round includes no decision, that rank never voted. No rank can then have committed, so
-  the step fails.
+The server is a state machine without I/O. It runs in rank 0's *listener* (monitor process) and loses its
+state if the listener restarts. The ranks then resend their messages to the new server, which recovers as
+follows:
+- *Quorum.* Some ranks may already have the quorum and will not request it again. Instead of waiting for them,
+  the server asks the lighthouse to resend the quorum (``AnswerWanted``).
+- *Vote.* Each request carries the last commit decision that the rank received, and the server relays it to
+  the other ranks. A rank that starts the next round without a decision never voted, so the step fails.
 
-If all ranks can reuse the same quorum of an earlier step, they do so without contacting the lighthouse. Each
-request names the quorum to reuse, so a new server needs no earlier state to allow the reuse.
+An *incarnation* is one period of membership at the lighthouse. After an eviction, the ranks finish the vote
+in progress and rejoin with a higher incarnation. The next quorum is requested once all of them have rejoined.
 
-If the lighthouse evicts the replica, the server keeps its rounds and votes, so that all ranks still reach the
-same decision on the step in progress. Each rank then rejoins the lighthouse, and the next quorum is requested
-once all ranks have rejoined.
-
-A group that is about to stop training waits only a few seconds for a quorum. The server then withdraws the
-request and notifies all ranks that no further round follows.
-
-Ranks can be at different steps if a rank failed to load the state that it fetched from another replica. The
-server then reports the lowest of their steps to the lighthouse, and all ranks heal (fetch the state) again.
+During a graceful stop, the server waits only a few seconds for a quorum. It then withdraws the request and
+tells the ranks to stop.
 """
 
 from __future__ import annotations
@@ -60,14 +53,14 @@ from procguard.wire.protocol import Message
 
 
 class Answer(NamedTuple):
-    """A message to ranks, sent on the connections that they used last."""
+    """A message to send to ranks. ``peers`` holds their connection IDs."""
 
     peers: tuple[bytes, ...]
     message: FromServer
 
 
 class Request(NamedTuple):
-    """A message to the lighthouse."""
+    """A message to send to the lighthouse."""
 
     message: QuorumRequest | AnswerWanted
 
@@ -83,10 +76,10 @@ class _PendingRequest(NamedTuple):
 
 
 class GroupCore:
-    """The server's state for one run of one group.
+    """The server's state machine. Its handlers return the messages that the caller must send.
 
     Args:
-        token: rank 0's token, which the server uses at the lighthouse.
+        token: the ID that identifies rank 0's process to the lighthouse.
         size: the number of ranks in the group.
     """
 
@@ -96,7 +89,6 @@ class GroupCore:
         self._size = size
         self._pending: dict[int, _PendingRequest] = {}
         self._formed: _Decision | None = None
-        """The server's last answer to the ranks' quorum requests."""
         self._votes: dict[int, tuple[bytes, bool]] = {}
         self._vote_round = 0
         self._verdict: CommitDecision | None = None
@@ -108,15 +100,14 @@ class GroupCore:
         self._effects: list[Effect] = []
 
     def rejoined(self, incarnation: Incarnation) -> None:
-        """Use rank 0's new incarnation from now on."""
+        """Record the incarnation with which rank 0 has rejoined the lighthouse."""
         if incarnation != self._incarnation:
             self._incarnation, self._waiting = incarnation, None
 
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
-        """Handle a message from a rank. ``peer`` identifies the rank's connection.
+        """Handle a rank's message, which arrived on the connection ``peer``.
 
-        The replica gets a greater incarnation each time it rejoins the lighthouse. A message is ignored if
-        its incarnation is lower than the one with which this server started.
+        Stale messages, from an incarnation that ended before this server started, are ignored.
         """
         if message.group_rank < self._size:
             if isinstance(message, Vote):
@@ -130,7 +121,7 @@ class GroupCore:
         return self._flush()
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
-        """Handle a message that the lighthouse sent on rank 0's connection."""
+        """Handle a message from the lighthouse."""
         if isinstance(message, QuorumFormed):
             self._form(message)
         elif isinstance(message, QuorumWaiting) and self._is_complete():
@@ -141,7 +132,7 @@ class GroupCore:
         return self._flush()
 
     def time_passed(self, now: float) -> tuple[Effect, ...]:
-        """Retry unanswered requests to the lighthouse, and send the ranks the reason for their wait."""
+        """Retry unanswered requests to the lighthouse, and tell waiting ranks why there is no quorum yet."""
         if now >= self._retry.due_at:
             self._pending = {rank: entry for rank, entry in self._pending.items() if entry.expires_at > now}
             self._request(now)
@@ -149,7 +140,7 @@ class GroupCore:
         return self._flush()
 
     def next_deadline(self) -> float:
-        """Return when ``time_passed`` is due."""
+        """Return the time at which to call ``time_passed``."""
         return self._retry.due_at
 
     # --- quorum
@@ -173,7 +164,6 @@ class GroupCore:
             self._request(now)
 
     def _newest_requests(self) -> dict[int, _PendingRequest]:
-        """Return the requests for the newest round, by rank."""
         newest = max([entry.request.participant.round for entry in self._pending.values()], default=0)
         return {
             rank: entry for rank, entry in self._pending.items() if entry.request.participant.round == newest
@@ -183,10 +173,9 @@ class GroupCore:
         return len(self._newest_requests()) == self._size
 
     def _request(self, now: float) -> None:
-        """Request a quorum if all ranks are waiting.
+        """Request a quorum once all ranks are waiting for one.
 
-        Otherwise, if this server is new, ask the lighthouse to resend the quorum that a previous server may
-        have received.
+        Until then, a new server asks the lighthouse to resend any quorum that its predecessor received.
         """
         if not self._is_complete():
             self._withdraw_at = inf
@@ -203,26 +192,26 @@ class GroupCore:
             ranks = [waiting[rank].request.participant for rank in sorted(waiting)]
             merged = merge_requests(ranks)
             stops, reason = max((merged.stops, merged.stop_reason), self._drain)
-            # Withdraw only if all ranks are at the same step. Otherwise they need a quorum in which to heal,
-            # because they have no consistent state to save.
+            # Withdraw the request only if all ranks are at the same step. Otherwise they have no consistent
+            # state to checkpoint, and first need a quorum to recover it from another replica.
             if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
                 self._withdraw_at = min(self._withdraw_at, merged.stop_deadline(now))
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
                 self._answer(GroupWithdrew(merged.round, stops, reason), waiting)
                 return
-            # To withdraw, resend the request with TTL 0. A quorum that has already formed is still used.
+            # Resending the request with a TTL of 0 withdraws it, unless the quorum has already formed.
             if now >= self._withdraw_at:
                 ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
             if all(rank.incarnation == self._incarnation for rank in ranks):
                 self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), merged)))
         elif self._formed is None:
             rounds = {entry.request.participant.round for entry in self._pending.values()}
-            for round_number in sorted(rounds):  # the ranks may be in different rounds
+            for round_number in sorted(rounds):
                 self._effects.append(Request(AnswerWanted(self._token, self._incarnation, round_number)))
         self._retry.schedule(now)
 
     def _form(self, formed: QuorumFormed) -> None:
-        """Pass a quorum to the ranks that are waiting for its round, which may not be the newest."""
+        """Forward a quorum to the ranks that requested it. Other ranks may already be in a later round."""
         participants = formed.quorum.participants
         rounds = {p.round for p in participants if p.incarnation == self._incarnation}
         answered = {
@@ -233,11 +222,9 @@ class GroupCore:
         self._answer(GroupFormed(formed.epoch, self._round_of(answered), formed.quorum), answered)
 
     def _round_of(self, waiting: dict[int, _PendingRequest]) -> int:
-        """Return the round that these ranks are requesting."""
         return next(iter(waiting.values())).request.participant.round
 
     def _answer(self, formed: _Decision, answered: dict[int, _PendingRequest]) -> None:
-        """Answer the ranks' quorum requests with a new quorum, permission to reuse one, or a withdrawal."""
         round_number = formed.round
         self._formed = formed
         self._effects.append(Answer(tuple([entry.peer for entry in answered.values()]), formed))
@@ -255,8 +242,8 @@ class GroupCore:
         if not waiting:
             return
         round_number = self._round_of(waiting)
-        # Do not answer a rank that has not rejoined. A rank that gets no answer looks up this server at the
-        # lighthouse, and rejoins in doing so.
+        # After an eviction, do not reply to ranks that have yet to rejoin. Without a reply they contact the
+        # lighthouse to look up this server's address, which also makes them rejoin.
         newest = max(
             [self._incarnation, *[entry.request.participant.incarnation for entry in waiting.values()]]
         )
@@ -284,7 +271,7 @@ class GroupCore:
             self._decide(all(commits for _, commits in self._votes.values()))
 
     def _adopt_decision(self, known: CommitDecision | None) -> None:
-        """Adopt a previous server's commit decision, as reported by a rank."""
+        """Adopt a commit decision that a rank received from the previous server."""
         if known is None:
             return
         if self._verdict is None or known.round > self._verdict.round:
@@ -310,7 +297,11 @@ class GroupCore:
 
 
 def merge_requests(ranks: list[Participant]) -> Participant:
-    """Combine the requests of a group's ranks, given in rank order, into one."""
+    """Merge the quorum requests of a group's ranks, given in rank order, into one.
+
+    The result has the lowest step of any rank. So if one rank failed to load the training state from another
+    replica, the whole group fetches it again.
+    """
     first = ranks[0]
     step, committed_in = min((rank.step, rank.committed_in) for rank in ranks)
     stops, stop_reason = max((rank.stops, rank.stop_reason) for rank in ranks)
@@ -330,7 +321,7 @@ def merge_requests(ranks: list[Participant]) -> Participant:
 
 
 def _merge_reports(ranks: list[StepReport | None]) -> StepReport | None:
-    """Return the most specific failure of any rank, with the compute time of the slowest."""
+    """Merge step reports, keeping the most specific failure reason and the longest compute time."""
     reports = [report for report in ranks if report is not None]
     if len(reports) < len(ranks):
         return None

@@ -1,8 +1,8 @@
-"""The server that the ranks of a replica group connect to. ``GroupCore`` makes its decisions.
+"""The network side of the server that merges the quorum requests and commit votes of a replica group.
 
-The server runs in rank 0's *listener*, the helper process or thread that monitors the trainer. It sends the
-group's requests over that listener's connection to the lighthouse. Most groups have one rank and need no
-server, so the port is opened only when the trainer reports that it is rank 0 of a multi-rank group.
+``GroupCore`` holds the logic. The server runs in rank 0's *listener*, the helper process or thread that
+monitors the trainer, and shares the listener's connection to the lighthouse. A single-rank group needs no
+server, so the port is opened on demand.
 """
 
 from __future__ import annotations
@@ -21,14 +21,13 @@ from procguard.wire.protocol import Message
 _log = logging.getLogger(__name__)
 
 DRAIN_MAX = 1_000
-"""The maximum number of messages that one ``run_once`` reads from the ranks."""
 
 
 class GroupService:
-    """A group's server. It starts when rank 0 has joined the lighthouse, and runs until ``close``.
+    """Connects a ``GroupCore`` to a server socket. It is idle until rank 0 has joined the lighthouse.
 
     Args:
-        open_server: opens the server socket at an address of this machine.
+        open_server: binds a server socket to the given local address.
     """
 
     def __init__(self, open_server: Callable[[str], RankServer]) -> None:
@@ -37,9 +36,9 @@ class GroupService:
         self._group: GroupCore | None = None
 
     def joined(self, joined: Joined) -> Joined:
-        """Handle the trainer's report that it has joined the lighthouse, and return the report.
+        """Start the server if the trainer's ``Joined`` message requests one (``serve_at``).
 
-        If the report requests a server (``serve_at``), start the server and add its address to the report.
+        Returns the message, with the server's address filled in if there is a server.
         """
         hello = joined.hello
         if not joined.serve_at:
@@ -53,17 +52,17 @@ class GroupService:
         return joined._replace(hello=hello._replace(group_address=self._server.address))
 
     def fds(self) -> tuple[int, ...]:
-        """Return descriptors that are readable when input may be pending. Also check ``next_deadline``."""
+        """Return the file descriptors to poll for messages from the ranks. Also honor ``next_deadline``."""
         return (self._server.fileno(),) if self._server else ()
 
     def next_deadline(self) -> float:
-        """Return when ``run_once`` is due: 0 while input is pending."""
+        """Return the time at which to call ``run_once``, or 0 if messages are already waiting."""
         if self._server is None or self._group is None:
             return inf
         return 0.0 if self._server.has_input() else self._group.next_deadline()
 
     def run_once(self, now: float) -> list[Message]:
-        """Handle the ranks' messages and the timers, and return the messages for the lighthouse."""
+        """Handle timers and the ranks' messages. Return the messages to send to the lighthouse."""
         if self._server is None or self._group is None:
             return []
         effects: list[Effect] = []
@@ -79,7 +78,7 @@ class GroupService:
         return self._perform(effects)
 
     def receive(self, message: Message, now: float) -> list[Message]:
-        """Handle a message from the lighthouse, and return the messages to send to it."""
+        """Handle a message from the lighthouse. Return the messages to send back."""
         return [] if self._group is None else self._perform(self._group.receive(message, now))
 
     def close(self) -> None:

@@ -1,10 +1,12 @@
-"""Membership at the lighthouse: joining, heartbeats, failure notifications and exit reports.
+"""A trainer's membership in a job: joining the lighthouse, heartbeats, failure notifications and leaving.
 
-Read ``session`` (the listener's protocol) and ``requests`` (the trainer's) first. Neither does I/O.
-``listener`` is the monitor process next to the trainer, and ``listener_loop`` is its event loop.
-``listener_hosts`` starts and stops the listener, and ``listener_supervisor`` restarts the listener and
-receives its notifications. ``process_watch`` detects the trainer's exit. ``membership`` combines these
-modules for a Manager.
+Each trainer has a *listener*, a monitor process that sends its heartbeats and reports its exit.
+
+- ``membership``: the entry point, which the Manager uses.
+- ``requests``, ``session``: the protocol state machines of the trainer and the listener. Read these first.
+- ``listener``, ``listener_loop``: the listener's main function and event loop.
+- ``listener_hosts``, ``listener_supervisor``: start, stop and restart listeners.
+- ``process_watch``: detects the trainer's exit.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Creates a ``Membership`` that uses ZeroMQ and a listener process, which monitors the trainer."""
+"""Builds a trainer's ``Membership`` with the production components: ZeroMQ and a monitor process."""
 
 from __future__ import annotations
 
@@ -18,16 +18,15 @@ from procguard.transport.zmq.rank_server import ZmqRankServer
 
 
 class Endpoint(NamedTuple):
-    """A lighthouse, and how to reach it."""
+    """The address and credentials of a lighthouse."""
 
     address: Address
     where: str
-    """The address and where it was set, for error messages."""
+    """The address and the setting that it came from, for error messages."""
     keys: MemberKeys | None
-    """None if the lighthouse does not require keys."""
+    """None if the lighthouse does not require authentication."""
 
     def connect(self) -> ZmqMemberTransport:
-        """Open a new connection."""
         return ZmqMemberTransport(self.address.host, self.address.port, self.keys)
 
 
@@ -40,15 +39,16 @@ def become_member(
     connect_timeout_s: float,
     proactive: bool = True,
 ) -> Membership:
-    """Join the lighthouse and return the membership.
+    """Join the job at the lighthouse.
 
     Args:
-        advertised: the address at which peers reach this machine.
+        advertised_host: the address at which peers can reach this machine.
         observer: the callbacks that receive failure notifications.
-        proactive: spawn a listener process and receive failure notifications.
+        proactive: spawn a monitor process (the *listener*) and get notified as soon as a peer fails.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: joining failed within ``connect_timeout_s``.
+        LighthouseUnreachable: the lighthouse did not reply within ``connect_timeout_s``.
+        LighthouseRejected: the lighthouse rejected this trainer.
     """
     host, port = endpoint.address.host, endpoint.address.port
     keys = endpoint.keys

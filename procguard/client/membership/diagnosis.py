@@ -1,4 +1,4 @@
-"""Answers the lighthouse's ``Diagnose``: tests TCP connections to peers, or captures the training stack."""
+"""Diagnostics that the lighthouse can request from a trainer: a stack trace, or a TCP probe of its peers."""
 
 from __future__ import annotations
 
@@ -23,11 +23,10 @@ ANSWERS_KEPT = 32
 
 
 def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
-    """Return the ``host:port`` addresses to which all of several TCP connection attempts fail.
+    """Return the ``host:port`` addresses that accept no TCP connection in ``CONNECT_ATTEMPTS`` tries.
 
-    The peer's kernel completes the handshake, so a peer that is busy or starved of CPU still passes. A pause
-    of this process cannot cause a failure, because the attempts continue in the kernel. Addresses that do not
-    resolve are skipped.
+    The kernel completes TCP handshakes, so a busy or paused process on either side does not cause a false
+    positive. Addresses that do not resolve are skipped.
     """
     targets = {address: found for address in addresses if (found := _resolved(address))}
     with selectors.PollSelector() as selector:
@@ -62,7 +61,7 @@ def _connect(selector: selectors.BaseSelector, address: str, family: int, sockad
 
 
 def _collect(selector: selectors.BaseSelector, targets: dict[str, Any]) -> None:
-    """Wait for one interval, and remove the targets that have accepted a connection."""
+    """Wait up to ``ATTEMPT_INTERVAL_S`` for pending connections, and drop connected ones from ``targets``."""
     deadline = time.monotonic() + ATTEMPT_INTERVAL_S
     is_last = False
     while targets and not is_last:
@@ -85,14 +84,14 @@ def stack_of(thread_id: int | None) -> str:
 
 
 def in_thread(work: Callable[[], None]) -> None:
-    with suppress(RuntimeError):  # no thread can be started; the lighthouse treats silence as inconclusive
+    with suppress(RuntimeError):  # out of threads; the lighthouse treats a missing reply as inconclusive
         threading.Thread(target=work, name="procguard-diagnosis", daemon=True).start()
 
 
 class Diagnostics:
-    """Runs each diagnosis on its own thread, so that it does not delay failure notifications.
+    """Handles ``Diagnose`` requests in background threads, so that they do not delay failure notifications.
 
-    A repeated probe request gets the cached answer. ``token`` identifies this process to the lighthouse.
+    ``token`` identifies this process to the lighthouse.
     """
 
     def __init__(
@@ -104,7 +103,7 @@ class Diagnostics:
     ) -> None:
         self._token, self._send, self._probe, self._run = token, send, probe, run
         self._answers: dict[int, list[Diagnosis]] = {}
-        """The answer to each probe, by request number. The list is empty while the probe is running."""
+        """Cached probe results by request number, for retried requests. Empty while the probe is running."""
 
     def receive(self, request: Diagnose, training_thread: int | None = None) -> None:
         if not request.addresses:

@@ -1,10 +1,9 @@
-"""The trainer's connection to the lighthouse: blocking calls that drive the ``Requests`` state machine.
+"""The trainer's blocking client for the lighthouse. It does the I/O for the ``Requests`` state machine.
 
-Any thread may call it, and a lock serializes the calls. Errors include the address, the setting it came from
-and the likely cause.
+The client is thread-safe: a lock serializes its calls. It sends no heartbeats, which are the job of the
+trainer's monitor process (the *listener*).
 
-The *listener* sends the trainer's heartbeats and receives its failure notifications. An *incarnation*
-identifies one membership of a replica. The replica gets a new incarnation each time it rejoins.
+An *incarnation* is one period of a replica's membership in the job. Each rejoin starts a new one.
 """
 
 from __future__ import annotations
@@ -59,21 +58,21 @@ from procguard.wire.messages import (
 _log = logging.getLogger(__name__)
 
 RECEIVE_MAX = 1
-"""Frames per read. The first is usually the reply, and polling for more adds latency."""
+"""Read one message at a time: the first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 HELLO_ROUNDS_MAX = 2
-"""Caps the number of earlier quorum requests that a Hello reports. Higher counts would change nothing."""
+"""Stop counting quorum requests at 2, because the lighthouse treats all higher counts identically."""
 WAIT_LOG_AFTER_S = 10.0
-"""How long a quorum request waits before logging why. The message repeats whenever the wait has doubled."""
+"""Log a warning after waiting this long for a quorum, and again each time the total wait doubles."""
 
 
 class LighthouseClient:
-    """Joins the lighthouse, requests quorums and leaves.
+    """Joins a job at the lighthouse, requests quorums, and leaves the job.
 
     Args:
-        where: the address and where it was set, for error messages.
-        on_new_incarnation: called on the requesting thread for each incarnation that the lighthouse assigns.
-        on_heartbeats_lost: called on the requesting thread if the listener's heartbeats have timed out.
+        where: the lighthouse's address and the setting that it came from, for error messages.
+        on_new_incarnation: called after each join or rejoin, on the thread that made the request.
+        on_heartbeats_lost: called if the listener's heartbeats time out, also on that thread.
     """
 
     def __init__(
@@ -98,13 +97,13 @@ class LighthouseClient:
 
     @property
     def welcome(self) -> Welcome:
-        """The most recent ``Welcome``. Available once ``join`` has returned."""
+        """The lighthouse's reply to the most recent join. Available once ``join`` has returned."""
         assert self._requests.welcome is not None
         return self._requests.welcome
 
     @property
     def epoch(self) -> int:
-        """The highest lighthouse generation number seen so far. This is not a training epoch."""
+        """The highest lighthouse generation (restart counter) seen so far. Unrelated to training epochs."""
         return self._requests.epoch
 
     @property
@@ -113,22 +112,22 @@ class LighthouseClient:
 
     @property
     def peer_step(self) -> int | None:
-        """The highest step of another live replica, according to the last ``lookup``. None without a reply.
+        """The highest step among the other live replicas as of the last ``lookup``, or None if unknown.
 
-        This replica can heal from a peer if it has committed fewer steps than the peer.
+        If it is ahead of this replica's step, this replica can recover its state from a peer.
         """
         return self._requests.peer_step
 
     def begin_round(self, number: int) -> None:
-        """Record that this rank has made ``number`` quorum requests, for later ``Hello`` messages to report.
+        """Update this rank's count of quorum requests, which it reports to the lighthouse when it rejoins.
 
-        Call this for a request that goes through the replica group's server instead of this connection.
+        This is needed in a multi-rank group, whose requests go through rank 0 and bypass this client.
         """
         if self._requests.hello.rounds < HELLO_ROUNDS_MAX:
             self._requests.hello = self._requests.hello._replace(rounds=number)
 
     def report_blocked(self, incarnation: Incarnation, text: str) -> None:
-        """Ask the lighthouse to evict this incarnation for the reason ``text``. No acknowledgment is sent."""
+        """Ask the lighthouse to evict this replica, giving ``text`` as the reason. There is no reply."""
         with self._lock:
             if not self._leaving:
                 self._perform(
@@ -136,11 +135,14 @@ class LighthouseClient:
                 )
 
     def join(self, timeout_s: float, topic: bytes = b"") -> Welcome:
-        """Join as a member. The lighthouse watches the subscription to ``topic`` to detect a disconnect.
+        """Join the job.
+
+        ``topic`` is the listener's private ZeroMQ topic. The lighthouse detects a disconnect when the
+        subscription to it ends.
 
         Raises:
             LighthouseUnreachable: there was no reply in time.
-            LighthouseRejected: the lighthouse rejected the request, or another process holds the ID.
+            LighthouseRejected: the request was rejected, for example because the replica ID is in use.
         """
         with self._lock:
             if not self._run_request(self._requests.join(self._clock(), topic), timeout_s):
@@ -161,15 +163,13 @@ class LighthouseClient:
         """Request the next quorum and wait for it.
 
         Args:
-            get_end: returns the listener's report that this incarnation has ended, or None. Polled during the
-                wait.
-            waited_s: the time that the caller has already waited, for the error message.
-            stops: returns the scope of a requested graceful stop: this replica, the whole job, or
-                ``StopScope.NONE`` without a request. Polled during the wait.
+            get_incarnation_end: polled during the wait to detect that this replica was evicted.
+            waited_s: how long the caller has already waited. Used only in the timeout message.
+            get_stop_scope: polled during the wait to detect a request to stop gracefully.
 
         Raises:
-            QuorumTimeout: no quorum formed in time. The message names what was missing.
-            QuorumForgone: this replica is stopping, and a quorum may not form in time.
+            QuorumTimeout: no quorum formed in time.
+            QuorumForgone: the wait was abandoned because of a graceful stop.
             LighthouseRejected: the lighthouse no longer accepts this process as a member.
             UsageError: ``leave`` was called before or during the wait.
         """
@@ -195,7 +195,9 @@ class LighthouseClient:
             return requests.quorum
 
     def lookup(self, timeout_s: float, get_end: Callable[[], IncarnationEnded | None] = lambda: None) -> str:
-        """Return the address of the group's server, or "" on a timeout. Rejoins first after an eviction.
+        """Return the address of the server on this replica group's rank 0, or "" on a timeout.
+
+        If the replica was evicted, it rejoins first.
 
         Raises:
             ReplicaGroupLost: the replica cannot rejoin, because other processes have taken its ID.
@@ -221,9 +223,9 @@ class LighthouseClient:
             return requests.group_address
 
     def leave(self, step: int, timeout_s: float, reason: LeaveReason = LeaveReason.UNSTATED) -> bool:
-        """Announce the departure, and return whether the lighthouse acknowledged it in time.
+        """Leave the job, and return whether the lighthouse acknowledged that in time.
 
-        Safe in any thread. It interrupts a call in progress, and only ``close`` may follow.
+        This interrupts a blocking call in another thread. Only ``close`` may be called afterward.
         """
         self._leaving = True
         self._wakeup.wake()
@@ -231,7 +233,6 @@ class LighthouseClient:
             return self._run_request(self._requests.leave(step, self._clock(), reason), timeout_s)
 
     def close(self) -> None:
-        """Close the connection."""
         with self._lock:
             self._transport.close()
             self._wakeup.close()
@@ -294,7 +295,6 @@ class LighthouseClient:
             raise QuorumForgone(text, stops, reason, all_wait=all_wait)
 
     def _check_incarnation_end(self, get_end: Callable[[], IncarnationEnded | None]) -> None:
-        """Stop using the current incarnation in requests if the listener has reported its end."""
         end = get_end()
         if end is not None:
             self._perform(self._requests.incarnation_ended(end.incarnation, end.epoch))
@@ -303,7 +303,7 @@ class LighthouseClient:
         try:
             message = self._codec.decode(frame)
         except ProtocolError:
-            return  # probably another protocol version; the request will time out
+            return  # probably a protocol version mismatch; the request will time out
         earlier = self._requests.refusal
         self._perform(self._requests.receive(message, self._clock()))
         refusal = self._requests.refusal
@@ -337,7 +337,10 @@ class LighthouseClient:
 
 
 def explain_unreachable(where: str, timeout_s: float, keys: str = "") -> str:
-    """Probe the address and describe the likely cause. ``keys`` describes a key problem, if any."""
+    """Return an error message that gives the likely reason why the lighthouse does not respond.
+
+    The reason is ``auth_error`` if there is one. Otherwise it is found by probing the address.
+    """
     return f"no lighthouse answered at {where} within {timeout_s:g} s: {_diagnose_silence(where, keys)}"
 
 
@@ -373,7 +376,7 @@ def local_address_toward(host: str, port: int, timeout_s: float = 0.0) -> str:
     """Return the local address that routes to ``host``, without sending anything.
 
     Raises:
-        LighthouseUnreachable: the name did not resolve, or had no route, for ``timeout_s``.
+        LighthouseUnreachable: ``host`` is still unresolvable or unroutable after ``timeout_s``.
     """
     deadline = time.monotonic() + timeout_s
     while True:

@@ -28,11 +28,7 @@ SEND_TIMEOUT_S = 1.0
 
 
 class LinkEnd(Protocol):
-    """One end of a link."""
-
-    def fileno(self) -> int:
-        """Return the descriptor to poll for reading."""
-        ...
+    def fileno(self) -> int: ...
 
     def send(self, message: LinkMessage) -> bool:
         """Send a message. Return False if the other end has closed or stopped reading."""
@@ -42,9 +38,7 @@ class LinkEnd(Protocol):
         """Return the received messages, or None if the link has closed. Call when ``fileno`` is readable."""
         ...
 
-    def close(self) -> None:
-        """Close the link in both directions."""
-        ...
+    def close(self) -> None: ...
 
 
 class Link:
@@ -60,19 +54,17 @@ class Link:
         return self._end.fileno()
 
     def send(self, message: LinkMessage) -> bool:
-        """Send a message. Return False if the other end has closed or stopped reading."""
         frame = LINK.encode(message)
         with self._sending:
             try:
                 self._end.sendall(LENGTH.pack(len(frame)) + frame)
             except OSError:
-                with suppress(OSError):  # already disconnected
+                with suppress(OSError):
                     self._end.shutdown(socket.SHUT_RDWR)
                 return False
         return True
 
     def receive(self) -> list[LinkMessage] | None:
-        """Return the received messages, or None if the link has closed. Call when ``fileno`` is readable."""
         try:
             chunk = self._end.recv(RECEIVE_BYTES)
         except TimeoutError:
@@ -88,7 +80,6 @@ class Link:
             return None
 
     def _whole_frames(self) -> Iterator[bytes]:
-        """Remove the complete frames from the receive buffer and yield them."""
         while len(self._received) >= LENGTH.size:
             (length,) = LENGTH.unpack_from(self._received)
             if length > FRAME_BYTES_MAX:
@@ -101,13 +92,13 @@ class Link:
             yield frame
 
     def close(self) -> None:
-        with suppress(OSError):  # already closed
-            self._end.shutdown(socket.SHUT_RDWR)  # a forked child may hold a copy of the descriptor
+        with suppress(OSError):
+            self._end.shutdown(socket.SHUT_RDWR)  # close() alone sends no EOF if a fork holds the socket
         self._end.close()
 
 
 class ListenerLink(Link):
-    """The listener's end. It queues messages instead of blocking, because a busy trainer may not read."""
+    """The listener's end of the link. It queues messages rather than block on a busy trainer."""
 
     def __init__(self, end: socket.socket) -> None:
         super().__init__(end)
@@ -119,7 +110,7 @@ class ListenerLink(Link):
         data = LENGTH.pack(len(frame)) + frame
         with self._sending:
             if self._backlog:
-                # Skip duplicates, which occur because the lighthouse repeats its requests.
+                # The lighthouse retries its requests to the trainer, so avoid queueing duplicates.
                 if data != self._backlog[-1]:
                     self._backlog.append(data)
                 return True
@@ -135,7 +126,7 @@ class ListenerLink(Link):
 
     def _drain(self) -> None:
         while True:
-            with suppress(OSError):  # the link has ended, which ``receive`` reports
+            with suppress(OSError):  # ``receive`` reports the closed link
                 self._end.sendall(self._backlog[0])
             with self._sending:
                 self._backlog.popleft()

@@ -1,10 +1,10 @@
-"""The listener process, which monitors one trainer. The trainer starts it with ``ListenerProcess``.
+"""The entry point of the *listener*, a process that sends a trainer's heartbeats and reports its exit.
 
-It is independent of the trainer's GIL and must outlive the trainer to report its exit. It therefore runs in
-its own session, ignores SIGINT, SIGTERM and SIGHUP, and holds none of the trainer's standard streams. Its
-arguments give the inherited descriptors, the lighthouse's address and a ZeroMQ subscription topic that only
-this listener uses. The trainer sends the remaining configuration over an inherited socket. If the lighthouse
-requires a key, the replica's key arrives through a pipe.
+As a separate process, it is unaffected by the trainer's GIL. It must outlive the trainer, so it runs in its
+own session, ignores SIGINT, SIGTERM and SIGHUP, and holds none of the trainer's standard streams.
+
+The trainer spawns it with ``ListenerProcess``. The lighthouse's address is passed on the command line, any
+authentication keys through a pipe, and the rest of the configuration over an inherited socket.
 
 To start within 30 ms, it imports only zmq, msgspec and the ProcGuard modules that it needs.
 """
@@ -39,18 +39,18 @@ from procguard.wire.listener_messages import LogLine
 from procguard.wire.messages import Cause, CauseKind, NoticeBatch, Phase, StopScope
 
 EXIT_DELAY_S = 0.05
-"""How long the listener waits between its last message and its exit.
+"""How long the listener sleeps before it exits.
 
-Exiting takes 2 ms of CPU time, which would delay the surviving trainers' reaction to the failure.
+Process teardown takes 2 ms of CPU time, which would compete with other trainers as they react to a failure.
 """
 _PHASES = {int(phase): phase for phase in Phase}
 
 
 PROGRAM = "from procguard.client.membership.listener import run; run()"
-"""The program for ``ListenerProcess``.
+"""The Python source that ``ListenerProcess`` runs.
 
-The caller passes the lighthouse's host and port, and the IP version that worked for the trainer: "4", "6", or
-empty if unknown. ``ListenerProcess`` adds the other arguments.
+The caller supplies three arguments: the lighthouse's host, its port, and the IP version ("4", "6", or empty
+if unknown).
 """
 
 
@@ -80,7 +80,7 @@ class ProcessWatch:
 
 
 def cause_of(death: Death) -> Cause:
-    """Convert a ``Death`` to its wire representation."""
+    """Convert the details of a process exit to the ``Cause`` that is sent to the lighthouse."""
     if death.exec:
         return Cause(CauseKind.PROCESS_REPLACED)
     return Cause(CauseKind.PROCESS_EXIT, death.exit_code, death.signal, death.core)
@@ -98,7 +98,7 @@ class LinkLog(logging.Handler):
 
 
 def inherited_keys(fd: int) -> MemberKeys:
-    """Read the keys from the trainer's pipe.
+    """Read the authentication keys from the pipe that the trainer passed to this process.
 
     This does not wait for EOF, because a forked child of the trainer may keep the pipe open.
     """
@@ -108,7 +108,6 @@ def inherited_keys(fd: int) -> MemberKeys:
 
 
 def main(host: str, port: int, topic: bytes) -> None:
-    """Set up the connections to the trainer and the lighthouse, and run the listener's event loop."""
     for number in SENT_TO_ALL:
         signal.signal(number, signal.SIG_IGN)
     run_promptly()
@@ -132,9 +131,8 @@ def main(host: str, port: int, topic: bytes) -> None:
 
 
 def run() -> None:
-    """Run the listener process. ``PROGRAM`` calls this."""
     WIRE.prepare(NoticeBatch)
-    gc.freeze()  # a garbage collection that scans the imported objects could delay a notification by 2 ms
+    gc.freeze()  # a GC pass over the imported modules could delay a failure notification by 2 ms
     host, port, family, topic = sys.argv[2:]
     if family:
         answered_over_ipv6[host, int(port)] = family == "6"

@@ -1,9 +1,10 @@
-"""Starts and stops listeners, either in a separate process or in a thread of the trainer.
+"""Runs a listener either in a separate process or in a thread of the trainer, behind one interface.
 
-A *listener* monitors a trainer, sends its heartbeats, and forwards the lighthouse's failure notifications.
+A *listener* monitors a trainer, sends its heartbeats, and forwards the lighthouse's failure notifications to
+it over a socket pair (the *link*). Each listener subscribes to a private ZeroMQ *topic*, which lets the
+lighthouse detect when it disconnects.
 
-Both kinds have a ``Link`` to the trainer and stop the same way, so ``listener_supervisor`` treats them
-identically. Constructors, ``close`` and ``describe_exit`` may block briefly.
+Starting a listener may block briefly.
 """
 
 from __future__ import annotations
@@ -35,19 +36,17 @@ EXIT_STATUS_TIMEOUT_S = 0.1
 
 
 class Listener(Protocol):
-    """A running listener."""
+    """The trainer's handle to a running listener."""
 
     @property
-    def link(self) -> LinkEnd:
-        """The trainer's end of the link."""
-        ...
+    def link(self) -> LinkEnd: ...
 
     pid: int | None
     """The listener's process ID, or None if it runs in a thread."""
 
     @property
     def end_fd(self) -> int | None:
-        """A descriptor that becomes readable when the process exits. If None, watch the link instead."""
+        """Becomes readable when the listener process exits. If None, watch the link for EOF instead."""
         ...
 
     def close(self) -> None:
@@ -55,19 +54,19 @@ class Listener(Protocol):
         ...
 
     def describe_exit(self) -> str:
-        """Clean up a listener whose link or process has ended, and describe its exit. May block briefly."""
+        """Reap a listener that has exited or closed its link, and return the reason. May block briefly."""
         ...
 
 
 class ListenerProcess:
-    """A listener in a separate process. It monitors the trainer through the descriptors of ``watched``.
+    """A listener in a separate process.
 
     Args:
-        program, arguments: Python source and its ``sys.argv[2:]``. The listener's private subscription
-            topic is appended as the last argument. The new process inherits the link, the descriptors of
-            ``watched`` and the secret's pipe (see ``spawn.inherited_fds``).
-        secret: passed through a pipe, if not empty. A pipe is used because other processes could read an
-            argument or environment variable, and a file may have changed since the trainer read it.
+        program: the Python source to run.
+        arguments: the program's command-line arguments. A new topic is appended to them.
+        watched: the file descriptors through which the listener monitors the trainer.
+        secret: the authentication keys, if any. They go through a pipe, because other processes can read
+            arguments and environment variables, and the key file may have changed since it was read.
 
     Raises:
         OSError: the process could not be started.
@@ -97,7 +96,7 @@ class ListenerProcess:
             on_failure.pop_all()
         self.pid: int | None = self._process.pid
         self.link = Link(local)
-        LINK.prepare(PeerNotices)  # build the decoder now, while the listener is starting
+        LINK.prepare(PeerNotices)  # build the message decoder while the listener is starting
 
     @property
     def end_fd(self) -> int | None:
@@ -124,7 +123,7 @@ class ListenerProcess:
         has_exited = self._process.wait(timeout_s)
         if not has_exited:
             self._process.kill()
-            self._process.wait(EXIT_TIMEOUT_S)  # bounded, because it may be stuck in the kernel
+            self._process.wait(EXIT_TIMEOUT_S)  # even a killed process can hang in the kernel
         self._process.close()
         return has_exited
 
@@ -132,7 +131,7 @@ class ListenerProcess:
 class ListenerThread:
     """A listener in a daemon thread, used while the listener process is not ready or is disabled.
 
-    If ``pass_notices`` is False, it does not forward notifications about peers to the trainer.
+    If ``pass_notices`` is False, the trainer is not notified of peer failures.
     """
 
     pid: int | None = None
@@ -173,7 +172,7 @@ class ListenerThread:
 
 
 class ThreadWatch:
-    """Reads the trainer's status for a listener thread, which never sees its own process dead or stopped."""
+    """Reads the trainer's status from inside its own process, so it never reports an exit or a SIGSTOP."""
 
     def __init__(self, status: SharedStatus) -> None:
         self._status = status
@@ -188,7 +187,6 @@ class ThreadWatch:
 
 
 def new_topic() -> bytes:
-    """Return a random subscription topic that is private to one listener."""
     return listener_topic(secrets.token_bytes(NONCE_BYTES))
 
 
@@ -205,7 +203,7 @@ def _pipe_with(content: bytes) -> int:
 
 
 def _environ() -> dict[str, str]:
-    """Return this environment, tagged so that a guard looking for orphans recognizes the listener."""
+    """Return the listener's environment, which exempts it from the supervisor's orphan cleanup."""
     environ = dict(os.environ)
     if tags := Variable(START_VARIABLE, str).read(environ):
         environ[START_VARIABLE] = f"{tags}:{LISTENER}"

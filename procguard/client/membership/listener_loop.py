@@ -1,10 +1,7 @@
-"""The event loop of a listener, which sends a trainer's heartbeats and receives its failure notifications.
+"""The event loop of a *listener*, which sends a trainer's heartbeats and receives its failure notifications.
 
-The loop passes messages to a ``Session`` and performs the I/O that the session requests. It makes no
-decisions about the job. The *link* is the listener's connection to the trainer.
-
-A ``TrainerWatch`` provides the trainer's state. In a separate listener process, the state comes from the
-process watcher. In a thread of the trainer, it is the trainer's own status.
+The listener is a separate process or a thread of the trainer, and talks to the trainer over a socket pair
+(the *link*). The protocol logic is in the ``Session`` state machine, and this loop does its I/O.
 """
 
 from __future__ import annotations
@@ -40,15 +37,15 @@ from procguard.wire.protocol import Message
 _log = logging.getLogger(__name__)
 
 FRAMES_MAX = 1
-"""Frames per read of a connection. Polling for a second frame would delay a notification by 0.05 ms."""
+"""Read one message at a time, because polling for a second would delay a failure notification by 0.05 ms."""
 YIELD_CPU_S = 0.005
 """How long to sleep after reporting the trainer's exit, so that surviving trainers get the CPU to react."""
 EXIT_CONFIRMATION_TIMEOUT_S = 0.2
-"""How long the process watcher may take to confirm the trainer's exit after the link has closed."""
+"""After the link closes, how long to wait for the OS to report the trainer's exit."""
 
 
 class TrainerWatch(Protocol):
-    """The loop's view of its trainer."""
+    """Monitors the trainer's status and detects its exit."""
 
     def fds(self) -> Sequence[int]:
         """Return descriptors that become readable when the trainer may have exited."""
@@ -60,12 +57,11 @@ class TrainerWatch(Protocol):
 
 
 class ListenerLoop:
-    """Runs one session until it is done.
+    """Runs a ``Session`` to completion.
 
     Args:
-        watch: provides the trainer's state. If None, a closed link counts as the trainer's exit.
-        group_service: serves the trainer's replica group if the trainer is rank 0 of a multi-rank group.
-        pause: sleeps for a number of seconds.
+        watch: monitors the trainer. If None, the trainer is assumed to have exited when the link closes.
+        group_service: merges the requests of a multi-rank replica group. Active only on rank 0.
     """
 
     def __init__(
@@ -90,20 +86,18 @@ class ListenerLoop:
         self._quit_at = inf
 
     def run(self) -> None:
-        """Run until the trainer's exit is reported, or the trainer leaves or stops this session."""
+        """Run until the trainer exits, leaves the job, or stops this listener."""
         while not self.is_over():
             self.run_once()
 
     def is_over(self) -> bool:
-        """Return whether the loop should exit."""
         return self._session.state is SessionState.DONE or self._clock() >= self._quit_at
 
     def next_deadline(self) -> float:
-        """Return when ``run_once`` is due if no event arrives earlier."""
+        """Return the time at which the next timer expires."""
         return min(self._session.next_deadline(), self._group_service.next_deadline(), self._quit_at)
 
     def run_once(self) -> None:
-        """Wait for the next event and handle it."""
         watched = tuple(self._watch.fds()) if self._watch else ()
         fds = (*watched, *self._group_service.fds())
         if self._link_open:
@@ -111,8 +105,8 @@ class ListenerLoop:
         wait_s = self.next_deadline() - self._clock()
         ready = self._transport.wait(max(0.0, min(wait_s, 3600.0)), fds)
         now = self._clock()
-        # Read the trainer's messages first. They contain the trainer's identity and any uncaught exception,
-        # which the exit report needs.
+        # Read the trainer's messages before checking for its exit. The exit report to the lighthouse needs
+        # the trainer's identity and any uncaught exception from these messages.
         if self._link_open and self._link.fileno() in ready:
             self._receive_from_trainer(now)
         if any(fd in ready for fd in watched):
@@ -125,13 +119,13 @@ class ListenerLoop:
                 self._perform(self._session.receive_published(message, now))
         if now >= self._session.next_deadline():
             self._perform(self._session.time_passed(self._poll_trainer(now), now))
-        # Notify the local supervisor that the peers continued without this replica. The stalled trainer may
-        # be unable to report that itself.
+        # If the other replicas have continued without this trainer, tell the process supervisor on this
+        # machine. The trainer may be hung and unable to do so itself.
         if self._session.is_left_behind:
             ProgressChannel().send(Report(os.getpid(), is_left_behind=True))
 
     def _poll_trainer(self, now: float) -> TrainerStatus:
-        """Return the trainer's status, and pass its exit to the session immediately."""
+        """Return the trainer's status. If the trainer has exited, report that to the session immediately."""
         if self._watch is None:
             return TrainerStatus()
         trainer, cause = self._watch.look()
@@ -149,13 +143,11 @@ class ListenerLoop:
             return
         for message in messages:
             if isinstance(message, Joined):
-                # adds the group server's address
                 message = self._group_service.joined(message)  # noqa: PLW2901
             if isinstance(message, FromTrainer):
                 self._perform(self._session.receive_from_trainer(message, now))
 
     def _link_ended(self, now: float) -> None:
-        """Handle a closed link. The process watcher shows whether the trainer has exited."""
         self._link_open = False
         if self._watch is None:
             self._perform(self._session.trainer_died(Cause(CauseKind.PROCESS_EXIT), 0, now))
@@ -170,7 +162,6 @@ class ListenerLoop:
             self._send(self._group_service.receive(message, now))
 
     def _send(self, requests: list[Message]) -> None:
-        """Send the group's requests to the lighthouse."""
         for request in requests:
             self._transport.send(self._codec.encode(request))
 

@@ -1,14 +1,14 @@
-"""The failure thread, which keeps a listener running and passes its notifications to the Manager.
+"""The trainer's *failure thread*, which keeps a listener running and passes its notifications to the Manager.
 
-A listener sends a trainer's heartbeats to the lighthouse and receives the lighthouse's failure notifications.
-With proactive recovery the listener is a process. Starting that process takes 30 ms on an idle machine and
-300 ms on a loaded one. That can be longer than the lighthouse waits for a disconnected member. Whenever the
-process is not ready, a second listener therefore runs in a thread of the trainer. Both listeners send the
-lighthouse the same token, a random ID of the trainer process.
+A *listener* sends the trainer's heartbeats to the lighthouse and receives failure notifications. It normally
+runs as a separate process. Spawning one takes 30 to 300 ms, which can be long enough for the lighthouse to
+evict the trainer. A fallback listener therefore runs in a thread whenever the process is not ready.
 
-Starting and stopping listeners can block, so the failure thread queues these operations for a worker thread.
-The failure thread waits only on its selector. It watches each listener's link (its connection to the
-trainer). It also watches the pidfd, because a forked child can keep the link open after the listener exits.
+Starting or stopping a listener can block, so the failure thread delegates both to a worker thread. The
+failure thread polls each listener's socket (its *link*). It also polls the listener's pidfd, because a forked
+child can keep the link open after the listener exits.
+
+An *incarnation* is one period of the replica's membership in the job, from joining until eviction or exit.
 """
 
 from __future__ import annotations
@@ -51,13 +51,13 @@ RESPAWN_FIRST_S = 0.0
 RESPAWN_NEXT_S = 1.0
 RESPAWN_LAST_S = 30.0
 STABLE_S = 60.0
-"""A listener that exits after running for this long is restarted without a delay."""
+"""A listener that stays up for this long resets the restart backoff."""
 CLOSE_TIMEOUT_S = 5.0
-"""How long to wait for the failure thread, which a user callback may block."""
+"""How long ``close`` waits for the failure thread, which may be blocked in a user callback."""
 
 
 class FailureObserver(Protocol):
-    """Receives failure notifications on the failure thread. ``epoch`` is the lighthouse's generation."""
+    """Callbacks that run on the failure thread. ``epoch`` is the lighthouse's restart counter."""
 
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None: ...
 
@@ -67,7 +67,7 @@ class FailureObserver(Protocol):
         """Called when a newer quorum does not include this replica."""
 
     def regroup(self, regroup: Regroup) -> None:
-        """Called when the lighthouse tells the members to stop reusing their quorum and request a new one."""
+        """Called when the lighthouse invalidates the cached quorum, so that a new one must be requested."""
 
 
 class ListenerSlot:
@@ -78,24 +78,18 @@ class ListenerSlot:
         self.start = start
         self.listener: Listener | None = None
         self.watched: tuple[int, ...] = ()
-        """The descriptors registered with the selector: the link and, if there is one, the pidfd."""
         self.is_starting = False
         self.is_ready = False
         self.due_at = -inf
         self.problem = ""
-        """The error of the last failed start."""
         self._delay_s = RESPAWN_FIRST_S
         self._since = -inf
 
     def starting(self, now: float) -> None:
-        """Record that a listener is being started."""
         self.is_starting, self._since = True, now
 
     def back_off(self, now: float) -> None:
-        """Schedule a restart: immediately the first time, then with exponential backoff.
-
-        The backoff is reset once a listener has run for ``STABLE_S``.
-        """
+        """Schedule a restart: immediately the first time, then with exponential backoff."""
         if now - self._since > STABLE_S:
             self._delay_s = RESPAWN_FIRST_S
         self.due_at = now + self._delay_s
@@ -103,7 +97,7 @@ class ListenerSlot:
 
 
 class WatchedFd(NamedTuple):
-    """Selector data for a listener's link or, if ``is_end``, for its pidfd."""
+    """The data attached to a file descriptor in the selector: a listener's link or its pidfd."""
 
     slot: ListenerSlot
     listener: Listener
@@ -120,10 +114,9 @@ class ListenerSupervisor:
 
     Args:
         start_thread: starts a listener in a thread.
-        start_process: starts a listener process. None disables it.
-        worker: starts and stops the listeners, except for the initial start.
-        run_promptly: called by the failure thread at startup to reduce its scheduling latency.
-        selector: reports which links are readable.
+        start_process: starts a listener process. If None, only the thread is used.
+        worker: the executor that starts and stops listeners in the background.
+        run_promptly: lowers the calling thread's scheduling latency. The failure thread calls it at startup.
     """
 
     def __init__(
@@ -145,18 +138,18 @@ class ListenerSupervisor:
         self._clock = clock
         self._lock = threading.Lock()
         self._first_message: Joining | Joined | None = None
-        """The first message to a new listener."""
+        """The trainer's identity, which each new listener is sent first."""
         self._in_quorum: InQuorum | None = None
         self._incarnation_end: IncarnationEnded | None = None
         self._heard_at = -inf
-        """The time up to which all of the lighthouse's notifications are known to have been received."""
+        """Every notification that the lighthouse published before this time has been received."""
         self.is_lighthouse_unreachable = False
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
         """Called on the failure thread when the lighthouse requests a stack trace or a probe of peers."""
         self.abort: Callable[[Abort], None] = lambda abort: None
         """Called on the failure thread when the lighthouse tells this rank to abort its step.
 
-        The lighthouse sends ``Diagnose`` and ``Abort`` only to members that send it reports on their steps.
+        ``diagnose`` and ``abort`` are called only if this trainer sends step reports to the lighthouse.
         """
         self._closing = False
         self._settled = threading.Event()
@@ -169,14 +162,14 @@ class ListenerSupervisor:
         self._thread = threading.Thread(target=self._run, name="procguard-failures", daemon=True)
 
     def start_listeners(self, joining: Joining) -> None:
-        """Start the initial listeners, whose startup overlaps with the trainer's join."""
+        """Start the first listeners. Call this before joining, so that they start up in the meantime."""
         self._first_message = joining
         for slot in self._slots:
             slot.starting(self._clock())
             self._start(slot)
 
     def joined(self, joined: Joined) -> None:
-        """Make the listeners send heartbeats for a new incarnation (one period of membership in the job)."""
+        """Tell the listeners that the trainer has joined or rejoined, so that they send its heartbeats."""
         with self._lock:
             self._first_message, self._in_quorum, self._incarnation_end = joined, None, None
         self.send(joined)
@@ -186,9 +179,9 @@ class ListenerSupervisor:
         self._thread.start()
 
     def in_quorum(self, message: InQuorum, asked_at: float = -inf) -> None:
-        """Notify the listeners of the quorum in use, which was requested at ``asked_at``.
+        """Tell the listeners which quorum the trainer is using, and start the lease from ``requested_at``.
 
-        Repeating the same quorum does nothing. In particular, it does not renew the lease.
+        A repeated call for the same quorum is a no-op and does not renew the lease.
         """
         with self._lock:
             if message == self._in_quorum:
@@ -198,15 +191,15 @@ class ListenerSupervisor:
         self.send(message)
 
     def is_lease_valid(self) -> bool:
-        """Return whether the last quorum's lease, the period in which it may be reused, still holds.
+        """Return whether the last quorum may still be reused without asking the lighthouse.
 
-        The lease starts at the last contact with the lighthouse at which no notification was missing.
+        The lease is renewed each time the lighthouse confirms that this trainer has missed no notification.
         """
         last = self._in_quorum
         return last is not None and self._clock() < self._heard_at + last.quorum.lease_s
 
     def send(self, message: FromTrainer) -> None:
-        """Send a message to all listeners, from any thread."""
+        """Send a message to all listeners. Thread-safe."""
         for listener in self._listeners():
             listener.link.send(message)
 
@@ -221,9 +214,9 @@ class ListenerSupervisor:
         self.call_later(0.0, self._replace)
 
     def await_listener(self, timeout_s: float) -> float:
-        """Wait for the first listener process to be ready, and return the seconds waited.
+        """Wait until the listener process is ready, and return the seconds waited.
 
-        It does not wait again after a timeout, or for a process that has exited or failed to start.
+        Once the first startup has succeeded, failed or timed out, this returns immediately.
         """
         began = self._clock()
         if self._process_slot is None or self._settled.wait(timeout_s):
@@ -236,16 +229,14 @@ class ListenerSupervisor:
 
     @property
     def incarnation_end(self) -> IncarnationEnded | None:
-        """The end of the current incarnation, if a listener has reported one."""
+        """A listener's report that the current incarnation has ended, for example by eviction, or None."""
         return self._incarnation_end
 
     @property
     def listening_pids(self) -> list[int]:
-        """The PIDs of the listener processes, for diagnostics."""
         return [listener.pid for listener in self._listeners() if listener.pid is not None]
 
     def close(self) -> None:
-        """Stop all listeners and end the failure thread."""
         self._closing = True
         self._settled.set()
         self._wake()
@@ -276,13 +267,12 @@ class ListenerSupervisor:
         self._wakeup.close()
 
     def run_once(self) -> None:
-        """Wait for the next event and handle it."""
         self._fill_slots()
         ready = self._selector.select(self._timeout_s())
         for key, _ in sorted(ready, key=_exits_last):
             if key.data is None:
                 self._wakeup.clear()
-            elif key.data.slot.listener is key.data.listener:  # otherwise it was just stopped
+            elif key.data.slot.listener is key.data.listener:  # skip events of a stopped listener
                 self._read(key.data)
         self._run_due()
 
@@ -295,7 +285,7 @@ class ListenerSupervisor:
             self._receive(watched.slot, message)
 
     def _wanted_slots(self) -> list[ListenerSlot]:
-        """Return the slots that need a listener. The thread is needed only while no process is ready."""
+        """Return the slots that need a listener, omitting the fallback thread if the process is ready."""
         process_is_ready = self._process_slot is not None and self._process_slot.is_ready
         return [slot for slot in self._slots if slot is self._process_slot or not process_is_ready]
 
@@ -345,7 +335,7 @@ class ListenerSupervisor:
             listener.close()
 
     def next_deadline(self) -> float:
-        """Return when ``run_once`` is due if no event arrives earlier."""
+        """Return the time of the next scheduled call or listener restart."""
         times = [
             slot.due_at for slot in self._wanted_slots() if slot.listener is None and not slot.is_starting
         ]
