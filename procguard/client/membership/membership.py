@@ -1,12 +1,13 @@
-"""One trainer's membership: its lighthouse connection, listeners and shared status.
+"""Connects a trainer process to the lighthouse, the server that forms quorums and detects failures.
 
-The Manager requests quorums and receives failure notifications here, without knowing which processes and
-threads are involved. A *listener* is a process or thread that sends the trainer's heartbeats and receives
-notifications. The trainer's *failure thread* keeps a listener running and passes on the notifications. The
-*group's server*, at rank 0, combines the quorum requests and commit votes of the replica's ranks.
+The Manager uses ``Membership`` to request quorums and receive failure notifications. It hides these parts:
 
-An uncaught exception is sent to the listener before the process exits, so that the exit report can name it. A
-forked child, such as a data loader worker, silently detaches from its parent's membership.
+- The *listener*, a process or thread that sends the trainer's heartbeats and receives notifications.
+- The *failure thread*, which keeps a listener running and delivers its notifications within the trainer.
+- The *group server* at rank 0, which combines the quorum requests and commit votes of a replica's ranks.
+
+Uncaught exceptions are sent to the listener, which includes them when it reports the crash. Forked children,
+such as data loader workers, are detached from the membership automatically.
 """
 
 from __future__ import annotations
@@ -62,13 +63,11 @@ _log = logging.getLogger(__name__)
 TOKEN_BYTES = 16
 LEAVE_TIMEOUT_S = 2.0
 LISTENER_TIMEOUT_S = 5.0
-"""How long the first quorum request waits for the listener process to start (0.5 s on a loaded machine)."""
+"""How long a quorum request waits for the listener process. Startup takes 0.5 s on a busy host."""
 ERROR_CHARACTERS_MAX = 300
 
 
 class Identity(NamedTuple):
-    """The IDs and settings with which a trainer joins the lighthouse."""
-
     job_id: str
     replica_id: str
     min_replicas: int
@@ -76,28 +75,27 @@ class Identity(NamedTuple):
     group_rank: int = 0
     group_world_size: int = 1
     group_run: str = ""
-    """Identifies one run of the group: the same on all its ranks, and different from the previous run."""
+    """An ID shared by the ranks that were launched together. It changes when the group restarts."""
     provenance: Provenance | None = None
-    """The launch details that the trainer got from its launcher."""
+    """Launch metadata, such as the launch ID and the restart attempt."""
     departure_file: Path | None = None
-    """The file in which the trainer records why it left."""
+    """The file in which the trainer records its reason for leaving, for the launcher to read."""
     has_auto_timeout: bool = False
     """Whether the Manager's ``progress_timeout`` is "auto"."""
 
 
 class Membership:
-    """One trainer's membership, from ``__init__`` (which joins) to ``leave``.
+    """One trainer's membership in a job. The constructor joins the job.
 
     Args:
-        where: the lighthouse's address, for error messages.
+        lighthouse_label: describes the lighthouse's address in error messages.
         host: the address at which peers reach this machine.
         connect: opens a connection to the lighthouse.
-        connect_rank: opens a connection to the group's server.
-        open_server: opens the group's server, if this is rank 0.
-        start_process: starts a listener process that monitors this one. None disables proactive recovery: no
-            process is spawned, and no notifications about peers are received.
+        open_server: starts the group server, on rank 0 only.
+        start_process: spawns the listener process. If None, proactive recovery is off: the listener runs in a
+            thread, and the trainer is not notified of peer failures.
         observer: receives failure notifications on the failure thread.
-        notice_port: the expected notification port. The lighthouse's ``Welcome`` gives the actual one.
+        notice_port: the notification port to use until the lighthouse reports the actual one.
         run_promptly: called by the failure thread at startup to reduce its scheduling latency.
 
     Raises:
@@ -186,12 +184,11 @@ class Membership:
 
     @property
     def token(self) -> bytes:
-        """The token that identifies this process on its other connections to the lighthouse."""
+        """A random ID by which the lighthouse recognizes this process across connections."""
         return self._hello.token
 
     @property
     def listening_pids(self) -> list[int]:
-        """The PIDs of the listener processes."""
         return self._supervisor.listening_pids
 
     def await_listener(self, timeout_s: float) -> None:
@@ -199,14 +196,14 @@ class Membership:
         self._supervisor.await_listener(timeout_s)
 
     def quorum(self, participant: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
-        """Join the next quorum with all ranks of the group, or reuse the last quorum if every rank can.
+        """Join the next quorum together with the other ranks, or reuse the last quorum if all ranks can.
 
-        The call first waits for the listener process to start. Crashes are most likely early in a run, and
-        without that process they would be reported late and without their cause.
+        Waits for the listener process to start first. Crashes are most likely early in a run, and only that
+        process can report them promptly and with their cause.
 
         Raises:
-            QuorumTimeout, LighthouseRejected: there is no quorum. The message gives the reason.
-            QuorumForgone: this replica is about to stop training, and a quorum may not form in time.
+            QuorumTimeout, LighthouseRejected: no quorum formed. The message gives the reason.
+            QuorumForgone: this replica was asked to stop training, so it canceled the wait.
             ReplicaGroupLost: another rank of the group has exited.
         """
         asked_at = time.monotonic()
@@ -234,25 +231,24 @@ class Membership:
 
     @property
     def can_stand(self) -> bool:
-        """Whether this replica may use a standing quorum: one that is reused in each step without a request.
+        """Whether this replica may reuse a quorum across steps instead of requesting one per step.
 
-        Reuse requires proactive recovery. Otherwise the replica would not learn that the quorum has become
-        invalid.
+        This requires proactive recovery, because only a notification can invalidate a cached quorum.
         """
         return self._proactive
 
     @property
     def can_observe(self) -> bool:
-        """Whether the lighthouse lets a process fetch the job's state without taking part in training."""
+        """Whether the lighthouse lets a process fetch the training state from a replica without training."""
         return self._client.welcome.settings.observer_wait_s > 0
 
     def is_lease_valid(self) -> bool:
-        """Return whether the last quorum's lease, the period in which it may be reused, still holds."""
+        """Return whether the lease on the cached quorum is unexpired, so that the quorum may be reused."""
         return self._supervisor.is_lease_valid()
 
     @property
     def is_lighthouse_unreachable(self) -> bool:
-        """Whether the listener has received nothing from the lighthouse for at least ``SILENCE_FIRST_S``."""
+        """Whether the listener has timed out waiting for any message from the lighthouse."""
         return self._supervisor.is_lighthouse_unreachable
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
@@ -282,28 +278,24 @@ class Membership:
         step: int | None = None,
         stops: StopScope | None = None,
     ) -> None:
-        """Set the status for the next heartbeat. Safe in any thread or signal handler.
-
-        ``stops`` is the scope of a requested graceful stop: this replica or the whole job.
-        """
+        """Set the status for the next heartbeat. Safe in any thread or signal handler."""
         if not self._detached:
             self.status.write(phase=phase, progress=progress, step=step, stops=stops)
 
     def update_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
-        """Set the median compute time and the count of non-finite steps that the listener reports."""
+        """Set the health metrics that the listener sends with its heartbeats."""
         self.status.write_vitals(compute_us, nonfinite_steps)
 
     def report_uncaught(self, error: BaseException, exit_code: int | None = None) -> None:
         """Send an uncaught exception to the listener.
 
-        With ``exit_code``, the listener reports the exit immediately instead of waiting for it.
+        If ``exit_code`` is given, the listener reports the crash now, before the process has exited.
         """
         text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         text = text.encode(errors="replace").decode()  # file names may contain invalid UTF-8
         self._supervisor.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
 
     def announce(self, reason: LeaveReason, step: int) -> None:
-        """Record for the launcher why this replica is going to leave."""
         self._departure.state(reason, step)
 
     def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
@@ -326,15 +318,13 @@ class Membership:
     # --- FailureObserver, on the failure thread -----------------------------------------------------
 
     def on_peers_failed(self, epoch: int, notices: tuple[Notice, ...]) -> None:
-        """Forward failures and departures of peers to the observer."""
         self._observer.on_peers_failed(epoch, notices)
 
     def on_evicted(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
-        """Handle the end of this replica's incarnation.
+        """Handle this replica's removal from the job.
 
-        The replica rejoins without a restart, unless another of its ranks has exited or left. If another rank
-        left gracefully, this rank's step is not aborted: the last step may be complete, and this rank may
-        still have to save it.
+        The replica can rejoin without restarting, unless one of its ranks has exited or left. If a rank left
+        gracefully, the current step is not aborted, because this rank may still have to save the final step.
         """
         if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
             self._group.evicted(incarnation, cause)
@@ -354,7 +344,7 @@ class Membership:
         self._observer.excluded(quorum_id)
 
     def regroup(self, regroup: Regroup) -> None:
-        """Notify the observer that a standing quorum was invalidated."""
+        """Notify the observer that the cached quorum was invalidated."""
         self._observer.regroup(regroup)
 
     # --- helpers ------------------------------------------------------------------------------------
@@ -373,7 +363,6 @@ class Membership:
         return Joined(hello, welcome.notice_port, welcome.seq, welcome.settings, serve_at)
 
     def _find_group(self, timeout_s: float) -> tuple[str, int] | None:
-        """Return the host and port of the group's server, or None if it was not found."""
         host, _, port = self._client.lookup(timeout_s, lambda: self._supervisor.incarnation_end).rpartition(
             ":"
         )
@@ -381,8 +370,8 @@ class Membership:
 
     def _start_thread(self) -> Listener:
         transport, topic = self._connect(), new_topic()
-        # The first listener must subscribe to its notification topic before the trainer joins, because the
-        # trainer's Hello message gives that topic to the lighthouse.
+        # The first listener subscribes before the trainer joins, because the join request names the
+        # listener's pub/sub topic.
         if not self._topic:
             transport.listen(self._notice_port, (topic,))
             self._topic = topic
@@ -404,7 +393,6 @@ _previous_hook: Callable[[type[BaseException], BaseException, TracebackType | No
 
 
 def _register(membership: Membership) -> None:
-    """Add a membership to the process-wide hooks, and install them on first use."""
     global _previous_hook  # noqa: PLW0603 - the hook is process-wide
     _memberships.add(membership)
     if _previous_hook is None:

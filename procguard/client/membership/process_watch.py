@@ -1,37 +1,23 @@
-"""Lets the listener detect that its trainer is exiting, before the kernel frees the trainer's memory.
+"""Low-latency detection of a trainer's exit by its *listener*, the process that sends its heartbeats.
 
-The *listener* is a separate process that monitors one trainer and sends its heartbeats to the lighthouse.
+The usual signs of an exit (a pidfd, a pipe's EOF, a TCP FIN) appear only after the kernel has freed the
+process's memory, which takes 150 ms for 2 GiB. An EOF or FIN is further delayed by any forked data loader
+worker that holds the descriptor.
 
-The trainer creates a ``WatchedProcess`` and passes its descriptors to the listener, which builds a
-``ProcessWatcher`` from them. A pidfd, a pipe's EOF and a TCP FIN all signal an exit only after the memory is
-freed, which takes 150 ms for 2 GiB. The EOF and the FIN also wait for any forked data loader worker that
-holds the descriptors.
+Instead, the trainer (``WatchedProcess``) holds a robust mutex in a page of memory that it shares with the
+listener (``ProcessWatcher``). The kernel releases the mutex within 0.2 ms of the start of the exit, and the
+listener confirms the exit in /proc. Special cases:
 
-The trainer therefore holds a robust mutex in a page of memory that it shares with the listener. The kernel
-releases that mutex within 0.2 ms of the start of the exit, however much memory the trainer has. The listener
-then checks /proc to confirm the exit.
+- During a core dump, the mutex stays locked. The listener detects the dump because it also polls /proc at
+  every heartbeat.
+- If the main thread released the mutex but the process is alive, the trainer has called ``exec``.
+- If another thread released the mutex but the process is alive, only that thread has exited. The listener
+  falls back to the pidfd and polling.
 
-============================  ==============================  ============================
-Observation                   Meaning                         Detected by
-============================  ==============================  ============================
-the main thread is exiting,   exiting or exited               mutex, or the next heartbeat
-or its state is Z or X
-``CoreDumping: 1``            crashed; the mutex stays held   the next heartbeat
-                              until the dump is written
-the /proc entry is gone       exited and reaped               pidfd
-alive, but the mutex was      exec replaced the trainer       mutex
-released by the main thread
-alive, but the mutex was      only that thread exited         mutex; a later exit by pidfd
-released by another thread                                    or the next heartbeat
-============================  ==============================  ============================
+The shared page also holds the trainer's ``Status``, so the listener can read its progress even while the
+trainer holds the GIL.
 
-In the table, "the next heartbeat" is the check of /proc that the listener makes for each heartbeat.
-
-The page also holds the *status*: a few numbers that the trainer writes without a system call and the listener
-reads for each heartbeat. Progress is therefore visible even while the trainer holds its GIL.
-
-This module runs in both processes and uses no third-party packages. It makes no decisions about the job:
-``session`` decides that exit code 0 means a graceful departure.
+This module runs in both processes and uses no third-party packages.
 """
 
 from __future__ import annotations
@@ -56,7 +42,6 @@ _log = logging.getLogger(__name__)
 
 PAGE_BYTES = mmap.PAGESIZE
 LEADER_POLLS_MAX = 20
-"""How many times to check whether the trainer's main thread (the thread group leader) is exiting."""
 LEADER_POLL_INTERVAL_S = 0.001
 HANDOVER_PAUSE_S = 0.01
 
@@ -65,13 +50,12 @@ _OWNER, _PHASE, _PROGRESS, _STEP, _STOPS, _COMPUTE_US, _NONFINITE_STEPS = range(
 _SAVING, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP = range(7, 11)
 _Words = ctypes.c_uint64 * 11
 
-# Values of the _SAVING word: nothing reported yet, checkpointing works, checkpointing is failing.
 _UNSAVED, _SAVES, _FAILS_TO_SAVE = range(3)
 
 _NO_OWNER, _OWNED_BY_LEADER, _OWNED_BY_THREAD = range(3)
 
 Saved = tuple[float | None, float | None, int | None, bool]
-"""Snapshot age and checkpoint age in seconds, the checkpoint's step, and whether saving is failing."""
+"""``(snapshot_age_s, checkpoint_age_s, checkpoint_step, is_failing)``"""
 
 _LETTER_GONE = "X"
 _LETTER_UNKNOWN = "?"
@@ -92,7 +76,6 @@ class Death:
 
     @classmethod
     def of_exit_status(cls, status: int | None) -> Death:
-        """Decode a wait status: the signal in the low 7 bits, 0x80 for a core dump, then the exit code."""
         if status is None:
             return cls()
         if status & 0x7F:
@@ -102,10 +85,10 @@ class Death:
 
 @dataclass(frozen=True, slots=True)
 class ProcessState:
-    """The result of one check of the trainer.
+    """The trainer's state at the time of a poll.
 
-    ``letter`` is its scheduler state (``man 5 proc_pid_stat``), or ``?`` without /proc. ``death`` is set if
-    it has exited.
+    ``state_code`` is the state in /proc/PID/stat, such as R, S or Z, or ``?`` if /proc is unavailable.
+    ``death`` is None while the trainer is alive.
     """
 
     letter: str
@@ -116,8 +99,8 @@ class ProcessState:
 class Status(NamedTuple):
     """The values that the trainer last wrote to the shared page.
 
-    ``progress`` is a counter that increases when the trainer makes progress. ``stops`` is the scope of the
-    graceful stop that the trainer has requested: none, its replica or the whole job (a ``StopScope``).
+    ``progress`` is a monotonic counter. ``stop_scope`` is a ``StopScope`` value: whether the trainer has
+    requested a graceful stop of its replica or of the whole job.
     """
 
     phase: int
@@ -127,13 +110,13 @@ class Status(NamedTuple):
 
 
 class SharedStatus:
-    """The words of a ``Status`` in the shared page.
+    """Lock-free access to the trainer's status in the shared page.
 
-    There is no lock or version counter, so a writer that is killed or stopped cannot block the reader. Each
-    word is one aligned 64-bit store and cannot be torn. A reader may see words from two different writes.
-    That is harmless, because each word is meaningful alone and the next heartbeat carries the complete
-    update. No timeout depends on a single heartbeat. ``phase`` is stored last, so a reader that sees the new
-    phase also sees its step (on x86; on other architectures, after a brief delay).
+    A writer that is killed or suspended can never block the reader. Each field is an aligned 64-bit word, so
+    it cannot be torn, but a read may mix fields from two updates. That is harmless: the next heartbeat
+    corrects it, and no timeout depends on a single heartbeat.
+
+    ``phase`` is written last, so on x86 a reader that sees a new phase also sees the matching step.
     """
 
     def __init__(self, words: ctypes.Array[ctypes.c_uint64]) -> None:
@@ -158,7 +141,6 @@ class SharedStatus:
             self._words[_PHASE] = phase
 
     def read(self) -> Status:
-        """Return the last values written, which are initially zero."""
         words = self._words
         return Status(words[_PHASE], words[_PROGRESS], words[_STEP], words[_STOPS])
 
@@ -169,9 +151,9 @@ class SharedStatus:
     def write_saved(
         self, snapshot_age_s: float | None, checkpoint_age_s: float | None, step: int | None, is_failing: bool
     ) -> None:
-        """Store the times of the newest snapshot and checkpoint, and whether saving is failing.
+        """Record when the newest snapshot and checkpoint were saved.
 
-        The ages are converted to wall-clock times. ``step`` is the checkpoint's step.
+        ``step`` is the checkpoint's step, and ``is_failing`` means that the last save failed or is stalled.
         """
         words, now = self._words, time.time()
         for index, age_s in (_SNAPSHOT_MS, snapshot_age_s), (_CHECKPOINT_MS, checkpoint_age_s):
@@ -226,7 +208,6 @@ class WatchedProcess:
 
     @property
     def fds(self) -> tuple[int, ...]:
-        """The descriptors that the listener needs."""
         return tuple(fd for fd in (self.memfd, self.pidfd) if fd is not None)
 
     def close(self) -> None:
@@ -260,8 +241,8 @@ def _hold_mutex(address: int) -> int:
 class ProcessWatcher:
     """The listener's side: detects that the trainer has exited, and how.
 
-    Poll ``fds()`` for reading, and call ``look()`` when one is readable and at each heartbeat. It is not
-    thread-safe, and it has no ``close`` because it lives as long as its process.
+    Call ``poll()`` at each heartbeat, and whenever one of ``fds()`` is readable. Not thread-safe. There is no
+    ``close``, because the watcher lives as long as the listener process.
     """
 
     def __init__(self, memfd: int | None, pidfd: int) -> None:
@@ -277,15 +258,15 @@ class ProcessWatcher:
             self._map_page(memfd)
 
     def fds(self) -> tuple[int, ...]:
-        """Return the descriptors to poll: the mutex's eventfd, and the pidfd as a fallback."""
+        """Return the descriptors to wait on: an eventfd that signals the mutex's release, and the pidfd."""
         return (self._pidfd,) if self._wake_fd is None else (self._wake_fd, self._pidfd)
 
     def look(self) -> ProcessState:
-        """Check the trainer, which takes about 16 us. Once set, the reported ``death`` never changes."""
+        """Return the trainer's current state (about 16 us). Once set, ``death`` never changes."""
         if self._wake_fd is not None:
             with contextlib.suppress(BlockingIOError):  # no wakeup is pending
                 os.eventfd_read(self._wake_fd)
-        released = self._released  # read before /proc, so that the /proc data is newer
+        released = self._released  # read this flag first, so the /proc data is never older
         state = self._examine(released)
         if self._death is None:
             self._death = state.death
@@ -349,7 +330,7 @@ class ProcessWatcher:
         ).start()
 
     def _wait_for_owner(self, mutex: RobustMutex, wake_fd: int, entry: ProcEntry) -> None:
-        """Block until the mutex is released, then wake the loop. Runs on the watcher thread."""
+        """Block a background thread until the mutex is released, then wake the event loop."""
         try:
             mutex.wait_for_owner()
         except OSError as error:
@@ -361,7 +342,7 @@ class ProcessWatcher:
             _await_leader(entry)
         self._released = True
         os.eventfd_write(wake_fd, 1)
-        # Let the event loop react before this thread exits. Exiting holds the GIL and the CPU for 0.1 ms.
+        # Delay this thread's exit, which holds the GIL for 0.1 ms, so that the event loop runs first.
         time.sleep(HANDOVER_PAUSE_S)
 
 
@@ -378,7 +359,10 @@ def _open_entry(pidfd: int) -> ProcEntry | None:
 
 
 def _await_leader(entry: ProcEntry) -> None:
-    """Wait briefly for the main thread to exit, because a killed process's threads exit in any order."""
+    """Wait briefly for the trainer's main thread to start exiting.
+
+    The threads of a killed process exit in any order, so another thread may release the mutex first.
+    """
     try:
         for _ in range(LEADER_POLLS_MAX):
             if entry.stat().exiting:
@@ -389,8 +373,8 @@ def _await_leader(entry: ProcEntry) -> None:
 
 
 def _death_of_dump(status: int | None, core: bool) -> Death:
-    """Describe an exit during a core dump.
+    """Build the ``Death`` of a process that is still dumping core.
 
-    At that time, the wait status lacks the core bit. On old kernels, it also lacks the signal.
+    Its wait status does not have the core dump flag yet. On old kernels, the signal number is missing too.
     """
     return Death(signal=(status or 0) & 0x7F or None, core=core)

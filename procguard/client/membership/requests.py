@@ -1,12 +1,15 @@
-"""The trainer's requests to the lighthouse: join, request a quorum, leave. This module does no I/O.
+"""A state machine, without I/O, for a trainer's requests to the lighthouse: join, get a quorum, leave.
 
-Every request is retried with backoff until it is answered, because a reply can be lost with its connection.
-Retries are safe, because the lighthouse gives the same answer to a repeated quorum request. If the lighthouse
-is silent, the request moves to a new connection. If the lighthouse has restarted or this replica's
-incarnation has ended, a ``Hello`` is sent before the request.
+The caller performs the effects that the methods return, and calls ``time_passed`` at ``next_deadline()``.
+Requests are idempotent and are retried with backoff, on a new connection if the lighthouse stops responding.
 
-An incarnation identifies one membership of a replica, and changes when the replica rejoins. An epoch is the
-lighthouse's generation number. The listener is the monitor process that sends this trainer's heartbeats.
+Terms:
+
+- A trainer registers by sending ``Hello``, and the lighthouse replies with ``Welcome``. The trainer registers
+  again after an eviction or a lighthouse restart.
+- An *incarnation* is the ID of one membership of a replica. A replica gets a new one when it rejoins.
+- The *epoch* is the lighthouse's generation number, which increases when the lighthouse restarts.
+- The *listener* is the monitor process that sends this trainer's heartbeats and receives notifications.
 """
 
 from __future__ import annotations
@@ -46,14 +49,12 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF, Message
 
 RETRY_LAST_S = 0.25
-"""The maximum delay between retries of a request."""
 SILENCE_FIRST_S = 2.0
-"""How long the lighthouse may be silent before the first reconnect.
+"""How long to wait for any reply before reconnecting. The timeout doubles after each reconnect.
 
-A pending request normally gets a reply or a status message twice per second.
+The lighthouse normally responds to a pending request twice per second.
 """
 SILENCE_LAST_S = 10.0
-"""The maximum interval between reconnects. The interval doubles after each reconnect."""
 WITHDRAWAL_TIMEOUT_S = 0.5
 
 
@@ -62,7 +63,6 @@ class RequestKind(Enum):
     JOIN = auto()
     QUORUM = auto()
     WITHDRAWAL = auto()
-    """Withdraws a quorum request."""
     LOOKUP = auto()
     """Requests the address of this replica group's rank 0."""
     LEAVE = auto()
@@ -73,24 +73,23 @@ _ACKNOWLEDGED = {RequestKind.WITHDRAWAL: KIND_OF[QuorumRequest], RequestKind.LEA
 
 
 class NewIncarnation(Struct, frozen=True):
-    """The lighthouse assigned a new incarnation, for which the listener must send heartbeats."""
+    """Tells the listener to start sending heartbeats for the incarnation in ``welcome``."""
 
     welcome: Welcome
 
 
 class HeartbeatsLost(Struct, frozen=True):
-    """The lighthouse ended the incarnation for missed heartbeats, and the listener did not report it."""
+    """The lighthouse evicted this replica for missed heartbeats, and the listener has not noticed."""
 
 
 Effect = ToLighthouse | NewIncarnation | HeartbeatsLost | Reconnect
 
 
 class Requests:
-    """One trainer's requests, one at a time.
+    """One trainer's requests. At most one is pending at a time.
 
     Args:
-        hello: the trainer's identity. Do not set ``hello.claim``, the incarnation that the trainer asks to
-            resume. This class fills it in.
+        hello: the trainer's registration message. Leave its ``claim`` and ``topic`` fields unset.
     """
 
     def __init__(self, hello: Hello) -> None:
@@ -99,10 +98,9 @@ class Requests:
         self.hello = hello
         self.welcome: Welcome | None = None
         self.epoch = 0
-        """The highest epoch seen.
+        """The highest epoch seen. Replies from a lower epoch are stale and are ignored.
 
-        Replies with a lower epoch are ignored. Each Hello carries this epoch, so that a lighthouse with a
-        lower epoch raises its own.
+        Every Hello includes this value, so that a lighthouse whose epoch is too low can correct it.
         """
         self.quorum: Quorum | None = None
         self._last_quorum: Quorum | None = None
@@ -110,24 +108,23 @@ class Requests:
         self.drain: Drain | None = None
         """An operator's request to stop, if one arrived in place of a quorum."""
         self.group_address = ""
-        """The address at which the ranks of this replica group connect to their rank 0. Set by ``lookup``."""
+        """The address of this replica group's rank 0. Set by ``lookup``."""
         self.peer_step: int | None = None
-        """The highest step of another live replica, plus 1 if that replica is requesting a quorum.
+        """This replica can recover its state from a peer if its own step is below this value.
 
-        Set by ``lookup``. None if the lighthouse has not answered, or sent no step.
+        Set by ``lookup``. None if unknown.
         """
         self.group_end: Cause | None = None
-        """Why the replica group cannot rejoin: one of its ranks has exited or left."""
+        """Set if a rank has exited or left, in which case the replica group cannot rejoin."""
         self.refusal: Rejected | None = None
         """The last rejection. It is permanent unless its reason is ``ID_IN_USE``."""
         self._first_welcome = 0, 0
-        """The epoch and sequence number of the first Welcome.
+        """The epoch and the notification sequence number at the time this process first joined.
 
-        This process does not need the notifications that the lighthouse published before that Welcome.
+        Earlier notifications are irrelevant to this process.
         """
         self._has_ended = False
         self._ended_in_epoch = 0
-        """The epoch of the lighthouse that ended the current incarnation."""
         self._topic = b""
         self._participant: Participant | None = None
         self._expires_at = inf
@@ -139,52 +136,48 @@ class Requests:
 
     @property
     def done(self) -> bool:
-        """Whether no request is pending."""
         return self.pending is RequestKind.NONE
 
     @property
     def refused(self) -> bool:
-        """Whether the lighthouse rejected the request permanently."""
         return self.refusal is not None and self.refusal.reason is not Rejection.ID_IN_USE
 
     @property
     def has_incarnation_ended(self) -> bool:
-        """Whether the current incarnation has ended, so that the next request would rejoin."""
         return self._has_ended
 
     @property
     def is_silent(self) -> bool:
-        """Whether the lighthouse has been silent for at least ``SILENCE_FIRST_S``."""
+        """Whether the lighthouse has not responded for at least ``SILENCE_TIMEOUT_S``."""
         return self._silence_s > SILENCE_FIRST_S
 
     @property
     def quorum_may_never_form(self) -> bool:
-        """Whether a quorum may never form: the lighthouse is silent, or too few replicas are alive."""
+        """Whether the lighthouse is unresponsive, or too few replicas are alive to form a quorum."""
         if self.is_silent:
             return True
         waiting = self.waiting
         return waiting is not None and waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing
 
     def stop_deadline(self, now: float) -> float:
-        """Return when to withdraw the quorum request if this replica is asked to stop at ``now``."""
+        """Return the time at which to stop waiting for the quorum, given a stop request at ``now``."""
         assert self._participant is not None
         return self._participant.stop_deadline(now)
 
     def join(self, now: float, topic: bytes = b"") -> tuple[Effect, ...]:
-        """Send Hello until a Welcome arrives. If the replica has already joined, this renews its membership.
+        """Register with the lighthouse. May be called again after joining.
 
         Args:
-            topic: the topic to which a listener subscribes. The lighthouse detects this process's exit when
-                that subscription ends. The lighthouse delays its reply until it sees the subscription, which
-                never happens if the listener used the wrong port. Retries of the Hello therefore omit the
-                topic.
+            topic: the listener's pub/sub topic. The lighthouse watches this subscription to detect the exit
+                of this process, and does not reply until the subscription exists. Only the first attempt
+                includes the topic, so that a listener on the wrong port cannot block the join forever.
         """
         self.pending = RequestKind.JOIN
         self._topic = topic
         return self._start(now)
 
     def ask(self, participant: Participant, ttl_s: float, now: float) -> tuple[Effect, ...]:
-        """Request a quorum, which is in ``self.quorum`` once ``done``. The incarnation is filled in here."""
+        """Request a quorum. The result is in ``self.quorum`` once ``done`` is true."""
         self.pending = RequestKind.QUORUM
         self.quorum = self.waiting = self.drain = None
         self._participant = participant
@@ -192,20 +185,20 @@ class Requests:
         return self._start(now)
 
     def withdraw(self, stops: StopScope, now: float) -> tuple[Effect, ...]:
-        """Withdraw the quorum request, so that no quorum forms with this replica. Retried until acknowledged.
+        """Cancel the pending quorum request.
 
-        A quorum that the lighthouse has already sent is still accepted, because the peers train in it.
+        If the quorum has already formed, this replica still joins it, because the peers expect it to.
 
         Args:
-            stops: whether this replica or the whole job is stopping, if either. Peers do not wait for a
-                replica that is leaving.
+            stop_scope: whether this replica or the whole job is stopping. If so, peers do not wait for this
+                replica.
         """
         assert self._participant is not None
         if self._has_ended:
             self.clear_pending()
             return ()
         if self.is_silent:
-            self._effects.append(Reconnect())  # drops queued requests, which would be delivered first
+            self._effects.append(Reconnect())  # drop queued requests that would precede the withdrawal
         self.pending = RequestKind.WITHDRAWAL
         self._participant = self._participant._replace(stops=stops)
         self._expires_at = now
@@ -223,7 +216,10 @@ class Requests:
             self._expires_at += seconds
 
     def leave(self, step: int, now: float, reason: LeaveReason = LeaveReason.UNSTATED) -> tuple[Effect, ...]:
-        """Send ``Leave`` until acknowledged. If the incarnation has ended, send it only with a ``reason``."""
+        """Notify the lighthouse that this replica is leaving.
+
+        A replica that was already evicted sends the message only if it has a ``reason`` to report.
+        """
         if self.welcome is None or (self._has_ended and not reason):
             self.clear_pending()
             return ()
@@ -232,15 +228,14 @@ class Requests:
         return self._start(now)
 
     def clear_pending(self) -> None:
-        """Clear the pending request and stop retrying."""
         self.pending = RequestKind.NONE
         self._retry.due_at = self._silent_at = inf
 
     def incarnation_ended(self, incarnation: Incarnation, epoch: int) -> tuple[Effect, ...]:
-        """Stop using an incarnation, because the listener has reported that it ended in ``epoch``.
+        """Handle the listener's report that ``incarnation`` ended during ``epoch``.
 
-        A restarted lighthouse may have accepted the same incarnation again in a later epoch. The incarnation
-        then stays valid, and the listener must resume its heartbeats. See ``client.step.fence``.
+        The report is stale if the lighthouse has since restarted and accepted that incarnation again. In that
+        case, the listener is told to resume its heartbeats.
         """
         welcome = self.welcome
         if welcome is not None and welcome.incarnation == incarnation:
@@ -252,7 +247,6 @@ class Requests:
         return self._flush()
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
-        """Handle a reply from the lighthouse."""
         if isinstance(message, Welcome):
             self._welcome(message, now)
         elif isinstance(message, QuorumFormed):
@@ -278,7 +272,6 @@ class Requests:
         return self._flush()
 
     def time_passed(self, now: float) -> tuple[Effect, ...]:
-        """Retry the pending request if that is due."""
         if now >= self._silent_at:
             self._effects.append(Reconnect())
             self._silence_s = min(2 * self._silence_s, SILENCE_LAST_S)
@@ -289,7 +282,6 @@ class Requests:
         return self._flush()
 
     def next_deadline(self) -> float:
-        """Return when ``time_passed`` is due."""
         return min(self._retry.due_at, self._silent_at)
 
     def _start(self, now: float) -> tuple[Effect, ...]:
@@ -304,7 +296,7 @@ class Requests:
         self._silent_at = now + SILENCE_FIRST_S
 
     def _request(self, now: float) -> None:
-        """Send the message that the request needs next, and schedule a retry."""
+        """Send the pending request, or a Hello if the trainer must register first. Schedule a retry."""
         rejoins = self._has_ended and self.pending is not RequestKind.LEAVE
         if self.welcome is None or rejoins or self.pending is RequestKind.JOIN:
             self._send_hello()
@@ -323,9 +315,9 @@ class Requests:
         self._retry.schedule(now)
 
     def _send_hello(self, *, force_claim: bool = False) -> None:
-        """Send a Hello that claims the current incarnation, which asks the lighthouse to resume it.
+        """Send a Hello that resumes the current incarnation, or requests a new one if it has ended.
 
-        If that incarnation has ended, the Hello asks for a new one instead, unless ``force_claim`` is set.
+        With ``force_resume``, try to resume the current incarnation even if it has ended.
         """
         hello = self.hello._replace(epoch=self.epoch, topic=self._topic)
         self._topic = b""
@@ -340,14 +332,15 @@ class Requests:
             return
         if known is not None and welcome.incarnation < known.incarnation:
             if welcome.epoch > max(known.epoch, self._ended_in_epoch):
-                # A delayed Hello made the lighthouse register an earlier incarnation. Claim the latest one.
+                # A delayed Hello registered an old incarnation with the restarted lighthouse. Register the
+                # current one instead.
                 self._send_hello(force_claim=True)
             return
         is_revived = self._has_ended and known is not None and welcome.incarnation == known.incarnation
         if is_revived and welcome.epoch <= self._ended_in_epoch:
-            return  # a reply to a Hello from before the incarnation ended
+            return  # stale Welcome, requested before the incarnation ended
         self.epoch = welcome.epoch
-        if known is not None:  # a rejoining process still needs the notifications published meanwhile
+        if known is not None:  # on a rejoin, also fetch the notifications missed in the meantime
             welcome = welcome._replace(
                 seq=self._first_welcome[1] if welcome.epoch == self._first_welcome[0] else 0
             )
@@ -392,7 +385,7 @@ class Requests:
         if self.pending not in _QUORUM_KINDS or self.welcome is None:
             return
         if formed.epoch < self.epoch:
-            # The listener registered with an outdated epoch. A Hello makes the lighthouse raise its epoch.
+            # The lighthouse's epoch is lower than this trainer's. Send a Hello so that it catches up.
             self._send_hello()
             return
         assert self._participant is not None
@@ -411,7 +404,6 @@ class Requests:
 
 
 def describe_wait(waiting: QuorumWaiting | None) -> str:
-    """Describe why there is no quorum yet."""
     return str(waiting) if waiting else "the lighthouse did not answer"
 
 

@@ -76,15 +76,15 @@ class RobustMutex:
         return mutex
 
     def hold(self) -> None:
-        """Lock the mutex until the calling thread exits. There is no way to unlock it."""
+        """Lock the mutex for the rest of the calling thread's life."""
         _check(_libc.pthread_mutex_lock(self._pointer))
 
     def wait_for_owner(self) -> None:
         """Block, without the GIL, until the thread that holds the mutex exits. Call once per thread.
 
-        The kernel wakes one waiter, which then owns the mutex. The woken thread must exit soon without
-        unlocking, so that the kernel wakes the next waiter in the same way. If the thread unlocked the mutex
-        instead, glibc would wake only one more waiter.
+        On return, the calling thread owns the mutex and must exit soon without unlocking it. Its exit wakes
+        the next waiter, and so on. Unlocking would break this chain: glibc would wake one more waiter and
+        leave the rest blocked.
 
         Raises ``OSError`` if the mutex was not held.
         """

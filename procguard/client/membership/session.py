@@ -1,14 +1,16 @@
-"""The listener's side of a member's protocol with the lighthouse, as a state machine without I/O.
+"""The protocol between a listener and the lighthouse, as a state machine without I/O.
 
-The listener monitors one trainer. It sends heartbeats, forwards failure notifications, requests notifications
-that the lighthouse's PUB socket dropped, registers with a restarted lighthouse, and reports the trainer's
-exit. It runs in its own process, or in a thread of the trainer while that process is unavailable.
+A *listener* is a process (or, as a fallback, a thread) that monitors one trainer. It sends the trainer's
+heartbeats, forwards failure notifications to the trainer, and reports the trainer's exit. The caller performs
+the effects that the handlers return, and calls ``time_passed`` at ``next_deadline()``.
 
-As in the client's other state machines, the ``receive`` methods handle messages and ``time_passed`` handles
-timers. Both return the effects to perform, and ``next_deadline`` returns when ``time_passed`` is due.
+The listener has two connections: one for requests and replies, and a pub/sub connection for notifications.
+The lighthouse also publishes a keepalive, the *beacon*, every 0.5 s. Published messages can be dropped, so
+the listener fetches missed ones with a *resync* request.
 
-An incarnation lasts from when a replica joins until it fails or leaves. The listener never rejoins: after an
-incarnation has ended, only the trainer can start a new one.
+A ``Hello`` message registers the listener with the lighthouse. An *incarnation* is one membership of a
+replica, from joining until it fails or leaves. Only the trainer can start a new one. The *epoch* is the
+lighthouse's generation number, which increases when the lighthouse restarts.
 """
 
 from __future__ import annotations
@@ -68,68 +70,54 @@ RETRY_FIRST_S = 0.1
 EXIT_REPORT_TIMEOUT_S = 10.0
 """How long the listener retries an unacknowledged exit report before it exits."""
 SILENCE_FIRST_S = 2.0
-"""How long the lighthouse may be silent before the first reconnect.
-
-The lighthouse normally broadcasts a liveness message, called a beacon, every 0.5 s.
-"""
+"""How long to wait for any message before reconnecting. The timeout doubles after each reconnect."""
 SILENCE_LAST_S = 10.0
-"""The upper limit on the time between reconnects, which doubles after each one."""
 BEACON_TIMEOUT_S = 1.0
-"""How long to wait for a beacon before asking the lighthouse for missed notifications (a resync).
-
-A reply shows that the request connection works, so the listener need not reconnect if only the broadcasts are
-being lost.
-"""
+"""How long to wait for a beacon before sending a resync, which also checks that the lighthouse is alive."""
 ALIGNED_INTERVAL_S_MAX = 0.25
-"""The longest heartbeat interval at which the arrival of a beacon triggers an early heartbeat.
+"""Heartbeats are aligned with beacons only if the heartbeat interval is at most this long.
 
-It is half the beacon interval. With a longer heartbeat interval, the early heartbeats would add too much
+To align them, the listener sends a heartbeat on every beacon. With a longer interval, that would add too much
 traffic.
 """
 RENEWALS_PER_LEASE = 8
-"""Renewals per lease period. The lease is how long the trainer may reuse a quorum without the lighthouse."""
+"""How many times the listener renews the quorum lease within one lease period.
+
+While the lease is valid, the trainer may reuse its quorum without contacting the lighthouse.
+"""
 NOTICES_TIMEOUT_S = 10.0
-"""How long to wait for a broadcast before reopening both connections, even if requests are answered."""
+"""Reconnect if no broadcast arrives for this long, even if the lighthouse still answers requests."""
 VITALS_INTERVAL_S = 3.0
 VITALS_CHANGE, VITALS_CHANGE_US = 0.05, 500
-"""A change of the trainer's compute time is significant if it exceeds both 5% and 500 microseconds.
-
-A significant change is reported with the next heartbeat, without waiting for ``VITALS_INTERVAL_S``.
-"""
+"""A change in compute time that exceeds both thresholds is reported with the next heartbeat."""
 UNKNOWN_INCARNATION = Incarnation(0, 0)
 TERMINATION_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
-"""The signals with which operators, schedulers and terminals request an exit, which counts as a departure.
+"""A trainer that is killed by one of these signals is reported as having left, rather than as failed.
 
-A trainer that survives such a signal and is then killed with SIGKILL counts as failed, because its exit
-status shows only SIGKILL.
+SIGTERM followed by SIGKILL counts as a failure, because the exit status shows only SIGKILL.
 """
 
 
 class TrainerStatus(NamedTuple):
-    """The trainer's status as the listener sees it at the time of a heartbeat."""
-
     phase: Phase = Phase.STARTING
     progress: int = 0
     step: int = 0
     stopped: bool = False
-    """The process is suspended, as by SIGSTOP."""
     stops: StopScope = StopScope.NONE
-    """The scope of the graceful stop that the trainer has requested."""
+    """Whether the trainer has requested a graceful stop of its replica or of the whole job."""
     compute_us: int = 0
     nonfinite_steps: int = 0
     saved: tuple[float | None, float | None, int | None, bool] | None = None
-    """The age of the newest state snapshot, the newest checkpoint's age and step, and whether saves fail."""
+    """``(snapshot_age_s, checkpoint_age_s, checkpoint_step, is_failing)``"""
 
 
 class ToLighthouse(Struct, frozen=True):
     message: Message
     one_way: bool = False
-    """Send it on the notification connection, where no reply is possible."""
+    """If true, the message is sent over the pub/sub connection and gets no reply."""
 
 
 class Subscribe(Struct, frozen=True):
-    """Subscribe to the lighthouse's broadcasts."""
-
     notice_port: int
     topics: tuple[bytes, ...]
 
@@ -150,7 +138,6 @@ P = ParamSpec("P")
 class SessionState(Enum):
     NEW = auto()
     REGISTERING = auto()
-    """A registration request (``Hello``) was sent and is not answered yet."""
     ACTIVE = auto()
     INACTIVE = auto()
     """The incarnation has ended. The trainer may rejoin."""
@@ -159,7 +146,7 @@ class SessionState(Enum):
 
 
 class RetryTimer:
-    """Schedules the retries of a request, with a delay that doubles from ``RETRY_FIRST_S`` to ``max_s``."""
+    """Exponential backoff for the retries of a request."""
 
     def __init__(self, max_s: float) -> None:
         self.due_at, self.max_s = inf, max_s
@@ -190,8 +177,7 @@ class HeartbeatSender:
         self.due_at = max(self.due_at + self.interval_s, now + self.interval_s / 2)
         status = trainer.stopped, trainer.phase, trainer.progress, trainer.step, trainer.stops
         yield ToLighthouse(Heartbeat(token, incarnation, self._threaded, *status), self._one_way)
-        # Alternate between the request connection and the notification connection, so that a lost packet on
-        # one does not stop all heartbeats. Only the request connection can carry a reply.
+        # Alternate between the two connections, so that packet loss on one cannot stall all heartbeats.
         self._one_way = not self._one_way
         if trainer.compute_us or trainer.nonfinite_steps or trainer.saved or self._vitals is not None:
             saved = SavedState(*trainer.saved) if trainer.saved else None
@@ -201,10 +187,10 @@ class HeartbeatSender:
                 yield ToLighthouse(vitals)
 
     def align_with_beacon(self, now: float) -> None:
-        """Send the next heartbeat early, because a beacon (the lighthouse's periodic broadcast) arrived.
+        """Move the next heartbeat up to now, because a beacon has just arrived.
 
-        All members receive a beacon together, so their heartbeats arrive in one burst and wake the lighthouse
-        only once. This never delays a heartbeat, or repeats one that was just sent.
+        All listeners receive a beacon at the same time, so their heartbeats arrive in one burst and wake the
+        lighthouse only once.
         """
         was_just_sent = now - self._sent_at < self.interval_s / 10
         if self.due_at < inf and not was_just_sent and self.interval_s <= ALIGNED_INTERVAL_S_MAX:
@@ -241,7 +227,7 @@ class ConnectionMonitor:
             self._published_at = now
 
     def reconnect(self, lease_s: float, now: float) -> Effects:
-        """Reconnect. ``lease_s`` is how long training can continue without the lighthouse, for the log."""
+        """Reconnect and log the outage. ``lease_s`` is used only in the log message."""
         yield Reconnect()
         if now >= self._received_at + self._timeout_s:
             yield ToTrainer(LighthouseUnavailable(is_away=True))
@@ -268,20 +254,20 @@ class NoticeTracker:
         self.resync_at = self.renew_at = inf
 
     def raise_epoch(self, epoch: int) -> None:
-        """Adopt a later epoch. Each lighthouse restart begins a new epoch, with new sequence numbers."""
+        """Switch to ``epoch`` if it is newer. Sequence numbers restart in each epoch."""
         if epoch > self.epoch:
             self.epoch, self.seq = epoch, 0
 
     def check_for_gap(self, hello: Hello | None, epoch: int, seq: int) -> Effects:
-        """Request missed notifications, if any. If the request is lost, the next beacon repeats it."""
+        """Send a resync if ``seq`` shows that notifications were missed. Every beacon repeats this check."""
         self.raise_epoch(epoch)
         if epoch == self.epoch and seq > self.seq and hello is not None:
             yield ToLighthouse(Resync(hello.token, self.epoch, self.seq))
 
     def resync(self, hello: Hello | None, lease_s: float, now: float) -> Effects:
-        """Request missed notifications. The reply also renews the quorum's lease.
+        """Request missed notifications and renew the quorum lease.
 
-        ``hello`` is None while the session is not active. Nothing is sent then, and the resync is postponed.
+        Pass ``hello=None`` while the listener is not registered, which postpones the request.
         """
         self.resync_at = max(self.resync_at, now + BEACON_TIMEOUT_S)
         if hello is not None:
@@ -310,22 +296,24 @@ class Session:
     """The protocol state of one listener.
 
     Args:
-        threaded: the listener runs in a thread of the trainer, so the lighthouse allows a longer gap between
-            its heartbeats.
-        topic: the topic to which only this listener subscribes.
-        pass_notices: forward notifications about peers. False if proactive recovery is off. The session still
-            subscribes, because the beacons distinguish a dead connection from an idle one.
+        threaded: whether the listener is a thread of the trainer. If so, the lighthouse tolerates longer gaps
+            between heartbeats.
+        topic: a pub/sub topic that is unique to this listener.
+        forward_notices: whether to notify the trainer of peer failures. Even if False, the listener
+            subscribes to broadcasts, because it needs the beacons to detect a dead connection.
     """
 
     def __init__(self, *, threaded: bool, topic: bytes, pass_notices: bool = True) -> None:
         self.state = SessionState.NEW
         self.is_left_behind = False
-        """Whether the peers continued without this stalled replica, and it has not rejoined yet."""
+        """True if this replica stalled and its peers continued without it. Reset when it rejoins."""
         self._topic, self._pass_notices = topic, pass_notices
         self._hello: Hello | None = None
-        """The trainer's registration request. ``_claim`` and the epoch are added before it is sent."""
         self._claim = Claim(UNKNOWN_INCARNATION, None)
-        """The incarnation and quorum that the trainer asks to keep when the listener registers."""
+        """The trainer's incarnation and quorum.
+
+        Each Hello includes them, in case the lighthouse restarted.
+        """
         self._heartbeats = HeartbeatSender(threaded)
         self._connection = ConnectionMonitor()
         self._notices = NoticeTracker()
@@ -383,8 +371,7 @@ class Session:
         if not isinstance(message, Beacon | NoticeBatch):
             return
         if message.epoch < notices.epoch:
-            # The lighthouse's epoch is lower than one that this member has already seen. A Hello carries the
-            # higher epoch, which makes the lighthouse raise its own.
+            # The lighthouse's epoch is lower than this listener's. Register again so that it catches up.
             if self.state is SessionState.ACTIVE:
                 yield self._register(now)
             return
@@ -399,10 +386,9 @@ class Session:
 
     @_event
     def receive_from_trainer(self, message: FromTrainer, now: float) -> Effects:
-        """Handle a message from the trainer."""
         match message:
             case Joining() if self.state is SessionState.NEW:
-                # Keep the Hello for the exit report: the trainer may crash right after sending it.
+                # Store the trainer's identity now, so that a crash during the join can be reported.
                 self._hello = message.hello
             case Joined() if self.state is not SessionState.REPORTING_EXIT:
                 yield from self._start_incarnation(message, now)
@@ -415,8 +401,7 @@ class Session:
                 if message.exit_code is not None and self.state is not SessionState.REPORTING_EXIT:
                     cause = Cause(CauseKind.PROCESS_EXIT, message.exit_code)
                     yield from self.trainer_died(cause, self._step, now)
-                    # Keep running until the trainer has exited. Otherwise the trainer would start a new
-                    # listener.
+                    # The trainer is still alive and would respawn a listener that exits, so keep running.
                     self._report_until = inf
             case Diagnosis():
                 yield ToLighthouse(message)
@@ -425,10 +410,10 @@ class Session:
 
     @_event
     def trainer_died(self, cause: Cause, step: int, now: float) -> Effects:
-        """Report the trainer's exit or ``exec`` at this step.
+        """Report that the trainer has exited or called ``exec``.
 
-        The report is repeated until acknowledged, because a message that is sent just before the listener
-        exits can be lost.
+        The listener keeps retrying until the report is acknowledged, because exiting right after the send
+        could lose the message.
         """
         if self._hello is None:
             self.state = SessionState.DONE
@@ -445,7 +430,6 @@ class Session:
 
     @_event
     def time_passed(self, trainer: TrainerStatus, now: float) -> Effects:
-        """Run the timers that are due. The heartbeat carries the trainer's status."""
         self._step = trainer.step
         if self.state is SessionState.NEW or self._hello is None:
             return
@@ -466,7 +450,6 @@ class Session:
             yield from self._heartbeats.send(self._hello.token, self._claim.incarnation, trainer, now)
 
     def next_deadline(self) -> float:
-        """Return when ``time_passed`` is due. All times are monotonic seconds."""
         if self.state in (SessionState.NEW, SessionState.DONE):
             return inf
         renew_at = self._notices.renew_at if self.state is SessionState.ACTIVE else inf
@@ -494,10 +477,7 @@ class Session:
         yield self._register(now)
 
     def _end_incarnation(self, cause: Cause) -> Effects:
-        """Stop the heartbeats and notify the trainer.
-
-        The notification is skipped if the replica has one rank and that rank has announced its own departure.
-        """
+        """Stop the heartbeats and notify the trainer, unless it left voluntarily and has no other ranks."""
         if self.state in (SessionState.INACTIVE, SessionState.REPORTING_EXIT):
             return
         self.state, self.is_left_behind = SessionState.INACTIVE, cause.kind is CauseKind.STALLED
@@ -507,13 +487,12 @@ class Session:
             yield ToTrainer(IncarnationEnded(self._notices.epoch, self._claim.incarnation, cause))
 
     def _register(self, now: float) -> Effect:
-        """Send a Hello that names the current incarnation, and retry until answered. Heartbeats continue."""
+        """Start registering with the lighthouse. Heartbeats continue in the meantime."""
         self.state = SessionState.REGISTERING
         self._retry.reset_delay()
         return self._send_request(now)
 
     def _send_request(self, now: float) -> Effect:
-        """Send the exit report if there is one and otherwise the Hello, and schedule a retry."""
         self._retry.schedule(now)
         return ToLighthouse(self._exit_report or self._hello_with_claim())
 
@@ -522,10 +501,9 @@ class Session:
         return self._hello._replace(claim=self._claim, epoch=self._notices.epoch)
 
     def _forward_notices(self, batch: NoticeBatch) -> Effects:
-        """Forward notifications about peers. Duplicates are harmless, because the trainer detects them.
+        """Forward notifications about peers to the trainer, which deduplicates them.
 
-        A notification about this replica's current incarnation ends that incarnation. Notifications about
-        this replica's other incarnations are ignored.
+        If a notification says that this replica's current incarnation has ended, stop its heartbeats.
         """
         if self._hello is None:
             return
@@ -541,12 +519,12 @@ class Session:
 
 
 def _exit_report(hello: Hello, claim: Claim, cause: Cause, step: int, uncaught: str) -> Obituary | Leave:
-    """Return a departure or failure message. ``uncaught`` describes the trainer's uncaught exception."""
+    """Build the report of the trainer's exit. ``uncaught`` is the text of its uncaught exception, if any."""
     if cause.exit_code == 0 and cause.kind is CauseKind.PROCESS_EXIT:
-        if claim.incarnation == UNKNOWN_INCARNATION:  # a Leave needs the incarnation
+        if claim.incarnation == UNKNOWN_INCARNATION:  # cannot send Leave without an incarnation
             return Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))
         return Leave(hello.token, claim.incarnation, step)
-    if cause.signal in TERMINATION_SIGNALS and not uncaught:  # a signal after an exception is still a failure
+    if cause.signal in TERMINATION_SIGNALS and not uncaught:  # an uncaught exception is always a failure
         cause = Cause(CauseKind.LEFT, signal=cause.signal)
     cause = cause._replace(text=cause.text or uncaught)
     return Obituary(hello.job_id, hello.token, hello.process, cause, step)

@@ -1,12 +1,10 @@
-"""Starts a Python program without blocking on processes that the trainer forks concurrently.
+"""Spawns a Python process safely while other threads of the trainer may be forking.
 
-``subprocess`` waits for the EOF of a pipe to learn whether the program started. A child that another thread
-forks meanwhile holds a copy of that pipe, so the wait lasts as long as that child: hours, for a data loader
-worker. ``posix_spawn`` uses no pipe. However, it cannot change the working directory or close inherited
-descriptors, and in some Python builds it cannot create a session. The new process performs those steps
-itself, in ``finish_setup``.
+``subprocess`` waits for EOF on a pipe to learn whether ``exec`` succeeded. If another thread forks at that
+moment, the forked child inherits the pipe, and ``subprocess`` blocks until that child exits. For a data
+loader worker, that can take hours. This module uses ``posix_spawn``, which needs no pipe.
 
-This module uses no third-party packages, because the new process imports it too.
+The new process imports this module too, so it uses no third-party packages.
 """
 
 from __future__ import annotations
@@ -34,10 +32,9 @@ _PREAMBLE = (
 
 
 class Child:
-    """A child process, until ``wait`` or other code in this process reaps it.
+    """A handle to a spawned process. It tolerates other code reaping the process.
 
-    ``end_fd`` becomes readable when it exits, and is None without pidfd support (before Linux 5.3).
-    ``status`` is its wait status, once known.
+    ``pidfd`` is None if the system does not support pidfds. ``status`` is the wait status, once known.
     """
 
     def __init__(self, pid: int) -> None:
@@ -67,7 +64,6 @@ class Child:
                 pidfd_send_signal(self.end_fd, signal.SIGKILL)
 
     def close(self) -> None:
-        """Close the pidfd."""
         fd, self.end_fd = self.end_fd, None
         if fd is not None:
             os.close(fd)
@@ -98,14 +94,14 @@ class Child:
 def spawn_python(
     program: str, arguments: Sequence[str], fds: Sequence[int | None], environ: Mapping[str, str]
 ) -> Child:
-    """Run Python source in a new process and session, in ``/``, with its standard streams on /dev/null.
+    """Run Python source code in a new process and session, in ``/``, with stdio redirected to /dev/null.
 
-    Signals that a terminal or scheduler sends to a whole job, such as SIGTERM, start out blocked, so that the
-    program can first set their handlers.
+    Signals that a terminal or scheduler sends to a whole job, such as SIGTERM, are initially blocked, so that
+    the program has time to install handlers.
 
     Args:
-        arguments: its ``sys.argv[2:]``.
-        fds: the descriptors that it inherits. ``sys.argv[1]`` lists their new numbers, with -1 for None.
+        arguments: passed to the program as ``sys.argv[2:]``.
+        fds: the descriptors to pass. The program gets them from ``inherited_fds``, with ``NO_FD`` for None.
 
     Raises:
         OSError: the process could not be started.
@@ -119,16 +115,16 @@ def spawn_python(
         environ,
         file_actions=[*((os.POSIX_SPAWN_DUP2, here, number) for here, number in numbers.items()), *null],
         setsigmask=SENT_TO_ALL,
-        setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),  # which Python ignores
+        setsigdef=(signal.SIGPIPE, signal.SIGXFSZ),  # Python ignores these, so restore their defaults
     )
     return Child(pid)
 
 
 def _import_path() -> list[str]:
-    """Return a ``sys.path`` with which the new process imports the same modules, including this ProcGuard.
+    """Return the ``sys.path`` for the new process, so that it imports the same copy of ProcGuard.
 
-    The first entry moves to the end. It is the script's directory, where a zmq.py or signal.py could shadow
-    the real module.
+    The training script's directory is moved to the end, because a zmq.py or signal.py in it would shadow the
+    real module.
     """
     here = os.path.abspath(f"{__file__}/../../../..")
     first, *others = [os.path.abspath(path) for path in sys.path if path]
@@ -136,11 +132,10 @@ def _import_path() -> list[str]:
 
 
 def _child_fd_numbers(fds: Sequence[int]) -> dict[int, int]:
-    """Choose the descriptors' numbers in the new process, avoiding all of their current numbers.
+    """Map each descriptor to a number in the new process that is not already in ``fds``.
 
-    A descriptor cannot keep its number: before glibc 2.29, duplicating it onto itself does not keep it open
-    across ``exec``. It cannot take the number of another descriptor in ``fds`` either, because that
-    descriptor would be overwritten.
+    Before glibc 2.29, duplicating a descriptor onto itself does not clear close-on-exec. Duplicating it onto
+    another descriptor in ``fds`` would overwrite that one.
     """
     first = _FIRST_FD
     while any(first <= fd < first + len(fds) for fd in fds):
@@ -149,10 +144,10 @@ def _child_fd_numbers(fds: Sequence[int]) -> dict[int, int]:
 
 
 def finish_setup() -> None:
-    """Do the setup that ``posix_spawn`` cannot. Runs first in the new process.
+    """Create a session, change to ``/`` and close unwanted descriptors. Runs first in the new process.
 
-    That includes creating a session: Python builds for an old glibc, such as conda's, do not support
-    ``setsid`` in ``posix_spawn``.
+    ``posix_spawn`` cannot do the last two, and lacks ``setsid`` in Python builds for an old glibc, such as
+    conda's.
     """
     os.setsid()
     os.chdir("/")

@@ -1,9 +1,13 @@
-"""The agent's side of a rendezvous at the lighthouse, which decides the nodes of each round.
+"""The client side of node rendezvous, used by the per-node agent of ProcGuard's torchrun replacement.
 
-Read ``rounds`` first: it defines the terms and the ``Rendezvous`` interface that agents use. ``session`` is
-one node's protocol, without I/O, and ``lighthouse_rendezvous`` wraps it in blocking calls. ``connect`` builds
-a ``LighthouseRendezvous`` from an address. The lighthouse tracks a node's liveness through
-``client.membership``, as for any member.
+The lighthouse server decides which nodes take part in each rendezvous round.
+
+- ``rounds`` defines the terms and the ``Rendezvous`` interface. Start there.
+- ``session`` implements one node's protocol, without I/O.
+- ``lighthouse_rendezvous`` wraps that protocol in blocking calls.
+- ``connect`` creates a ``LighthouseRendezvous`` from an address.
+
+Nodes send heartbeats through ``client.membership``, as trainers do.
 """
 
 from __future__ import annotations
