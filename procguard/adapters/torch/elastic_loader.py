@@ -1,4 +1,4 @@
-"""``ElasticLoader``: a ``DataLoader`` that follows the membership of the job."""
+"""``ElasticLoader``: a ``DataLoader`` wrapper that redistributes the data as replicas join and leave."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class ElasticLoader:
                 optimizer.zero_grad()
                 ...
 
-    Taking a batch starts a step if none is in progress. The samples of a failed step are redistributed.
+    Fetching a batch starts a step if none is in progress. The samples of a failed step are redistributed.
     ``DataLoader`` workers restart after an error, and in each epoch unless ``persistent_workers=True``.
 
     Args:
@@ -50,15 +50,15 @@ class ElasticLoader:
         seed: seed of the sample order. None takes it from the loader's ``generator``, if there is one.
         batches_per_step, group_rank, group_world_size, global_batch_size: see ``ElasticSampler``.
         seed_micro_batches: seed Python, NumPy and PyTorch for each batch, from ``seed`` and the batch's
-            position in the job.
+            global index.
         shuffle_buffer: for a stream (an ``IterableDataset``), the number of samples that are shuffled
             together. If nonzero, the order of the shards is shuffled too.
-        open_shards: for a stream, the number of shards that the job reads in each step. Default: one for each
-            batch of the step.
-        skip_bad_batches: leave out a batch on which steps keep failing, instead of raising ``UsageError``.
+        open_shards: for a stream, the number of shards that all replicas together read from in a step.
+            Default: one shard per batch.
+        skip_bad_batches: skip a batch that repeatedly makes the step fail, instead of raising ``UsageError``.
 
     Attributes:
-        original: the wrapped ``DataLoader``, for passes over the data that do not train.
+        original: the wrapped ``DataLoader``, for uses other than training, such as evaluation.
 
     Raises:
         UsageError: the loader's sample order could differ between replicas, or an argument is invalid.
@@ -112,9 +112,8 @@ class ElasticLoader:
         self._has_checked = False
         self._seeds = seed_micro_batches
         self._peeked: dict[Place, Any] = {}
-        """Batches of the current step that were read ahead or may be read again."""
+        """Cache of the current step's batches, for ``peek()`` and for loops with several optimizers."""
         self._peeked_in = 0
-        """How many steps had begun when those batches were read."""
 
     @property
     def dataset(self) -> Any:
@@ -134,18 +133,17 @@ class ElasticLoader:
         return self.sampler.epoch
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Like ``range(count)``, but skips the epochs that the job has completed, such as after a restart.
+        """Like ``range(count)``, but skips the epochs that the job has already completed.
 
-        The iterator ends early after a graceful stop. If the loader comes from ``prepare``, the replicas'
-        weights are compared when the iterator ends.
+        The iterator ends early after a graceful stop. If ``prepare()`` created this loader, the end of the
+        loop also verifies that all replicas have the same weights.
         """
         return self._passes.epochs(count)
 
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch of the next loop over this loader.
 
-        That loop yields no batches if the job has completed the epoch without this process, for example
-        before a restart.
+        That loop yields no batches if the job has already completed ``epoch``, as can happen after a restart.
         """
         self.sampler.set_epoch(epoch)
 
@@ -173,9 +171,10 @@ class ElasticLoader:
         return isinstance(self._source, StreamSource)
 
     def state_dict(self) -> dict[str, str]:
-        """Return the committed position of a stream, to save with ``manager.state_dict()``.
+        """Return the read position of a streaming dataset as of the last committed step.
 
-        It is the same on all ranks, and empty for a map-style dataset.
+        Save it together with ``manager.state_dict()``. It is the same on all ranks, and empty for a map-style
+        dataset.
         """
         return self._source.state_dict()
 
@@ -184,18 +183,20 @@ class ElasticLoader:
         self._source.load_state_dict(state_dict)
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield this rank's batches until the end of the epoch. ``next(iter(loader))`` consumes no batch."""
+        """Yield this rank's batches until the end of the epoch.
+
+        ``next(iter(loader))`` only peeks: the training loop still receives that batch.
+        """
         batches = self._batches(None)
         self._iterator = weakref.ref(batches)
         return batches
 
     def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
-        """Like ``enumerate(loader)``, but the index is the step's position in the job's epoch.
+        """Like ``enumerate(loader)``, but all replicas get the same index, even after a restart.
 
-        The index is the same on all replicas, even after a restart or a discarded step. It is computed from
-        the samples consumed so far, as if no replica were missing. While a replica is missing, each step
-        consumes fewer samples, so consecutive steps can have the same index. For a stream, the index counts
-        from the start of the job.
+        The index is the number of samples consumed in this epoch, converted to batches as if all replicas
+        were present. An index can therefore repeat after a failed step or while a replica is down. For a
+        streaming dataset, the index does not reset between epochs.
         """
         return self._batches(start)
 
@@ -229,8 +230,8 @@ class ElasticLoader:
                 if not (number or is_explicit):
                     self._source.begin_pass()
                 batch = self._deliver(place)
-                # ``has_asked_position`` records whether the script has read the job's step. The loader has
-                # just read the step itself, which must not count, so restore the flag.
+                # Calling ``manager.current_step()`` sets ``script_tracks_progress``. Restore the flag here,
+                # because the caller was the loader and not the script.
                 if is_explicit and not number:
                     self._loop.has_asked_position = has_asked
                 yield batch if start is None else (start + self._index(place), batch)
@@ -274,5 +275,5 @@ class ElasticLoader:
 
 
 def _is_calling(frame: FrameType | None) -> bool:
-    """Return whether a frame advances an iterator by a call such as ``next()``, rather than by a loop."""
+    """Return whether ``frame`` advances an iterator with a call such as ``next()``, not a ``for`` loop."""
     return frame is not None and "CALL" in dis.opname[frame.f_code.co_code[frame.f_lasti]]

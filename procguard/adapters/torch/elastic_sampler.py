@@ -17,7 +17,8 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
     """Yields the sample indices of this rank's batches.
 
     Use it directly, or as the ``batch_sampler`` of a ``DataLoader`` without workers. With workers, use
-    ``ElasticLoader``. The position in the data is part of ``Manager.state_dict()`` and heals with it.
+    ``ElasticLoader``. The position in the dataset is part of ``Manager.state_dict()``, so a restarted replica
+    recovers it automatically.
 
     Args:
         manager: this rank's ``Manager``.
@@ -28,9 +29,10 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         batches_per_step: number of batches accumulated per step.
         group_rank: data-parallel rank within the replica. Default: ``RANK``, or 0.
         group_world_size: number of data-parallel ranks in the replica. Default: ``WORLD_SIZE``, or 1.
-        global_batch_size: samples per step over all replicas. ``batches_in_step`` then varies with
-            membership, and replaces ``batches_per_step``.
-        custom: replaces the built-in order. ``ElasticLoader`` creates it from a custom sampler.
+        global_batch_size: a fixed number of samples per step across all replicas, as an alternative to
+            ``batches_per_step``. The number of batches that a rank accumulates (``batches_in_step``) then
+            depends on how many replicas are alive.
+        custom: the sample order of a user-defined sampler. Set by ``ElasticLoader``.
 
     Raises:
         UsageError: an argument is invalid, or the training loop skips batches.
@@ -59,9 +61,11 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         self._drawn: DrawnOrder | None = None
 
     def follow(self, seed: int, draw: Callable[[int], DrawnOrder]) -> None:
-        """Take the sample order from ``draw``, which is called with the job's shuffling seed.
+        """Use another shuffling algorithm, such as that of ``DistributedSampler``.
 
-        At step 0, ``seed`` becomes the job's shuffling seed. At any later step, ``seed`` is ignored.
+        Args:
+            seed: the shuffling seed for a new job. A job that is past step 0 keeps its existing seed.
+            draw: takes the job's seed and returns the permutations of all epochs.
         """
         manager: Any = self.manager
         self._draw = draw
@@ -70,7 +74,7 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
 
     @property
     def order_seed(self) -> int | None:
-        """The job's shuffling seed, which overrides this sampler's own. None until ``follow`` is called."""
+        """The shuffling seed that all replicas share, or None if ``follow`` has not been called."""
         return None if self._draw is None else getattr(self.manager, "order_seed", None)
 
     def __iter__(self) -> Iterator[list[int]]:

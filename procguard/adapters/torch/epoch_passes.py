@@ -1,8 +1,10 @@
-"""Keeps a script's passes over its loader in line with the job's epochs.
+"""Aligns a script's epoch loop with the job's current epoch, for ``ElasticLoader``.
 
-A *pass* is one iteration over the loader. A restarted script runs its epoch loop from the beginning, although
-the job is in a later epoch. A loop that reads the job's current step or epoch skips ahead automatically. A
-loop that counts epochs from 0 gets an empty pass for each missed epoch.
+A *pass* is one iteration over the whole loader. A restarted script runs from the top, although the job may be
+in a later epoch. A script that reads the job's step or epoch resumes at the right epoch by itself. A script
+that always counts epochs from 0 gets an empty pass for each epoch that is already complete.
+
+A replica can also jump to a later epoch in the middle of a pass, when it *heals* (loads a peer's state).
 """
 
 from __future__ import annotations
@@ -27,43 +29,32 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class _Pass:
-    """One iterator over the loader."""
-
     epoch: int
-    """The epoch that the script's loop assumes this pass to be in."""
+    """The epoch that the script believes it is in."""
     first_commit: int
-    """This process's number of commits when the pass began."""
     last_commit: int = -1
-    """This process's number of commits when the pass took its last batch."""
     abstains: bool = False
-    """Whether this pass has told the Manager to leave this replica's gradients out of the average."""
     is_in_later_epoch: bool = False
-    """Whether healing moved this replica to a later epoch than ``epoch``, as of the last batch."""
+    """Whether healing has moved this replica past ``epoch``. Updated with each batch."""
 
 
 class EpochPasses:
-    """The iterators of one loader.
-
-    Attributes:
-        is_counted: whether ProcGuard counts the epochs, because the script loops over ``loader.epochs()``.
-        has_looped: whether a ``for`` loop, as opposed to a ``next()`` call, has taken a batch.
-    """
+    """Decides when each pass over a loader ends, and which passes are empty."""
 
     def __init__(self, schedule: BatchSchedule) -> None:
         self._schedule = schedule
         self._manager: Any = schedule.manager
         self._loop = loop_of(schedule.manager)
         self._follows_job = isinstance(schedule.manager, TrainingManager)
-        """Whether passes are aligned with the job's epochs. Only a ``TrainingManager`` supports that."""
         self.is_counted = self.has_looped = False
         self._counts_from_zero: bool | None = None
         """Whether the script's loop counts epochs from 0, even after a restart. None until that is known."""
         self._missed = 0
-        """The number of the job's epochs for which this process has made no pass."""
+        """How many epochs the script's loop is behind the job."""
         self._possible_peek: tuple[int, object, bool] | None = None
-        """The last batch, if the script may have taken it only to inspect it (a peek).
+        """Set if the script may have fetched the last batch only to inspect it, without training on it.
 
-        The tuple is (step, iterator, whether the script called ``next()``).
+        The tuple is (step, iterator ID, whether the script called ``next()``).
         """
 
     def epochs(self, count: int) -> Iterator[int]:
@@ -98,11 +89,7 @@ class EpochPasses:
             manager.verify_final_weights()
 
     def places(self, *, is_explicit: bool) -> Generator[Place, None, None]:
-        """For each batch of one pass, yield its position in the job's data.
-
-        Args:
-            is_explicit: the script calls ``next()``, perhaps only to look at a batch.
-        """
+        """Run one pass, and yield the position of each batch in the dataset."""
         schedule, manager, token = self._schedule, self._manager, object()
         schedule.end_updates()
         if is_explicit and schedule.is_serving_step() and schedule.has_all_batches:
@@ -138,10 +125,10 @@ class EpochPasses:
             self._missed += max(0, schedule.epoch - current.epoch - 1)
 
     def _continues(self, current: _Pass) -> bool:
-        """Return whether a pass takes another step.
+        """Return whether the pass should start another step.
 
-        After a rehearsal (a joining replica's warm-up step, which never commits), the pass continues until a
-        step commits, even if the job's epoch has changed.
+        A joining replica may begin with a warm-up step that never commits. Its pass then continues until a
+        step commits, even if the job has reached a later epoch.
         """
         if self._schedule.epoch != current.epoch and not current.abstains:
             return False
@@ -152,24 +139,25 @@ class EpochPasses:
         return not self._manager.peer_has_finished(NOTICE_WAIT_S)
 
     def _admits(self, current: _Pass) -> bool:
-        """Return whether to yield the batch that the pass has just taken. False ends the pass.
+        """Handle any epoch change caused by healing.
 
-        Also handles a heal that has moved this replica to a later epoch.
+        Return True to yield the batch, False to end the pass.
         """
         manager, epoch = self._manager, self._schedule.epoch
         current.last_commit, current.is_in_later_epoch = self._loop.commits, epoch != current.epoch
         if not self._follows_job:
             current.epoch, current.is_in_later_epoch = epoch, False
         elif manager.is_rehearsing():
-            # Contribute no gradients yet: the job may be in another epoch when this replica joins.
+            # A joining replica withholds its gradients at first, because its peers may reach a later epoch
+            # while it warms up.
             manager.abstains = current.abstains = True
         elif current.is_in_later_epoch and manager.is_participating():
             manager.abstains = current.abstains = False
             if self.is_counted or self._counts_from_zero or current.last_commit > current.first_commit:
                 manager.heal_again(f"the job has moved on to epoch {epoch}")
             else:
-                # Continue this pass in the job's epoch instead of ending it. A training loop that tracks the
-                # epoch itself expects every pass to commit at least one step.
+                # Move this pass to the job's epoch instead of ending it: a script that tracks the epoch
+                # itself expects every pass to commit at least one step.
                 self._missed += epoch - current.epoch
                 current.epoch, current.is_in_later_epoch = epoch, False
         elif self._may_have_ended(current) and manager.peer_has_finished():
@@ -181,15 +169,15 @@ class EpochPasses:
         if current.abstains and self._loop.commits > current.last_commit:
             self._manager.abstains = current.abstains = False
             if current.is_in_later_epoch:
-                # Only this replica will now run the script's end-of-epoch code, which may change its state.
-                # It must therefore load a peer's state afterward.
+                # This replica is about to run the script's end-of-epoch code, but its peers are not. That
+                # code may modify the training state, so heal again afterward.
                 self._manager.distrust_state()
 
     def undo_peek(self, *, is_loop: bool) -> None:
-        """Serve the step's batches again if the script only peeked at them.
+        """Rewind to the step's first batch if the script fetched batches only to inspect them.
 
         Args:
-            is_loop: whether the script now loops over batches, as opposed to taking a single batch.
+            is_loop: True if the script is about to loop over batches, False if it fetches a single batch.
         """
         schedule, manager = self._schedule, self._manager
         peek, self._possible_peek = self._possible_peek, None
@@ -199,7 +187,7 @@ class EpochPasses:
             return
         schedule.give_back()
         if not manager.has_voted():
-            self._abandon()  # the script may have changed the training state since the peek
+            self._abandon()  # the script may have changed the training state since it inspected the batch
 
     def _abandon(self) -> None:
         self._manager.abandon_step()
@@ -214,7 +202,6 @@ class EpochPasses:
         return self._manager.resumed if self._follows_job else None
 
     def _skips(self) -> bool:
-        """Return whether this pass is for an epoch that the job has completed."""
         schedule = self._schedule
         requested, schedule.requested_epoch = schedule.requested_epoch, None
         if self.is_counted or not self._follows_job:
@@ -239,8 +226,4 @@ class EpochPasses:
         return skips
 
     def _may_have_ended(self, current: _Pass) -> bool:
-        """Return whether the other replicas may already have finished their loops.
-
-        That is possible if this process has missed epochs and the pass has not committed a step yet.
-        """
         return self._missed > 0 and not self.is_counted and self._loop.commits == current.first_commit

@@ -1,4 +1,7 @@
-"""Removes the TensorBoard run that a replica opened before it learned which log directory the job uses."""
+"""Cleans up stray TensorBoard logs, for the Lightning and Transformers integrations.
+
+All replicas share one log directory, but a replica may start logging before it learns which one.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Compares the replicas' trained weights at the end of training, in one small collective.
+"""Checks that all replicas have the same weights at the end of training, in one small all-reduce.
 
-Each tensor is reduced to its norm and two fixed projections. If two tensors are close, their projections are
-close too. Unlike a checksum, the projections can therefore distinguish rounding differences from real
-divergence.
+Each tensor is summarized by a *sketch*: its norm and its dot products with two fixed pseudorandom vectors.
+Nearly equal tensors have nearly equal sketches, so unlike a checksum, a sketch can distinguish rounding error
+from real divergence.
 """
 
 from __future__ import annotations
@@ -18,38 +18,34 @@ from procguard.adapters.torch.state_difference import tolerance
 from procguard.client.checkpoint.shards import local
 
 BLOCK = 1 << 18
-"""How many elements of a tensor are projected at a time."""
 SAMPLE = 8
-"""How many values of the first and of the last trained parameter are recorded after each optimizer step."""
 CALIBRATION_STEPS, USUAL_CHANGE_FACTOR = 3, 10.0
-"""Used to detect that the script loaded other weights after the last optimizer step.
+"""Parameters of the heuristic that detects a checkpoint load after training.
 
-The first ``CALIBRATION_STEPS`` steps measure the largest change that the loop makes to the weights between
-optimizer steps. A change of more than ``USUAL_CHANGE_FACTOR`` times that amount means that weights were
-loaded.
+The first ``CALIBRATION_STEPS`` steps measure how much the training loop changes the weights outside
+``optimizer.step()``, for example by clamping. A change ``USUAL_CHANGE_FACTOR`` times larger counts as a load.
 """
 NONFINITE = 1e30
-"""The value that replaces infinity or NaN in the comparison."""
 
 
 class FinalWeights:
-    """The parameters that ``optimizers`` train.
+    """Compares the parameters of ``optimizers`` across replicas.
 
-    After training, a script may load its best or averaged weights on one replica. That replica must be left
-    out of the comparison. To detect such a load, a few parameter values are recorded after each optimizer
-    step. Changes that the training loop makes after every step, such as clamping, are not treated as a load.
+    After training, a script may load its best checkpoint on one replica only. Such a replica is excluded from
+    the comparison. To detect the load, a hook takes a snapshot of a few parameter values after each optimizer
+    step.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
         self._names = {id(each): name for name, each in model.named_parameters()}
-        self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]  # Accelerate wraps them
+        # Accelerate wraps each optimizer, so unwrap it.
+        self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]
         self._updated: tuple[int, list[torch.Tensor]] | None = None
         self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
         self._hooks += [each.register_step_pre_hook(self._calibrate) for each in self._optimizers]
         self._usual_change, self._calibrations = (0, 0.0), 0
 
     def close(self) -> None:
-        """Remove the hooks from the optimizers."""
         for hook in self._hooks:
             hook.remove()
 
@@ -59,14 +55,10 @@ class FinalWeights:
         compares: Callable[[str], bool],
         steps: int,
     ) -> tuple[list[str], list[str]] | None:
-        """Compare the parameters across replicas.
-
-        Returns two lists of names: the parameters that differ by more than rounding error, and the parameters
-        that differ only by rounding error.
+        """Return two lists of parameter names: those that diverged, and those that differ only by rounding.
 
         Args:
-            maximize: returns the elementwise maximum over all replicas, or None if that failed.
-            compares: returns whether to compare the parameter with this name.
+            allreduce_max: returns None if the collective fails, in which case this method returns None too.
             steps: the number of optimizer steps over which rounding errors may have accumulated.
         """
         named = {
@@ -107,7 +99,6 @@ class FinalWeights:
         self._updated = None if torch.compiler.is_compiling() else self._sample()
 
     def _calibrate(self, *arguments: object) -> None:
-        """During the first few steps, measure how much the loop changes the parameters between updates."""
         if (
             not torch.compiler.is_compiling()
             and self._updated is not None
@@ -118,10 +109,7 @@ class FinalWeights:
             self._usual_change = max(self._usual_change[0], changes), max(self._usual_change[1], distance)
 
     def _change(self) -> tuple[int, float]:
-        """Measure how much the parameters have changed since the last optimizer step.
-
-        Returns the number of in-place writes, and the total absolute change of the few recorded values.
-        """
+        """Return (in-place writes, L1 change of the snapshot values) since the last optimizer step."""
         assert self._updated is not None
         (changes, before), (present, now) = self._updated, self._sample()
         if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:
@@ -146,7 +134,7 @@ def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:
     total = torch.zeros(3, dtype=torch.float64, device=values.device)
     for number, narrow in enumerate(values.split(BLOCK)):
         block = narrow.float()
-        # No matrix product, which autocast or TF32 would compute with less precision.
+        # Avoid matmul, because autocast or TF32 would lower its precision.
         total[:2] += (basis[:, : len(block)] * block).sum(1) * (-1) ** number.bit_count()
         total[2] += block.square().sum()
     total[2] = total[2].sqrt()

@@ -1,8 +1,8 @@
 """Wraps the Manager's futures as ``torch.futures.Future`` objects.
 
-The Manager's futures never fail. Waiting on one has a timeout, and reports to the lighthouse that the trainer
-is waiting in a collective. To preserve this behavior, ``wait`` delegates to the Manager's future. Everything
-else, such as ``then``, ``value`` and ``torch.futures.collect_all``, is PyTorch's implementation.
+Waiting on one of the Manager's futures enforces a timeout, and reports to the lighthouse that this process is
+blocked in a collective. The wrapper's ``wait`` delegates to the original future to keep both behaviors. The
+other methods, such as ``then`` and ``value``, are inherited from PyTorch.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch
 
 
 class ManagedFuture(torch.futures.Future[Any]):
-    """A PyTorch future that completes when ``awaited`` does."""
+    """A PyTorch future that completes when ``inner`` does."""
 
     def __init__(self, awaited: Future[Any], devices: list[torch.device]) -> None:
         super().__init__(devices=devices)
@@ -24,10 +24,9 @@ class ManagedFuture(torch.futures.Future[Any]):
         awaited.add_done_callback(self._settle)
 
     def wait(self) -> Any:
-        """Return the value. The Manager counts this as a wait in a collective, and limits its duration."""
         awaited = self._awaited
         if awaited is not None:
-            with suppress(Exception):  # if ``awaited`` does fail, ``super().wait()`` raises its error
+            with suppress(Exception):  # if ``inner`` failed, ``super().wait()`` raises its error
                 awaited.result()
         return super().wait()
 
@@ -41,11 +40,10 @@ class ManagedFuture(torch.futures.Future[Any]):
 
 
 def torch_future(awaited: Future[Any], value: Any) -> ManagedFuture:
-    """Wrap a future of the Manager as a PyTorch future.
+    """Wrap one of the Manager's futures as a PyTorch future.
 
     Args:
-        value: the result that ``awaited`` will have, or any value on the same devices. PyTorch needs to know
-            the CUDA devices in advance.
+        value: tensors on the same devices as the eventual result. PyTorch needs the CUDA devices in advance.
     """
     return ManagedFuture(awaited, sorted(_cuda_devices(value), key=str))
 

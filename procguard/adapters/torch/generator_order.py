@@ -26,19 +26,19 @@ def generator_seed(loader: DataLoader[Any]) -> int | None:
 
 
 class DrawnOrder(Protocol):
-    """The permutations of all epochs."""
+    """A permutation of the dataset indices for each epoch."""
 
     def of_epoch(self, epoch: int, first: int, end: int) -> list[int]: ...
 
 
 class DistributedOrder(NamedTuple):
-    """The permutations of a ``DistributedSampler`` on which ``set_epoch`` is called."""
+    """Shuffles like a ``DistributedSampler`` whose ``set_epoch`` is called in every epoch."""
 
     size: int
     seed: int
 
     def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
-        """Return a slice of an epoch's permutation."""
+        """Return ``permutation[first:end]`` for ``epoch``."""
         indices: list[int] = _permutation(self.size, self.seed + epoch)[first:end].tolist()
         return indices
 
@@ -49,7 +49,7 @@ def _permutation(size: int, seed: int) -> torch.Tensor:
 
 
 class GeneratorOrder:
-    """The permutations of a shuffling ``DataLoader`` whose generator was seeded with ``seed``."""
+    """Shuffles like ``DataLoader(shuffle=True, generator=torch.Generator().manual_seed(seed))``."""
 
     def __init__(self, loader: DataLoader[Any], size: int, seed: int) -> None:
         self._size, self._seed = size, seed
@@ -59,13 +59,13 @@ class GeneratorOrder:
         self._epochs: dict[int, torch.Tensor] = {}
 
     def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
-        """Return a slice of an epoch's permutation."""
+        """Return ``permutation[first:end]`` for ``epoch``."""
         if epoch not in self._epochs and epoch < self._next_epoch:
             self._generator.manual_seed(self._seed)
             self._next_epoch, self._epochs = 0, {}
         while epoch not in self._epochs:
             self._epochs[self._next_epoch] = self._draw()
-            # Keep one extra epoch, because prefetching runs ahead of the current step.
+            # Cache one extra epoch, because prefetching runs ahead of the current step.
             self._epochs.pop(self._next_epoch - ORDERS_KEPT - 1, None)
             self._next_epoch += 1
         indices: list[int] = self._epochs[epoch][first:end].tolist()

@@ -1,7 +1,8 @@
-"""Divides a fixed global batch among the replicas that are alive. Does no I/O.
+"""Divides a fixed-size global batch among the live replicas, to implement ``global_batch_size``.
 
-A share is one micro-batch for each data-parallel rank of a replica, so all of its ranks run equally many
-backward passes. Step k consists of the same consecutive shares, whichever replicas compute them.
+The unit of work is a *share*: one micro-batch for each data-parallel rank of a replica. Replicas get whole
+shares, so all ranks of a replica run the same number of backward passes. Shares are numbered from the start
+of the job. With 8 shares per step, step 1 always trains on shares 8 to 15, however many replicas are alive.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from procguard.errors import UsageError
 
 
 class GlobalBatch(NamedTuple):
-    """The number of shares in each step."""
+    """A global batch, whose size is measured in shares."""
 
     shares: int
 
     @classmethod
     def of(cls, size: int, order: BatchOrder) -> GlobalBatch:
-        """Create a global batch of ``size`` samples. Raises ``UsageError`` unless they form whole shares."""
+        """Convert ``size`` from samples to shares. Raises ``UsageError`` if there is a remainder."""
         if isinstance(size, bool) or not isinstance(size, int) or size < 1:
             raise UsageError(f"global_batch_size is {size!r}; use a positive integer")
         if order.batches_per_step != 1:
@@ -38,16 +39,13 @@ class GlobalBatch(NamedTuple):
         return cls(shares)
 
     def part(self, step: int, index: int, participants: int) -> range:
-        """Return the indices of the shares that participant ``index`` computes in ``step``.
-
-        Indices count from the start of the job. The shares are divided as evenly as possible.
-        """
+        """Split a step evenly among ``participants`` replicas, and return the shares of replica ``index``."""
         each, extra = divmod(self.shares, participants)
         first = step * self.shares + index * each + min(index, extra)
         return range(first, first + each + (index < extra))
 
     def after(self, share: int, participants: int) -> int:
-        """Return the share that a participant computes after ``share``."""
+        """Return the same replica's next share after ``share``. It may belong to the next step."""
         step, offset = divmod(share, self.shares)
         each, extra = divmod(self.shares, participants)
         index = offset // (each + 1) if offset < extra * (each + 1) else (offset - extra) // each

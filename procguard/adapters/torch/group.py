@@ -1,11 +1,8 @@
-"""``ProcessGroupGloo`` and ``ProcessGroupNCCL``: all-reduces of PyTorch tensors that any thread can abort.
+"""``ProcessGroupGloo`` and ``ProcessGroupNCCL``: abortable process groups for all-reducing PyTorch tensors.
 
-They are reconfigured for each quorum, ``abort`` immediately releases a blocked ``configure`` or
-``TorchWork.wait``, and an aborted operation never writes to the caller's tensors unless it runs ``in_place``.
-
-This module is the public interface, and ``fenced_group`` holds the code shared with the ring all-reduce.
-``quorum`` enforces the guarantees above, ``store`` connects the ranks, ``backends`` and ``nccl`` call Gloo
-and NCCL, ``completion`` detects when operations finish, and ``payload`` holds the operands.
+A group is reconfigured for each quorum (the set of replicas that train together). Any thread may call
+``abort``, which immediately unblocks ``configure`` and ``TorchWork.wait``. An aborted all-reduce never writes
+to the caller's tensors, unless it was started with ``in_place=True``.
 """
 
 from __future__ import annotations
@@ -46,19 +43,15 @@ from procguard.adapters.torch.store import await_ranks, missing, sync_stores
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
-"""How long a connection error is held back, in case a failure notification for the peer is on its way.
+"""How long to delay raising a connection error, in case the lighthouse is about to report the peer as failed.
 
-The notification aborts the quorum, and the Manager then requests a new quorum for the same step. Raising the
-connection error instead would fail the step.
+After such a report, the Manager retries the same step with a new quorum. The connection error would fail the
+step instead.
 """
 
 
 class TorchWork(GroupWork[TorchQuorum]):
-    """An all-reduce in flight.
-
-    Args:
-        waits: backend functions that wait for the operation directly, rather than through ``future``.
-    """
+    """A handle to an asynchronous all-reduce."""
 
     def __init__(
         self,
@@ -97,13 +90,13 @@ class TorchWork(GroupWork[TorchQuorum]):
 class TorchProcessGroup(FencedGroup[TorchQuorum]):
     """The base class of the Gloo and NCCL process groups.
 
-    ``timeout`` limits each collective. It defaults to the timeout that the Manager passes to ``configure``.
-    ``host`` is the name or address at which peers reach this machine (see ``advertise``). Quorum IDs must
-    increase, and each is configured once. In a forked child the group is inactive.
+    ``timeout`` limits each collective, and defaults to the timeout passed to ``configure``. ``host`` is the
+    address at which peers reach this machine. Each ``configure`` call needs a higher quorum ID than the last.
+    A forked child process cannot use the group.
 
-    The ranks also form a ring (a ``RingProcessGroup``), which they use to set up Gloo or NCCL and to announce
-    collectives to each other. An announcement holds the step, the reduce op, and a summary of the operands'
-    dtypes and sizes. Ranks compare announcements to detect mismatched calls.
+    The ranks are also connected in a TCP ring (a ``RingProcessGroup``), which bootstraps Gloo or NCCL and
+    detects mismatched collectives. For each all-reduce, a rank sends its neighbor an *announcement*: the
+    step, the reduce op, and a checksum of the tensors' dtypes and sizes.
     """
 
     _stages_cuda = False
@@ -204,10 +197,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     # --- internals ----------------------------------------------------------------------------------
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
-        """Launch ``task`` after the previous rank in the ring has announced the same collective.
+        """Launch ``task`` once the previous rank in the ring has announced a matching collective.
 
-        The all-reduce completes only if every rank launches it, and therefore only if all announcements are
-        equal. The check must come first, because Gloo terminates the process if operand sizes differ.
+        Checking one neighbor is enough, because the all-reduce cannot complete until every rank launches it.
+        The check must precede the launch, because Gloo terminates the process if tensor sizes differ.
         """
         quorum.register(task)
         self._announce(quorum, announcement, partial(quorum.launch, task))
@@ -234,10 +227,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         interpreter_exit.unregister(self._at_exit)
 
     def _form(self, quorum: TorchQuorum, timeout: timedelta) -> None:
-        """Wait for all ranks, then keep their stores in sync while PyTorch connects them."""
+        """Wait for all ranks, then connect the backend through a store that is replicated over the ring."""
         place, store = quorum.place, dist.HashStore()
-        # The ring gets a longer timeout than configure and the collectives, so that their timeouts expire
-        # first and are the ones reported.
+        # Give the ring a longer timeout, so that the user sees the timeout error of ``configure`` or of the
+        # collective instead.
         await_ranks(self._ring, place, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
         store.set_timeout(timeout)
         connected = threading.Event()
@@ -250,16 +243,17 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
         self._start(quorum, connect)
         sync_stores(self._ring, place, store, connected.is_set)
-        quorum.finish(quorum.forming)  # only after sync_stores, because announcements use the same ring
+        # Finish configuring only after ``sync_stores``, because it shares the ring with announcements.
+        quorum.finish(quorum.forming)
 
     def _start(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
-        """Run one stage of connecting on a daemon thread that can be abandoned."""
+        """Run ``connect`` on a daemon thread, so that an abort does not have to wait for it."""
 
         def run() -> None:
             with interpreter_exit.delay():
                 try:
                     connect()
-                except Exception as error:  # noqa: BLE001  # a PyTorch error, which configure then raises
+                except Exception as error:  # noqa: BLE001 # configure() re-raises the error
                     if wait([quorum.forming.future], ABORT_GRACE_S).done:
                         return  # the quorum has already connected or been aborted
                     if not isinstance(error, CollectiveError):
@@ -283,7 +277,8 @@ class ProcessGroupGloo(TorchProcessGroup):
     _stages_cuda = True
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
-        check_gloo_interfaces()  # raise now: an error while connecting would only fail the step
+        # Raise for a bad GLOO_SOCKET_IFNAME now. While connecting, it would only fail the step.
+        check_gloo_interfaces()
         super().configure(handles, rank, quorum_id, timeout)
 
     def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
@@ -302,7 +297,8 @@ class ProcessGroupNCCL(TorchProcessGroup):
     """
 
     device_type = "cuda"
-    # Run the ``confirm`` barrier before a commit: an aborted kernel can skip data and still signal its peers.
+    # Run the ``confirm`` barrier before committing a step. An aborted NCCL kernel can look successful to its
+    # peers even though it skipped some data.
     confirms_steps = True
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
@@ -328,9 +324,10 @@ class ProcessGroupNCCL(TorchProcessGroup):
         return NcclBackend(store, place, timeout_s, self._device, barrier, self._waiting)
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> WaitHandles:
-        """Launch from the caller's thread, which keeps the kernel order across communicators deterministic.
+        """Launch ``task`` immediately, without waiting for the neighbor's announcement.
 
-        If the announcements turn out to differ, the kernel is aborted and ``confirm`` fails.
+        Launching from the caller's thread keeps the kernel order deterministic across NCCL communicators. If
+        the announcements turn out to differ, the kernel is aborted and ``confirm`` fails.
         """
         self._announce(quorum, announcement, lambda: None)
         return quorum.submit(task)
@@ -346,6 +343,5 @@ def _announcement(payload: Payload, op: str, step: int) -> Announcement:
 
 
 def _shut_down(group: weakref.ref[TorchProcessGroup]) -> None:
-    """At interpreter shutdown, shut down a group that is still open."""
     if (present := group()) is not None:
         present.shutdown()

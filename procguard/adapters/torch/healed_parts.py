@@ -1,4 +1,7 @@
-"""Registers the models and optimizers that were passed to ``prepare()``, for healing and checkpoints."""
+"""Registers the model and optimizers of ``prepare()`` with the Manager.
+
+The Manager saves registered state in checkpoints, and sends it to peers that heal (recover after a restart).
+"""
 
 from __future__ import annotations
 
@@ -16,20 +19,18 @@ from procguard.client.checkpoint.shards import is_dtensor
 from procguard.errors import UsageError
 
 ADDED = "added_groups"
-"""The key of the parameter groups that were added to an optimizer after ``prepare``."""
 
 
 def register_parts(
     manager: TrainingManager, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]
 ) -> tuple[Any, list[str]]:
-    """Register the model and the optimizers as the Manager's state.
+    """Register the state dicts of the model and all optimizers.
 
-    Returns a pair. The first item is one optimizer, or an ``OptimizerList`` of several. Checkpoints save its
-    state by parameter name. The second item lists the keys under which the model and those optimizers are
-    registered.
+    Return ``(optimizer, keys)``, the state that checkpoints store by parameter name. ``optimizer`` is an
+    ``OptimizerList`` if there are several. ``keys`` are the names under which the model and these optimizers
+    were registered.
 
-    An optimizer that shares parameters with an earlier one is left out of both items. Checkpoints save it
-    like any other registered state.
+    If two optimizers share parameters, the second is omitted from the result and saved as a plain state dict.
     """
     manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
     parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()
@@ -63,17 +64,16 @@ def _model_state(model: nn.Module) -> dict[str, Any]:
 
 
 def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
-    values = model.state_dict()  # carries the module versions that load_state_dict consults
+    values = model.state_dict()  # ``load_state_dict`` needs the ``_metadata`` attribute of a real state dict
     values.clear()
     values.update(state["parameters"] | state["buffers"])
     model.load_state_dict(values)
 
 
 def _optimizer_state(optimizer: Any, parameters: Sequence[torch.Tensor], first_groups: int) -> dict[str, Any]:
-    """Return the optimizer's state, plus the parameter groups that were added since ``prepare``.
+    """Return the optimizer's state dict, plus the parameter groups that were added after ``prepare()``.
 
-    ``first_groups`` is the number of groups that the optimizer had when ``prepare`` was called. Each
-    parameter of an added group is identified by its index in the model.
+    Each added group is stored as a list of indices into ``parameters``.
     """
     state: dict[str, Any] = optimizer.state_dict()
     if added := optimizer.param_groups[first_groups:]:

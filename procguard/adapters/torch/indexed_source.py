@@ -1,7 +1,8 @@
-"""Reads the batches of a map-style dataset through a ``DataLoader``.
+"""Reads the batches of a map-style dataset for ``ElasticLoader``.
 
-Workers prefetch upcoming batches on the assumption that the job's membership stays the same. If the
-membership changes, a prefetched batch is kept for as long as this rank may still need it.
+``DataLoader`` workers prefetch on the assumption that the set of replicas stays the same. If it changes, the
+prefetched batches that this rank may still need are kept. A ``Place`` is a batch's position in the job's
+sample order.
 """
 
 from __future__ import annotations
@@ -23,27 +24,21 @@ COPIED = (
     *("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),
     *("generator", "prefetch_factor"),
 )
-"""The ``DataLoader`` options that do not affect the sample order."""
 TORCHDATA = "torchdata.stateful_dataloader.sampler"
-"""Defines replacements for torch's ``BatchSampler`` and ``RandomSampler``."""
+"""The module that defines torchdata's versions of ``BatchSampler`` and ``RandomSampler``."""
 
 
 class IndexedSource:
-    """Loads the batches that ``sampler`` assigns.
-
-    Args:
-        seeds: seed the random number generators before each batch is loaded.
-        options: passed to ``ElasticSampler``.
-    """
+    """Loads the batches that an ``ElasticSampler`` assigns to this rank. ``options`` go to the sampler."""
 
     def __init__(self, manager: Steps, loader: DataLoader[Any], seeds: bool, **options: Any) -> None:
         self.sampler = _sampler_for(manager, loader, **options)
         self._restarts_workers = loader.num_workers > 0 and not loader.persistent_workers
         self._has_generator, self._root_seed = loader.generator is not None, torch.initial_seed()
         self._started_for: tuple[int, int | None] = 0, None
-        """The epoch and shuffling seed that the iterator was created for. A change recreates the iterator.
+        """The (epoch, shuffling seed) of the ``DataLoader`` iterator, which is recreated when either changes.
 
-        The epoch stays 0 if the loader has no workers or persistent ones.
+        The epoch is fixed at 0 unless the workers must restart in each epoch.
         """
         self._seeds = seeds
         self._ahead = ReadAhead(self._request, self.sampler.after)
@@ -54,7 +49,6 @@ class IndexedSource:
         self._kept: dict[Place, Any] = {}
 
     def read(self, wanted: Place) -> Any:
-        """Return a batch of the current step. ``wanted`` is the batch's position in the job's data."""
         epoch, step = self.sampler.epoch if self._restarts_workers else 0, self.sampler.manager.current_step()
         if self._started_for != (epoch, self.sampler.order_seed):
             self._started_for = epoch, self.sampler.order_seed
@@ -62,8 +56,8 @@ class IndexedSource:
         self._kept = {place: batch for place, batch in self._kept.items() if place >= wanted}
         self._ahead.seek(wanted, max(1, self.sampler.manager.num_participants()), self._kept)
         if self._batches is None:
-            # Creating the iterator draws a seed from the global generator. After step 0, avoid that draw, so
-            # that a restart does not change the random numbers that training uses.
+            # Creating a ``DataLoader`` iterator advances the global RNG. Prevent that after step 0, so that a
+            # restart does not change the random numbers that training uses.
             if step and not self._has_generator:
                 self._loader.generator = torch.Generator().manual_seed(derived_seed(self._root_seed, step))
             with torch.random.fork_rng([], enabled=step > 0):
@@ -71,7 +65,7 @@ class IndexedSource:
         while wanted not in self._kept:
             try:
                 batch = next(self._batches)
-            except BaseException:  # the iterator has skipped the failed batch or stopped, so recreate it
+            except BaseException:  # after an error, the iterator is dead or has skipped a batch
                 self._batches = None
                 self._ahead.forget()
                 raise
@@ -80,10 +74,7 @@ class IndexedSource:
         return self._kept.pop(wanted)
 
     def begin_pass(self) -> None:
-        """Prepare for a new loop over the loader.
-
-        Stop the workers unless they are persistent, so that new ones see any changes to the dataset.
-        """
+        """Stop non-persistent workers before a new epoch, so that new ones see changes to the dataset."""
         if self._restarts_workers:
             self._stop()
 
@@ -92,15 +83,13 @@ class IndexedSource:
         self._ahead.forget()
 
     def identify(self, place: Place) -> list[int]:
-        """Return the dataset indices of a batch."""
         return self.sampler.samples(place)
 
     def state_dict(self) -> dict[str, str]:
-        """Return no state, because the data position follows from the Manager's counters."""
+        """Return an empty dict: the Manager's state already determines the position in the dataset."""
         return {}
 
     def load_state_dict(self, state_dict: dict[str, str]) -> None:
-        """Reject state that was saved by the loader of a streaming dataset."""
         if state_dict:
             raise UsageError(
                 f"the saved loader state has the keys {list(state_dict)}, but the position in a map-style "
@@ -113,7 +102,7 @@ class IndexedSource:
 
 
 class _SeededDataset:
-    """Takes the seed for a batch from the first element of its index list."""
+    """Seeds the RNGs before loading each batch. ``__getitems__`` receives ``[seed, *indices]``."""
 
     def __init__(self, dataset: Any) -> None:
         vars(self)["_dataset"] = dataset
@@ -125,7 +114,8 @@ class _SeededDataset:
             return batched(indices)
         return [self._dataset[index] for index in indices]
 
-    # A worker_init_fn reaches the dataset through get_worker_info().
+    # Forward attribute access to the wrapped dataset, because a ``worker_init_fn`` gets this wrapper from
+    # ``get_worker_info().dataset``.
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_dataset"), name)
 

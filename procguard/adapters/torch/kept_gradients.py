@@ -1,4 +1,7 @@
-"""``KeptGradients``: accumulates gradients over micro-batches in a loop that clears them after each one."""
+"""Gradient accumulation for Accelerate scripts that call ``zero_grad()`` after every micro-batch.
+
+With ``global_batch_size``, a step can span several micro-batches without the script being aware of it.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from procguard.errors import UsageError
 
 
 class KeptGradients:
-    """Holds on to the current gradients of ``parameters``."""
+    """Keeps references to the gradients of ``parameters``, so that they survive ``zero_grad()``."""
 
     def __init__(self, parameters: Iterable[torch.Tensor] = ()) -> None:
         self._kept = [(each, each.grad, each.grad._version) for each in parameters if each.grad is not None]

@@ -1,11 +1,11 @@
-"""The order in which all replicas reduce their buckets.
+"""Chooses the order in which all replicas all-reduce their gradient buckets, like DDP's bucket rebuilding.
 
-The first step of a quorum reduces the buckets in parameter order. Meanwhile, each replica records the order
-in which its buckets became complete. Each bucket's position in that order is summed over the replicas, and
-later steps of the quorum sort the buckets by these sums.
+The first step of each quorum (the set of replicas that train together) uses parameter order, and each replica
+records the order in which its buckets become ready. Later steps sort the buckets by their average position
+across the replicas.
 
-The order never has to be healed or saved, because a replica that joins or misses a commit always causes a new
-quorum.
+The order is never checkpointed or sent to peers: a replica that joins or misses a step always causes a new
+quorum, which measures the order again.
 """
 
 from __future__ import annotations
@@ -14,23 +14,24 @@ from collections.abc import Sequence
 
 
 class LaunchOrder:
-    """The order of one model's buckets."""
-
     def __init__(self) -> None:
         self._learned: tuple[int, list[int]] | None = None
         self._proposed: tuple[int, list[int]] | None = None
 
     def begin(self, quorum_id: int, count: int) -> list[int] | None:
-        """Start a reduction. Return the learned order, or None if this reduction must measure it."""
+        """Start a step's reduction. Return the bucket order, or None if it has yet to be measured."""
         self._proposed = None
         if self._learned is not None and (self._learned[0], len(self._learned[1])) == (quorum_id, count):
             return self._learned[1]
         return None
 
     def propose(self, quorum_id: int, positions: Sequence[float]) -> None:
-        """Propose an order, given each bucket's position summed over all replicas."""
+        """Record a tentative order.
+
+        ``positions[i]`` is the position of bucket ``i``, summed over replicas.
+        """
         self._proposed = quorum_id, sorted(range(len(positions)), key=positions.__getitem__)
 
     def commit(self) -> None:
-        """Adopt the proposal of a step that has committed."""
+        """Adopt the tentative order. Call this once the step has committed."""
         self._learned, self._proposed = self._proposed or self._learned, None

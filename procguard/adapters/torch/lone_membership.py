@@ -1,4 +1,4 @@
-"""``LoneMembership``: the membership of a job's only replica, which needs no lighthouse."""
+"""Lets a single-replica job run without a lighthouse."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from procguard.env import TrainerSettings
 from procguard.wire.messages import BadBatch, Directive, Incarnation, Participant, Quorum, QuorumId, StopScope
 
 SUSPECT_AFTER = 3
-"""The number of consecutive failed attempts at a batch after which ``skip_bad_batches`` skips the batch."""
+"""With ``skip_bad_batches``, a batch is skipped after it has failed this many times in a row."""
 
 
 def is_alone(settings: TrainerSettings, lighthouse_addr: str | None, min_replica_size: int) -> bool:
-    """Return whether neither the environment nor the arguments name a lighthouse or other replicas."""
+    """Return whether the job is configured with a single replica and no lighthouse."""
     if lighthouse_addr is not None or settings.lighthouse is not None or min_replica_size != 1:
         return False
     if settings.num_replica_groups is not None:
@@ -23,11 +23,14 @@ def is_alone(settings: TrainerSettings, lighthouse_addr: str | None, min_replica
 
 
 class LoneMembership:
-    """Stands in for ``Membership``. Every quorum forms immediately, and the ranks vote over Gloo."""
+    """A local substitute for ``Membership``, the lighthouse client.
+
+    Quorums form immediately, and the replica's ranks use a Gloo all-reduce to vote on committing each step.
+    """
 
     incarnation = Incarnation(0, 1)
-    # ``can_stand``: whether quorums can be reused across steps.
-    # ``can_observe``: whether the replica can join a quorum just to fetch the job's state.
+    # Without a lighthouse, quorums are not cached across steps (``can_stand``), and there is no peer to fetch
+    # the initial state from (``can_observe``).
     can_stand = can_observe = is_lighthouse_unreachable = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
@@ -36,17 +39,15 @@ class LoneMembership:
         self.training_thread: int | None = None
         self._job_id, self._ranks = job_id, ranks
         self._number = 1
-        # ``_wanted`` is what this rank asks to stop: nothing, the replica or the job. ``_agreed`` is the
-        # widest such request among all ranks in the last vote.
         self._wanted = self._agreed = StopScope.NONE
 
     def quorum(self, request: Participant, timeout_s: float, *, can_reuse: bool = False) -> Quorum:
         """Return a quorum whose only member is this replica.
 
-        With several ranks, the quorum includes a stop request only after ``vote`` has shared the request with
-        all of them.
+        If one of several ranks requests a graceful stop, the request takes effect after the next ``vote``, so
+        that all ranks stop at the same step.
         """
-        # A failed step has aborted the process group. A new quorum ID causes it to be reconfigured.
+        # A failed step aborts the process group, so change the quorum ID to have the group reconfigured.
         self._number += request.commit_failures > 0
         stops = request.stops if self.group_world_size == 1 else self._agreed
         member = request._replace(ranks=request.ranks * self.group_world_size, stops=stops)

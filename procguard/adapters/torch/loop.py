@@ -1,6 +1,8 @@
-"""``Loop``: connects the loader, the model wrappers and the optimizers of one Manager.
+"""Training loop state that a Manager's data loader, DDP wrappers and optimizers share.
 
-It also decides which call in a training loop starts a step: taking a batch, ``zero_grad``, or ``backward``.
+This module also decides which call starts a step: fetching a batch, ``zero_grad``, or ``backward``. A step
+begins by requesting a quorum, and ends when it commits (the update is applied) or is discarded. To *heal* is
+to load a peer's state, typically after a restart.
 """
 
 from __future__ import annotations
@@ -16,28 +18,27 @@ from procguard.errors import CollectiveMismatch, ProcGuardError
 
 TURNS_MAX = 16
 SKIP_TURN_WINDOW_STEPS = 32
-"""The number of steps after healing during which a replica skips a turn to match its peers. See ``Turns``."""
 
 
 class Share(NamedTuple):
-    """This replica's share of a step's samples, which may differ from the shares of other replicas."""
+    """How much this replica contributes to a step. Replicas may process different numbers of samples."""
 
     step: int
-    """The number of the step that this share belongs to. Steps that did not commit are numbered too."""
+    """Identifies the step, as ``manager.steps_begun()``."""
     weight: float
     """Factor for this replica's gradients. The weights of all replicas sum to 1."""
     portion: float
-    """Fraction of the loss terms, such as tokens, that this replica computes."""
+    """This replica's fraction of all loss terms in the step, such as its fraction of the tokens."""
     is_required: bool
-    """Whether the step can only commit if it includes this replica's samples."""
+    """Whether the step must be discarded if this replica's gradients are unusable."""
 
 
 class Turns:
-    """Keeps replicas in the same turn when several optimizers train different models in separate steps.
+    """Keeps replicas in sync when a loop alternates between optimizers, each in its own step (a *turn*).
 
-    A turn is the step of one optimizer. A restarted training loop begins with its first model, even if the
-    other replicas train another model next. Without a check, the gradients of two different models with the
-    same shapes would be averaged together.
+    For example, a GAN may train its discriminator in one step and its generator in the next. A restarted
+    replica begins with the discriminator, even if its peers are about to train the generator. If the two
+    models had the same shapes, their gradients would silently be averaged together.
     """
 
     def __init__(self) -> None:
@@ -45,13 +46,13 @@ class Turns:
         self._healed_at: int | None = None
 
     def add(self, optimizer: Any) -> None:
-        """Give an optimizer a turn, and remove earlier optimizers that train any of the same parameters."""
+        """Register ``optimizer``, replacing any earlier optimizer that shares parameters with it."""
         own = _parameters(optimizer)
         kept = [each for each in self._optimizers if (other := each()) and not own & _parameters(other)]
         self._optimizers = [*kept, ref(optimizer)]
 
     def check(self, manager: Any, optimizer: Any, device: Any) -> None:
-        """Fail the step unless all replicas are about to apply this optimizer."""
+        """Fail the step unless all replicas are about to step the same optimizer."""
         if len(self._optimizers) < 2 or manager.errored() is not None or manager.num_participants() < 1:
             return
         turn = next((i for i, each in enumerate(self._optimizers) if each() is optimizer), -1) % TURNS_MAX
@@ -64,7 +65,7 @@ class Turns:
             manager.report_error(CollectiveMismatch(text, manager.quorum_id()))
 
     def stepped(self, manager: Any) -> None:
-        """If the replicas stepped different optimizers and this replica healed recently, skip one turn."""
+        """If ``check`` failed and this replica healed recently, skip one turn to match the peers."""
         if len(self._optimizers) < 2:
             return
         step = manager.current_step()
@@ -80,10 +81,10 @@ def _parameters(optimizer: Any) -> set[int]:
 
 
 class WrappedModel(Protocol):
-    """The methods of ``DistributedDataParallel`` that healing and commits call.
+    """The methods that ``Loop`` calls on ProcGuard's ``DistributedDataParallel`` wrapper.
 
-    ``trained`` returns the parameters' ``requires_grad`` flags, and ``train_those`` applies a peer's flags.
-    ``step_counted`` is called after a step has committed.
+    - ``trained`` returns the parameters' ``requires_grad`` flags, and ``train_those`` sets them.
+    - ``step_counted`` is a callback that runs after each committed step.
     """
 
     def trained(self) -> bytes: ...
@@ -97,45 +98,42 @@ class WrappedModel(Protocol):
 
 @dataclass
 class Loop:
-    """The state that the loader, the model wrappers and the optimizers of one Manager share."""
-
     models: WeakValueDictionary[int, WrappedModel] = field(default_factory=WeakValueDictionary)
-    """The live wrappers by ``id``, in order of creation."""
+    """Maps ``id(model)`` to each live DDP wrapper, in order of creation."""
     has_had_model: bool = False
-    """Whether a wrapper was ever added. The first one registers the callbacks with the Manager."""
     schedulers: int = 0
-    """The number of schedulers registered so far. Used to give each scheduler a unique state key."""
+    """Used to give each LR scheduler a unique state dict key."""
     has_optimizer: bool = False
     data_ranks: int = 1
     """Number of ranks in the replica that receive different batches."""
     batch_step: int | None = None
-    """The step that was started by taking a batch. Reset to None when the loop calls ``zero_grad``."""
+    """Set when fetching a batch starts a step, so that the next ``zero_grad`` does not start another."""
     share: Share | None = None
     streams: int = 0
-    """The number of streaming loaders created so far. Used to give each loader a unique state key."""
+    """Used to give each streaming loader a unique state dict key."""
     has_scaler: bool = False
     """Whether a ``GradScaler`` is in use, so that non-finite gradients are expected."""
     device: Any = "cpu"
-    """Where the operands of collectives must be."""
+    """The device for tensors that are passed to collectives."""
     commits: int = 0
-    """Steps that this process has committed itself. Only ``TrainingManager`` counts them."""
+    """The number of steps committed since this process started. Only ``TrainingManager`` updates it."""
     has_asked_position: bool = False
-    """Whether the script has read or set the job's current step or epoch."""
+    """Whether the script has read or set the job's step or epoch, and so can resume its own loop."""
     is_in_iteration: bool = False
-    """Whether ``TrainingManager.steps`` is running the training loop. If so, it starts each step."""
+    """Whether the body of ``for step in manager.steps(...)`` is running. That iterator starts each step."""
     is_counted: bool = False
-    """Whether ProcGuard counts the training loop's epochs or steps for the script.
-
-    True once the script has used ``loader.epochs`` or ``TrainingManager.steps``.
-    """
+    """Whether the script loops over ``loader.epochs()`` or ``manager.steps()`` instead of its own counter."""
     open_epochs: int = 0
     """How many ``for batch in loader`` and ``for epoch in loader.epochs(...)`` loops are running."""
     turns: Turns = field(default_factory=Turns)
     updates: Callable[[], Any] = field(default_factory=lambda: lambda: None)
-    """Returns the object that commits for several optimizers (``PreparedStep``), or None if there is none."""
+    """A weak reference to the ``PreparedStep`` that coordinates multiple optimizers, if there is one."""
 
     def add_model(self, manager: Any, model: WrappedModel) -> None:
-        """Include a wrapper in commits, and its ``requires_grad`` flags in healing."""
+        """Register a DDP wrapper.
+
+        Its ``requires_grad`` flags become part of the state that peers heal from.
+        """
         if not self.has_had_model:
             self.has_had_model = True
             manager.register_state_dict_fn("trained parameters", self._load_trained, self._trained)
@@ -144,16 +142,16 @@ class Loop:
         self.models[id(model)] = model
 
     def step_counted(self) -> None:
-        """Notify all wrappers that the step has committed."""
+        """Notify all DDP wrappers that the step has committed."""
         for model in self.models.values():
             model.step_counted()
 
     def has_updates(self) -> bool:
-        """Return whether any optimizer has stepped in the current step. False with a single optimizer."""
+        """Return whether there are multiple optimizers and one has already stepped in this iteration."""
         return (step := self.updates()) is not None and step.has_updates
 
     def end_updates(self) -> None:
-        """Commit a step in which only some optimizers stepped. Call at the end of a loop iteration."""
+        """At the end of a loop iteration, commit the step even if some of the optimizers did not step."""
         if (step := self.updates()) is not None:
             step.end()
 
@@ -176,7 +174,7 @@ def loop_of(manager: Any) -> Loop:
 
 
 def share_of(manager: Any) -> Share:
-    """Return this replica's share of the current step's samples. Waits for the quorum."""
+    """Return this replica's contribution to the current step. Blocks until the quorum has formed."""
     share, step = loop_of(manager).share, manager.steps_begun()
     if share is not None and share.step == step:
         return share
@@ -185,15 +183,15 @@ def share_of(manager: Any) -> Share:
 
 
 def begin_step_for_batch(manager: Any) -> None:
-    """Start a step before taking a batch, because the step's quorum decides which batch this replica gets."""
+    """Start a step before fetching a batch, because the quorum determines which batch this replica gets."""
     manager.start_quorum()
     loop_of(manager).batch_step = manager.steps_begun()
     if getattr(manager, "use_async_quorum", False):
-        manager.finish_healing()  # taking the batch has to wait for the quorum anyway
+        manager.finish_healing()  # blocking is fine: fetching the batch waits for the quorum anyway
 
 
 def begin_step(manager: Any) -> None:
-    """Start a step, unless taking a batch has just started one."""
+    """Start a step, unless fetching a batch has just started one."""
     loop = loop_of(manager)
     step, loop.batch_step = loop.batch_step, None
     if step is None or not manager.is_in_step() or step != manager.steps_begun():
@@ -201,12 +199,12 @@ def begin_step(manager: Any) -> None:
 
 
 def lacks_step(manager: Any) -> bool:
-    """Return whether a backward pass must start the step, as when ``zero_grad`` comes last in the loop."""
+    """Return whether no step has started yet, as in loops that call ``zero_grad`` after ``backward``."""
     return loop_of(manager).has_optimizer and not manager.is_in_step()
 
 
 def begin_step_after_backward(manager: Any) -> None:
-    """Start the step for gradients that are already computed."""
+    """Start a step after the backward pass. Fail the step if healing has made the gradients stale."""
     manager.start_quorum()
     if manager.has_healed() and manager.is_participating():
         manager.report_error(ProcGuardError("this replica computed its gradients before it healed"))

@@ -24,7 +24,6 @@ class MicroBatches:
     def __init__(
         self, schedule: BatchSchedule, take: Callable[[], Any], peek: Callable[[], list[Any]]
     ) -> None:
-        # ``take`` consumes the next batch. ``peek`` returns the remaining batches without consuming them.
         self._schedule, self._take, self._peek = schedule, take, peek
         self._manager: Any = schedule.manager
         self._step = self._manager.steps_begun()
@@ -44,11 +43,11 @@ class MicroBatches:
 
     @property
     def weight(self) -> float:
-        """This replica's weight in the step. It is 0 if the batches are placeholders that do not count."""
+        """This replica's weight in the gradient average. It is 0 if the replica only runs a dummy batch."""
         return share_of(self._manager).weight if self._schedule.contributes else 0.0
 
     def peek(self) -> list[Any]:
-        """Load and return the remaining batches without taking them."""
+        """Load and return the remaining batches without consuming them."""
         self._check_step()
         return self._peek()
 
@@ -67,18 +66,18 @@ class MicroBatches:
         return total * self.weight
 
     def average(self, loss: float | torch.Tensor) -> float:
-        """Return the loss of the whole step, given the sum of this rank's divided losses.
+        """Return the step's mean loss over all replicas.
 
         This is a collective: call it on all ranks, before ``optimizer.step()``. The result is only valid if
         the step commits.
+
+        Args:
+            loss: the sum of the losses on which this rank called ``backward()`` in this step.
         """
         return self._sum(loss, self.weight)[1]
 
     def _sum(self, value: float | torch.Tensor, factor: float) -> tuple[float, float]:
-        """Average ``value`` over this replica's ranks and multiply the mean by ``factor``.
-
-        Returns this replica's product and the sum of the products of all replicas.
-        """
+        """Average ``value * factor`` within this replica. Return that mean and its sum over all replicas."""
         self._check_step()
         number = (
             float(value.detach() if isinstance(value, torch.Tensor) else value) * factor if factor else 0.0
