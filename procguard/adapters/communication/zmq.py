@@ -1,16 +1,14 @@
-"""``adapter_type: zmq``: the guard listens on a ZeroMQ port, and workers send heartbeats and run commands.
+"""The ZeroMQ channel between the guard (the process supervisor) and its workers: ``adapter_type: zmq``.
 
-The worker's side is in ``procguard.client``. The guard uses the lighthouse's transport and its ``Hello`` and
-``Heartbeat`` messages (see ``guard_messages``), so workers reuse the same client code and get the same
-behavior: a heartbeat is one frame with no reply, lost connections are restored automatically, and a malformed
-frame cannot crash the guard.
+Workers use ``procguard.client`` to send heartbeats and to answer the guard's commands. The channel reuses the
+transport and the ``Hello`` and ``Heartbeat`` messages of the lighthouse (the quorum server), so it also
+reconnects automatically and tolerates malformed frames.
 
-One thread owns the transport. A caller puts its command in an outbox, wakes that thread, and waits for the
-answer that carries the command's sequence number.
+A single thread owns the transport. Callers queue their commands for that thread, and block until an answer
+with the same sequence number arrives.
 
-If the transport fails, which happens only through a bug or resource exhaustion, heartbeats can no longer
-arrive. The adapter then generates heartbeats on behalf of the workers that were connected, so that those
-workers are not treated as failed.
+If the transport fails because of a bug or resource exhaustion, the adapter synthesizes heartbeats for the
+workers that were connected. Otherwise the guard would treat healthy workers as failed.
 """
 
 from __future__ import annotations
@@ -38,7 +36,6 @@ DEFAULT_PORT = 29520
 WAIT_S_MAX = 1.0
 FRAMES_COUNT_MAX = 1_000
 COMMANDS_COUNT_MAX = 10_000
-"""The maximum number of pending commands across all threads."""
 CLOSE_TIMEOUT_S = 5.0
 WARNING_INTERVAL_S = 1.0
 NAME_CHARACTERS_MAX = 255
@@ -48,8 +45,6 @@ _log = logging.getLogger(__name__)
 
 
 class _PendingCommand:
-    """A command that is waiting for its response."""
-
     def __init__(self) -> None:
         self.done = threading.Event()
         self.answer = CommandAnswer(False, error="the adapter was closed while the command was pending")
@@ -65,10 +60,10 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
 
     Args:
         host: The local address to listen on. Connections are not authenticated, so prefer loopback.
-        port_base: The port for workers. The next port is also used. With 0, free ports are chosen, and
+        port_base: The port for workers. ``port_base + 1`` is also used. 0 selects free ports, in which case
             workers cannot reconnect after a guard restart.
         timeout: Command timeout in milliseconds.
-        heartbeat_interval_s: The heartbeat interval that is sent to workers.
+        heartbeat_interval_s: How often workers are told to send a heartbeat.
         heartbeat_timeout_s: The heartbeat timeout that is sent to workers. ``ProcessMonitor`` enforces it.
         open_transport: Factory for the listening transport.
     """
@@ -97,13 +92,13 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         self._thread: threading.Thread | None = None
         self._closing = False
         self._exit_event = threading.Event()
-        """Stops a transport thread whose transport has failed. Each new thread gets its own event."""
+        """Tells the current transport thread to stop synthesizing heartbeats and exit."""
         self._assumed_alive: set[str] = set()
-        """Workers that were connected when the transport was lost, and have not been started again since."""
+        """Workers whose heartbeats are synthesized after a transport failure, until they are restarted."""
         self._address = ""
         self._outbox: deque[_Outgoing] = deque()
         self._waiting: dict[int, _PendingCommand] = {}
-        # Start at a random number, because answers to a previous guard's commands may still arrive.
+        # Sequence numbers start at a random value, because answers to a previous guard may still arrive.
         self._numbers = count(int.from_bytes(os.urandom(6), "big"))
         self._legacy_workers: set[str] = set()
         self._warned_at = -WARNING_INTERVAL_S
@@ -128,7 +123,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             )
             for worker_id in self._registered:
                 self._connections.register(worker_id)
-            self._exit_event.set()  # stop any previous thread that lost its transport
+            self._exit_event.set()  # a previous thread may still be synthesizing heartbeats
             self._exit_event = threading.Event()
             self._assumed_alive.clear()
             self._transport, self._closing = transport, False
@@ -302,8 +297,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 reply = connections.hello(frame.peer, message)
                 sender_id = message.replica_id if isinstance(reply, Welcome) else None
         if isinstance(message, Hello) and is_legacy(frame.payload):
-            # A worker with an older protocol version is rejected, but keeps resending its Hello, which still
-            # counts as a heartbeat.
+            # Reject a worker that uses an older protocol version. It will keep resending its Hello, and each
+            # Hello counts as a heartbeat.
             reply = reject_legacy("worker", message)
             if sender_id is not None and sender_id not in self._legacy_workers:
                 self._legacy_workers.add(sender_id)

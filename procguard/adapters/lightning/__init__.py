@@ -1,7 +1,7 @@
 """ProcGuard for Lightning: ``Trainer(strategy=ProcGuardStrategy(min_replica_size=2))``.
 
-``strategy`` implements the training step, and ``ranks`` the collectives and sharding within a replica. Only
-``internals`` uses Lightning's private names.
+The ``strategy`` module implements the training step, and the ``ranks`` module handles collectives and
+sharding within a replica. All use of Lightning's private API is confined to the ``internals`` module.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ except ModuleNotFoundError as error:
     ) from None
 
 if not (2, 6) <= tuple(int(part) for part in lightning.__version__.split(".")[:2]) < (3, 0):
-    # The adapter uses loop counters that are not part of Lightning's stable API.
+    # The version range is restricted because the adapter relies on Lightning's private loop counters.
     raise ImportError(
         f"procguard.adapters.lightning requires Lightning >=2.6,<3, but {lightning.__version__} is "
         "installed. Run: pip install 'procguard[lightning]'"

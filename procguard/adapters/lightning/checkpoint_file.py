@@ -1,7 +1,7 @@
-"""Atomic checkpoint files, safe against a writer that crashes and against concurrent writers.
+"""Atomic writes of Lightning checkpoints, safe against crashes and concurrent writers.
 
-Lightning writes a file in ``/tmp`` and then moves it. If the destination is on another file system, such as
-shared storage, the move copies over the old checkpoint, which is lost if the writer crashes.
+By default, Lightning writes a checkpoint to ``/tmp`` and then moves it into place. Across file systems, that
+move is a copy, so a crash partway through destroys the previous checkpoint.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from procguard.adapters.torch.trainer_manager import exists_uncached
 
 MANAGER_KEY = "procguard"
-"""The checkpoint key of the Manager's state."""
+"""The checkpoint key under which ProcGuard stores the training progress."""
 
 
 class AtomicCheckpointIO(TorchCheckpointIO):
     """Writes each checkpoint under a temporary name, and renames it when it is complete."""
 
     def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
-        if "://" in str(path):  # remote storage makes the write atomic itself
+        if "://" in str(path):  # writes to remote storage are already atomic
             super().save_checkpoint(checkpoint, path, storage_options)
             return
         partial = f"{path}.{uuid4().hex}.partial"
@@ -39,17 +39,17 @@ class AtomicCheckpointIO(TorchCheckpointIO):
 
 
 def is_written(path: Any, state: dict[str, int]) -> bool:
-    """Return whether the checkpoint at ``path`` was saved with this Manager state."""
+    """Return whether ``path`` holds a checkpoint whose saved training progress equals ``state``."""
     return exists_uncached(Path(path)) and _read_manager_state(str(path), os.stat(path).st_mtime_ns) == state
 
 
 @lru_cache(maxsize=16)
 def _read_manager_state(path: str, written_at: int) -> Any:
-    """Return the Manager state in a checkpoint without reading its weights.
+    """Return a checkpoint's ``MANAGER_KEY`` entry without reading the weights.
 
-    ``written_at`` is used only in the cache key, so that a rewritten file is read again.
+    ``mtime_ns`` serves only to invalidate the cache when the file is rewritten.
     """
     try:
         return torch.load(path, "cpu", mmap=True, weights_only=False).get(MANAGER_KEY)
-    except Exception:  # noqa: BLE001  # an unreadable or just replaced file counts as not written
+    except Exception:  # noqa: BLE001 - an unreadable checkpoint counts as not written
         return None

@@ -1,8 +1,8 @@
-"""Everything that depends on Lightning's private names: its loops, counters, callbacks and CSV logger.
+"""All code that depends on Lightning's private API: its loops, progress counters, callbacks and loggers.
 
-Lightning restores counters from a checkpoint before training begins, but a replica heals in the middle of a
-step, with all loops running. The healing replica therefore takes the peer's counters from the start of that
-step, and adds its own increments from within the step.
+A replica that has fallen behind *heals* by loading the state of an up-to-date peer. Lightning expects to
+restore its progress counters only before training begins, but healing happens in the middle of a step. Each
+counter is therefore set to the peer's value at the start of the step, plus the local increments since then.
 """
 
 from __future__ import annotations
@@ -30,26 +30,22 @@ from procguard.adapters.lightning.checkpoint_file import MANAGER_KEY, AtomicChec
 from procguard.client.checkpoint.shards import local
 
 STEPPED = "batches_that_stepped"
-"""The key of the step counter that loggers use."""
 OPTIMIZER = "epoch_loop.automatic_optimization.optim_progress"
 EPOCHS = "epoch_progress"
 TRAINED = ("state_dict", "optimizer_states")
-"""The checkpoint keys of the weights and the optimizer states."""
 NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "datamodule_hyper_parameters")
-"""Checkpoint entries that stay local to each replica."""
 METRICS = "callback_metrics"
-"""The state key of the latest metrics. A healing replica needs them if it missed a validation."""
+"""The key of the latest metrics, which a healing replica needs if it missed a validation."""
 VALIDATED = "validation_metrics"
-"""The key of the metric names that validations have logged."""
 REPLACED = "replaced_weights"
-"""The key of weights that a checkpoint hook substitutes for the module's weights, such as averaged ones."""
+"""The key of any weights that a checkpoint hook saves in place of the module's, such as EMA weights."""
 
 
 class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
-    """Gives public names to the private parts of ``Strategy``.
+    """Exposes the private parts of Lightning's ``Strategy`` under public names.
 
-    It has two base classes, because Lightning accepts compiled modules only with ``SingleDeviceStrategy``,
-    and divides evaluation data among ranks only with ``ParallelStrategy``.
+    Both base classes are needed: Lightning accepts compiled modules only with ``SingleDeviceStrategy``, and
+    shards evaluation data across ranks only with ``ParallelStrategy``.
     """
 
     _checkpoint_io: Any
@@ -62,11 +58,11 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
 
     @property
     def is_in_hook(self) -> bool:
-        """Whether a hook of the module or a callback is running."""
+        """Whether a ``LightningModule`` hook or a callback hook is running."""
         return self.lightning_module._current_fx_name is not None
 
     def count_steps(self, estimate: float) -> float:
-        """Return ``Trainer.estimated_stepping_batches``, given Lightning's own result."""
+        """Override this to replace Lightning's ``estimate`` of ``Trainer.estimated_stepping_batches``."""
         return estimate
 
     def materialize(self) -> None:
@@ -97,7 +93,8 @@ def _estimated_stepping_batches(trainer: Any, original: Any = Trainer.estimated_
     return strategy.count_steps(estimate) if isinstance(strategy, BaseStrategy) else estimate
 
 
-# Lightning derives the estimate from the length of the loader, and has no strategy hook for it.
+# Patch estimated_stepping_batches, because Lightning derives it from len(loader) and offers no strategy hook
+# to override it.
 Trainer.estimated_stepping_batches = property(
     _estimated_stepping_batches, doc=Trainer.estimated_stepping_batches.__doc__
 )
@@ -113,29 +110,28 @@ class TrainingLoops:
         self._progress = dict(_progress(self._fit))
         self._at_step = self._counters()
         self._resumed: dict[str, Any] | None = None
-        """The counters of a ProcGuard checkpoint taken within an epoch, kept until that epoch restarts."""
+        """Counters from a mid-epoch checkpoint, to load again after Lightning restarts the epoch."""
         self.has_validated = False
         """Whether a validation has run. Until then, the names of the validation metrics are unknown."""
         self._validation_metrics: set[str] = set()
 
     @property
     def epochs_done(self) -> int:
-        """The number of completed epochs."""
         done: int = self._fit.epoch_progress.current.processed
         return done
 
     def begin_step(self) -> None:
-        """Record the counters. Call this before fetching the first batch of a new step."""
+        """Snapshot the progress counters. Call this before fetching the first batch of a step."""
         self._at_step = self._counters()
         if self._resumed is not None:
             resumed, self._resumed = self._resumed, None
             self.load_state_dict(resumed)
 
     def end_training(self) -> None:
-        """Record the final counters.
+        """Snapshot the final progress counters.
 
-        If a step limit ends training within an epoch, that epoch is recorded as unfinished. A later run with
-        a higher limit then continues the epoch.
+        If a step limit ends training mid-epoch, the epoch is recorded as unfinished, so that a later run with
+        a higher limit continues it.
         """
         self._at_step = self._counters()
         if not self._epoch.batch_progress.is_last_batch:
@@ -143,7 +139,7 @@ class TrainingLoops:
                 counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
 
     def rewind_step(self) -> None:
-        """Rewind the ``zero_grad`` counter after a failed step, so that it stays equal on all replicas."""
+        """Roll back Lightning's count of ``zero_grad`` calls after a failed step, so that replicas agree."""
         optimizer = self._epoch.automatic_optimization.optim_progress.optimizer
         optimizer.zero_grad.load_state_dict(self._at_step[OPTIMIZER]["optimizer"]["zero_grad"])
 
@@ -156,7 +152,7 @@ class TrainingLoops:
         return self._trainer._val_check_time_interval is not None
 
     def validation_metrics(self) -> set[str]:
-        """Return the metric names that validations have logged, including the names loaded from a peer."""
+        """Return the names of all metrics logged during validation, whether here or on a peer."""
         for each in self._epoch.val_loop._results.values():
             self._validation_metrics.update(
                 _metric_name(each.meta, on_step) for on_step in (None, True, False)
@@ -164,9 +160,10 @@ class TrainingLoops:
         return self._validation_metrics
 
     def monitors_training(self, reader: Any, is_plateau: bool) -> bool:
-        """Whether a plateau scheduler or ``EarlyStopping`` would read a value that training logged.
+        """Return whether the metric that ``config_or_callback`` monitors would come from training.
 
-        ``reader`` is the scheduler's config if ``is_plateau`` is True, and the callback otherwise.
+        Pass a ``ReduceLROnPlateau`` scheduler config with ``is_plateau=True``, or an ``EarlyStopping``
+        callback with ``is_plateau=False``.
         """
         metric, trainer = reader.monitor, self._trainer
         trained = _logged(self._epoch._results, metric)
@@ -179,11 +176,11 @@ class TrainingLoops:
         return self.has_validated and not _logged(self._epoch.val_loop._results, metric)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the counters as they were when the step began."""
+        """Return the progress counters as of the start of the current step."""
         return self._at_step
 
     def load_state_dict(self, peer: dict[str, Any]) -> None:
-        """Load a peer's counters from the start of this step, and add the local increments since then."""
+        """Load a peer's start-of-step counters, and add the increments made locally during this step."""
         counted = self._counters()
         for name, progress in self._progress.items():
             progress.load_state_dict(_rebase_counters(peer[name], counted[name], self._at_step[name]))
@@ -202,7 +199,7 @@ class TrainingLoops:
         }
 
     def resuming_state(self) -> dict[str, Any]:
-        """Return the state that ProcGuard saves in ``checkpoint_dir``, without the model and optimizer."""
+        """Return the ``Trainer`` state for ProcGuard's own checkpoints, excluding the model and optimizer."""
         state, live = self.healing_state(), self._trainer.strategy.lightning_module_state_dict()
         replaced = {
             name: each for name, each in state["state_dict"].items() if not _is_same(each, live.get(name))
@@ -225,19 +222,17 @@ class TrainingLoops:
         self._trainer._signal_connector.teardown()
 
     def heal(self, state: dict[str, Any]) -> None:
-        """Load a peer's state within an epoch. If that changes the epoch, call ``on_train_epoch_start``."""
+        """Load a peer's state mid-epoch, and run ``on_train_epoch_start`` if the peer is in another epoch."""
         epoch = self.epochs_done
         self.load(state)
         if self.epochs_done != epoch:
             call._call_callback_hooks(self._trainer, "on_train_epoch_start")
             call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
-            self.load(state)  # undo the hooks' changes, which the peer's state already includes
+            # Load again, because the peer's state already includes the effects of the epoch start hooks.
+            self.load(state)
 
     def call_batch_start_hooks(self, batch: Any, ahead: int) -> None:
-        """Call the ``on_train_batch_start`` hooks for a batch of a retried step.
-
-        The batch's index is Lightning's current ``batch_idx`` minus ``ahead``.
-        """
+        """Call ``on_train_batch_start`` for a retried batch, whose index is ``batch_idx - batches_left``."""
         arguments = "on_train_batch_start", batch, self._epoch.batch_idx - ahead
         call._call_callback_hooks(self._trainer, *arguments)
         call._call_lightning_module_hook(self._trainer, *arguments)
@@ -249,16 +244,17 @@ class TrainingLoops:
             live.update(state.get(REPLACED, {}))
             state = state | {"state_dict": live}
         trainer, connector = self._trainer, self._trainer._checkpoint_connector
-        for callback in trainer.checkpoint_callbacks:  # all replicas use the same directory
+        for callback in trainer.checkpoint_callbacks:  # adopt the peer's checkpoint directory
             if "dirpath" in (peer := state["callbacks"].get(callback.state_key, {})):
                 callback.dirpath = peer["dirpath"]
-            callback._last_global_step_saved = state["global_step"]  # prevents a second save mid-step
+            # Keep ModelCheckpoint from saving the loaded step a second time.
+            callback._last_global_step_saved = state["global_step"]
         connector._loaded_checkpoint = state
         connector.restore_datamodule()
         connector.restore_model()
         connector.restore_callbacks()
         for callback in trainer.callbacks:
-            if isinstance(callback, BaseFinetuning):  # restores the peer's optimizer parameter groups
+            if isinstance(callback, BaseFinetuning):  # on_fit_start restores the optimizer's param groups
                 callback.on_fit_start(trainer, trainer.lightning_module)
         connector.restore_precision_plugin_state()
         if "optimizer_states" in state:
@@ -276,16 +272,18 @@ class TrainingLoops:
         is_taken: Callable[[Any, bool], bool],
         average: Callable[[Any, dict[str, Any], set[str]], None],
     ) -> None:
-        """Make the time limit, and the choice and names of checkpoints, the same on all replicas.
+        """Patch ``Timer`` and ``ModelCheckpoint`` so that all replicas make the same decisions.
 
         Args:
-            stop_all: asks all replicas to stop. It is called when the time limit is reached.
-            is_taken: returns whether a checkpoint path is in use, given the path and whether it exists.
-            average: averages metrics over the replicas before the best checkpoints are chosen.
+            stop_all: stops all replicas. Called when the time limit is reached.
+            is_path_taken: takes a checkpoint path and whether the file exists, and returns whether Lightning
+                must choose another name.
+            average_metrics: averages metrics across replicas before the top-k checkpoints are chosen.
         """
 
         def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
-            # average() is a collective, so this condition must have the same value on all replicas.
+            # Averaging is a collective, so skip it for time-based intervals, which elapse at different steps
+            # on different replicas.
             if callback._train_time_interval is None and not self.validates_by_time:
                 average(callback, metrics, self.validation_metrics())
             type(callback)._save_topk_checkpoint(callback, trainer, metrics)
@@ -307,7 +305,7 @@ class TrainingLoops:
                 vars(callback).pop(name, None)
 
     def validate_within(self, context: Callable[[], AbstractContextManager[None]]) -> None:
-        """Run each validation inside ``context()``, which is entered before the loader workers start."""
+        """Run each validation, including the startup of its DataLoader workers, inside ``context()``."""
         validation = self._epoch.val_loop
 
         def run() -> Any:
@@ -317,26 +315,27 @@ class TrainingLoops:
         validation.run = run
 
     def loaders(self) -> list[Any]:
-        """Return the training loaders of the current epoch."""
         return [*self._fit._combined_loader.flattened]
 
     def disable_prefetching(self) -> None:
-        """Disable the prefetching with which Lightning finds the last batch of a loader without a length.
+        """Stop Lightning from prefetching a batch to detect the end of the epoch.
 
-        The next batch is known only after the current step, so ``set_last_batch`` marks the last one instead.
+        Which batch comes next is known only after the current step. Use ``set_last_batch`` to signal the end
+        of the epoch instead.
         """
         self._fit._data_fetcher.prefetch_batches = 0
 
     def set_last_batch(self, is_last: bool) -> None:
-        """Tell Lightning whether the batch that was just fetched is the last one of a pass over the data.
+        """Tell Lightning whether the batch just fetched is the last one of the epoch.
 
-        With ``limit_train_batches``, Lightning may end its epoch before that batch.
+        ``limit_train_batches`` can still end the epoch earlier.
         """
         fetcher, progress, trainer = self._fit._data_fetcher, self._epoch.batch_progress, self._fit.trainer
-        if fetcher.length is not None:  # the length is limit_train_batches
+        if fetcher.length is not None:  # the fetcher has a length only with limit_train_batches
             fetcher.fetched = fetcher.length if is_last else progress.current.ready
             is_last = fetcher.fetched >= fetcher.length
-            if isinstance(getattr(trainer, "val_check_interval", None), float):  # validate at the epoch's end
+            # A float val_check_interval means validating at the end of the epoch.
+            if isinstance(getattr(trainer, "val_check_interval", None), float):
                 trainer.val_check_batch = math.inf
         fetcher.done = progress.is_last_batch = is_last
 
@@ -348,7 +347,7 @@ class TrainingLoops:
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     def accumulate(self, batch: Any, ahead: int, optimizer: Any) -> None:
-        """Run ``training_step`` and ``backward`` on a batch, whose index is ``batch_idx`` minus ``ahead``."""
+        """Run ``training_step`` and ``backward`` on a batch whose index is ``batch_idx - batches_left``."""
         batch_idx = self._epoch.batch_idx - ahead
         arguments = self._epoch._build_kwargs({}, batch, batch_idx)
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()
@@ -368,7 +367,7 @@ class SharedMetrics(ExperimentWriter):
     """Writes a ``CSVLogger``'s ``metrics.csv``, which all replicas share. One replica appends at a time."""
 
     def _check_log_dir_exists(self) -> None:
-        """Do nothing, because Lightning's implementation would delete what other replicas wrote."""
+        """Do nothing. Lightning's implementation would delete the metrics that other replicas wrote."""
 
     def save(self) -> None:
         """Append the metrics, keeping the file's existing columns and adding new ones."""
@@ -385,7 +384,7 @@ def share_log_directory(trainer: Any) -> None:
     for logger in trainer.loggers:
         if isinstance(logger, CSVLogger) and not isinstance(logger._experiment, SharedMetrics):
             shared: Any = SharedMetrics(logger.log_dir)
-            if logger._experiment is not None:  # hyperparameters were logged before training
+            if logger._experiment is not None:  # the logger may already hold hyperparameters
                 vars(shared).update(vars(logger._experiment))
             logger._experiment = shared
     for callback in trainer.callbacks:
@@ -394,12 +393,11 @@ def share_log_directory(trainer: Any) -> None:
 
 
 def has_version(logger: Any) -> bool:
-    """Return whether a TensorBoard or CSV logger has chosen its directory."""
     return logger._version is not None
 
 
 def set_version(logger: Any, version: int | str) -> None:
-    """Close a TensorBoard or CSV logger's files, and continue in the directory of another version."""
+    """Close the files of a TensorBoard or CSV logger, and redirect it to the directory for ``version``."""
     logger._version, opened = version, logger._experiment
     if isinstance(logger, CSVLogger):
         logger._experiment = SharedMetrics(logger.log_dir)
@@ -410,7 +408,6 @@ def set_version(logger: Any, version: int | str) -> None:
 
 
 def _is_same(value: Any, other: Any) -> bool:
-    """Return whether two values of a state dict are views of one tensor."""
     are_tensors = isinstance(value, Tensor) and isinstance(other, Tensor)
     return are_tensors and local(value).data_ptr() == local(other).data_ptr()
 
@@ -439,7 +436,7 @@ def _metric_name(meta: Any, on_step: bool | None) -> str:
 
 
 def _fast_state_dict(progress: Any) -> dict[str, Any]:
-    """Return the same as ``progress.state_dict()``, about four times faster. This runs in every step."""
+    """A roughly 4x faster ``progress.state_dict()``. Speed matters because this runs every step."""
     return {
         name: _fast_state_dict(value) if isinstance(value, _BaseProgress) else value
         for name, value in vars(progress).items()
@@ -447,7 +444,6 @@ def _fast_state_dict(progress: Any) -> dict[str, Any]:
 
 
 def _rebase_counters(peer: Any, current: Any, at_step_start: Any) -> Any:
-    """Return the peer's counters plus the increase of the local counters since ``at_step_start``."""
     if isinstance(current, dict):
         return {name: _rebase_counters(peer[name], current[name], at_step_start[name]) for name in current}
     if isinstance(current, bool):

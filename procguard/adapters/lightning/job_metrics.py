@@ -1,4 +1,4 @@
-"""Gives ``ModelCheckpoint`` the same training metrics on all replicas, so that they choose the same files."""
+"""Averages training metrics across replicas, so that ``ModelCheckpoint`` picks the same files on each."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ COUNTERS = ("epoch", "step")
 def average_metrics(
     manager: TrainingManager, callback: Any, metrics: dict[str, Any], identical: Collection[str]
 ) -> None:
-    """Replace the metrics that a callback monitors or puts in file names by their mean over the replicas.
+    """Average, in place, the metrics that ``callback`` monitors or uses in file names.
 
-    All replicas that took part in the last step must call this.
+    This is a collective: every replica that took part in the last step must call it.
 
     Args:
-        identical: the metrics that need no averaging, because every replica computes them from the same data.
+        already_identical: metrics to skip because every replica computes them from the same data.
     """
     used = {callback.monitor, *re.findall(r"\{(.*?)[:}]", callback.filename or "")}
     names = sorted(used - {None, *COUNTERS, *identical})
-    # Skip the averaging if this replica is stopping. It ends its epoch early, so its peers are still training
-    # and would not take part in the collective.
+    # A replica that is stopping skips the collective. It ends its epoch early, while its peers are still
+    # training and would not join in.
     if not names or manager.should_stop():
         return
     own = [float(metrics.get(name, math.nan)) for name in names]

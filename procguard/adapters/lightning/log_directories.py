@@ -12,10 +12,10 @@ from procguard.adapters.torch.event_files import remove_own_events
 
 
 class LogDirectories:
-    """Switches a replica's loggers to the job's ``version_N`` directory when the replica heals or resumes.
+    """Points a replica's loggers to the job's ``version_N`` directory when training state is restored.
 
-    At startup, Lightning gives each replica its own version number. A version that the script set explicitly
-    is kept. Create this object before Lightning opens the loggers.
+    Lightning would otherwise give each replica its own version number. Loggers with an explicit ``version``
+    are left alone. Create this object before Lightning opens the loggers.
     """
 
     def __init__(self, loggers: list[Any]) -> None:
@@ -23,7 +23,7 @@ class LogDirectories:
         self._is_numbered = [not has_version(each) for each in self._loggers]
         self._began_at = time.time()
         self.has_logged = False
-        """Whether this process has committed a step. If so, its log files may hold metrics."""
+        """False until this process commits a step. Until then, its log files can be deleted safely."""
 
     def state_dict(self) -> list[int | str]:
         return [each.version for each in self._loggers]

@@ -1,4 +1,4 @@
-"""The ranks of one Lightning replica: their devices, collectives and sharded state."""
+"""Devices, collectives and sharded state for the ranks within one replica of a Lightning job."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from procguard.errors import UsageError
 class ReplicaStrategy(BaseStrategy):
     """A strategy whose ``torch.distributed`` world is one replica, started by a launcher such as torchrun."""
 
-    # By default, Lightning reads these from its cluster environment, which would treat replicas that share a
-    # Slurm job as a single world.
+    # The rank attributes and world_size are set explicitly, because Lightning's cluster environment would
+    # merge all replicas of a Slurm job into one world.
     global_rank = local_rank = node_rank = 0
     world_size = 1
 
@@ -34,7 +34,7 @@ class ReplicaStrategy(BaseStrategy):
 
     @property
     def parallel_devices(self) -> list[torch.device] | None:
-        """The devices of this node that the Trainer chose."""
+        """The devices that the Trainer selected on this node."""
         return self._devices
 
     @parallel_devices.setter
@@ -68,7 +68,6 @@ class ReplicaStrategy(BaseStrategy):
             self.use_mesh(self._mesh)
 
     def _take_rank(self, replicas_ahead: int) -> None:
-        """Set the global rank as if ``replicas_ahead`` replicas of this size came before this replica."""
         self.global_rank = rank_zero_only.rank = replicas_ahead * self.world_size + self._replica.rank
 
     @property
@@ -83,8 +82,7 @@ class ReplicaStrategy(BaseStrategy):
     def is_distributed(self) -> bool:
         """Whether Lightning treats this run as distributed, which enables ``sync_dist``.
 
-        It is False while Lightning sets up the training data, so that Lightning does not divide that data
-        among the ranks. ``ElasticLoader`` divides it instead.
+        False while Lightning sets up the training data, because ``ElasticLoader`` already shards that data.
         """
         is_logging = self._is_in_epochs and self.is_in_hook
         return self.world_size > 1 and (is_logging or not self.lightning_module.trainer.training)
@@ -123,6 +121,6 @@ class ReplicaStrategy(BaseStrategy):
     def teardown(self) -> None:
         if self.lightning_module is None or not is_sharded(self.lightning_module):
             Strategy.teardown(self)
-        else:  # shards stay on their devices
+        else:  # do not move a sharded model to the CPU
             for part in (self.precision_plugin, self.accelerator, self.checkpoint_io):
                 part.teardown()

@@ -1,4 +1,4 @@
-"""Counts the optimizer steps of a ``fit``, for ``Trainer.estimated_stepping_batches``, without I/O."""
+"""Computes the number of optimizer steps in a ``fit``, for ``Trainer.estimated_stepping_batches``."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from math import inf
 
 
 def count_steps(sizes: Sequence[tuple[int, int]], epochs: int, per_epoch: float = inf) -> int:
-    """Return the steps until the last epoch ends.
+    """Return the number of optimizer steps needed to train for ``epochs`` epochs.
 
-    A step may span two epochs, so the count is rounded up once for the whole job and not per epoch.
+    A step may span an epoch boundary. For example, 2 epochs of 10 samples at 4 samples per step take 5 steps,
+    not 6.
 
     Args:
-        sizes: a pair (samples per epoch, samples per step) for each training loader.
-        per_epoch: the most steps that an epoch may take.
+        sizes: ``(samples per epoch, samples per step)`` for each training loader.
     """
     steps = 0
     for epoch in range(1, epochs + 1):

@@ -1,8 +1,10 @@
-"""``ProcGuardStrategy``: makes each optimizer step of Lightning's ``Trainer`` one committed step.
+"""``ProcGuardStrategy``, which makes Lightning's ``Trainer`` fault tolerant.
 
-Lightning counts a step when ``optimizer_step`` returns. That method therefore retries a step that did not
-commit. The retry uses a new quorum, and the batch that this replica is assigned in that quorum. Loops,
-schedulers, callbacks and loggers see only committed steps.
+Each step is computed by a *quorum*, the replicas that are currently healthy. The step *commits* (updates the
+weights) only if the gradient exchange succeeded. Otherwise ``optimizer_step`` retries it with a new quorum
+and a newly assigned batch, so that Lightning's loops, schedulers and loggers count only committed steps.
+
+A replica that has fallen behind *heals* by loading the state of a peer.
 """
 
 from __future__ import annotations
@@ -58,10 +60,9 @@ from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 DATA = "procguard_data"
-"""The checkpoint key of the training loaders' positions."""
 LOGGERS = "logger_versions"
 ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "lr_schedulers")]
-"""The keys of the weights, the optimizer states and the schedulers in the Manager's state."""
+"""The state that must match the peer's after a heal: weights, optimizer states and LR schedulers."""
 
 _log = logging.getLogger(__name__)
 
@@ -73,8 +74,8 @@ class _StepNotCommitted(Exception):
 class ProcGuardStrategy(ReplicaStrategy):
     """A fault-tolerant Lightning strategy. Each replica is one process, or one ``torchrun`` job.
 
-    The ranks of a replica average their gradients, or shard the model if ``configure_model`` applies
-    ``fully_shard``.
+    Within a replica, ranks average their gradients as in DDP. To use FSDP instead, apply ``fully_shard`` in
+    ``configure_model``.
 
     Example::
 
@@ -90,8 +91,8 @@ class ProcGuardStrategy(ReplicaStrategy):
             ``generator``, the generator determines the order.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``accumulate_grad_batches``, and Lightning counts one batch per step.
-        seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
-            on which rank computes it.
+        seed_micro_batches: Reseed the random number generators for each batch, so that dropout masks do not
+            depend on which rank processes the batch.
         loader: Additional ``ElasticLoader`` arguments, such as ``shuffle_buffer``.
         checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass the
             other checkpoint arguments of ``prepare``, such as ``checkpoint_every``, as keywords.
@@ -120,9 +121,8 @@ class ProcGuardStrategy(ReplicaStrategy):
             raise UsageError(f"replicas is {replicas!r}; use an integer of at least 1")
         self._seed, self._replicas = seed, replicas
         self._counted_steps: float | None = None
-        """The most recent estimate of the run's total number of optimizer steps."""
         self._last_step = inf
-        """The step count that the module sized its learning rate schedule for. Training ends at this step."""
+        """The ``estimated_stepping_batches`` that the module read during setup to size its LR schedule."""
         self._log_directories: LogDirectories
         self._has_global_batch = self._replica.global_batch_size is not None
         self._manager: TrainingManager | None = None
@@ -130,9 +130,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._writer: CheckpointWriter
         self._loaders: list[TrainLoader] = []
         self._batch: Any = None
-        """During a retry, the batch that replaces the one Lightning passes to ``training_step``."""
+        """During a retry, replaces the batch that Lightning passes to ``training_step``."""
         self._is_retrying = False
-        """Whether the current step failed to commit and is being retried."""
         self._has_healed = False
         """Whether a peer's state was loaded after ``on_train_batch_start`` ran for the current batch."""
         self._logged_replicas = 0
@@ -140,7 +139,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def manager(self) -> TrainingManager:
-        """The ``Manager`` of this replica, while it trains."""
+        """This replica's ``Manager``. Available only while ``Trainer.fit`` runs."""
         if self._manager is None:
             raise UsageError("the Manager is available only while Trainer.fit runs")
         return self._manager
@@ -235,8 +234,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         saved, self._resumed = self._resumed, None
         if saved is None and not self._loops.epochs_done:
             return
-        # After an earlier fit(), or with another strategy's checkpoint, there is no saved data position, so
-        # start at the beginning of an epoch.
+        # There is no saved data position in a second fit() call, or in a checkpoint written by another
+        # strategy. Start at the beginning of an epoch.
         if saved is None or MANAGER_KEY not in saved:
             order = self._loaders[0].loader.sampler.order
             batches = -(-self._loops.epochs_done * order.dataset_size // order.share_size)
@@ -252,7 +251,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._resumed = None  # discard a checkpoint that was loaded only for validation
         if self._manager is not None:
             self._loops.restore_callbacks()
-            # Lightning exits with 0 after SIGTERM, which would otherwise count as a finished job.
+            # Lightning exits with code 0 after SIGTERM, so report explicitly that training has not finished.
             self._manager.shutdown(finished=False if self._trainer.received_sigterm else None)
             del self._writer
         self._manager, self._loaders = None, []
@@ -274,7 +273,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         return TrainLoader(elastic, self._begin_epoch, self._before_batch, self._after_batch)
 
     def _begin_epoch(self) -> None:
-        self._loaders = self._loops.loaders()  # the Trainer may have reloaded them
+        self._loaders = self._loops.loaders()  # the Trainer may have reloaded the data loaders
         self._loops.disable_prefetching()
         if self._has_global_batch and len(self._loaders) > 1:
             raise UsageError(
@@ -299,10 +298,9 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def _ends_schedule(self) -> bool:
-        """Whether this is the last step that the module sized its learning rate schedule for.
+        """Whether the current step is the last one of the LR schedule.
 
-        Training ends after that step even if data remains. Data remains if fewer replicas took part than
-        expected.
+        Training stops there even if data is left over because fewer replicas took part than expected.
         """
         return bool(self._trainer.global_step + 1 == self._last_step != self._trainer.max_steps)
 
@@ -322,9 +320,9 @@ class ProcGuardStrategy(ReplicaStrategy):
         return super().training_step(*args, **kwargs)
 
     def _log_replicas(self) -> None:
-        """Log the replica count only when it changes or the loggers write.
+        """Log the number of replicas, but only when it changes or the loggers are about to write.
 
-        Calling ``log`` in every step would take about a fifth of a small model's step time.
+        Calling ``log`` every step would cost about a fifth of a small model's step time.
         """
         replicas = self.manager.num_participants()
         if replicas != self._logged_replicas or self._loops.is_logging:
@@ -348,7 +346,7 @@ class ProcGuardStrategy(ReplicaStrategy):
                     return super().optimizer_step(optimizer, vote, model, **kwargs)
                 except _StepNotCommitted:
                     self.manager.exit_if_stopped()
-                    if self.manager.should_stop():  # another quorum may never form
+                    if self.manager.should_stop():  # do not retry: a new quorum may never form
                         self._trainer.should_stop = True
                         raise StopIteration from None  # ends Lightning's loops
                     self._is_retrying = True
@@ -373,15 +371,15 @@ class ProcGuardStrategy(ReplicaStrategy):
         self.model.step_counted()
         self._log_directories.has_logged = True
         self._trainer.should_stop |= self._ends_schedule
-        # Pass a stop request to the Trainer only if checkpoint_dir is not set. With checkpoint_dir, the
-        # process exits in the next step, and Trainer.should_stop would wrongly end the epoch first.
+        # Forward stop requests to the Trainer only when checkpoint_dir is unset. When it is set, ProcGuard
+        # exits the process during the next step, and Trainer.should_stop would end the epoch prematurely.
         if self.manager.should_stop() and not self.manager.has_checkpoints:
             self._trainer.should_stop = True
         self._writer.clear()
         return loss
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run a validation step. The quorum's first live replica acts as rank 0, which writes the logs."""
+        """Run a validation step. The first surviving replica takes global rank 0, so that it logs."""
         if self._manager is not None and WriterElection(self._manager).is_first_alive():
             self._take_rank(0)
         return super().validation_step(*args, **kwargs)
@@ -418,7 +416,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         return super().all_gather(tensor, *args, **kwargs)
 
     def _retry_step(self, optimizer: Any) -> Any:
-        """Restart the step, and return the batch for Lightning's closure."""
+        """Redo gradient accumulation with new batches, and return the final batch for Lightning's closure."""
         self._writer.flush()
         self._batch, ahead = None, self._trainer.accumulate_grad_batches
         while True:
@@ -465,10 +463,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         )
 
     def _is_taken(self, filepath: Any, exists: bool) -> bool:
-        """Return whether a checkpoint path is already in use, so that Lightning must choose another name.
+        """Return whether Lightning must choose another name for a checkpoint because the path is in use.
 
-        Lightning looks for an existing file only on global rank 0, which is the checkpoint writer. Without
-        this method, the other replicas would reuse the name of a checkpoint from an earlier run.
+        Lightning's own check runs only on global rank 0. This one runs on every replica, so that none of them
+        reuses the name of an earlier run's checkpoint.
         """
         is_taken = str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
         return bool(is_taken if self.world_size == 1 else all_gather_values(is_taken)[0])

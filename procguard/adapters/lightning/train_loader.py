@@ -1,4 +1,4 @@
-"""The endless iterator from which Lightning's training loop takes the current step's batches."""
+"""Adapts ``ElasticLoader`` to Lightning's training loop."""
 
 from __future__ import annotations
 
@@ -9,13 +9,9 @@ from procguard.adapters.torch import ElasticLoader
 
 
 class TrainLoader:
-    """A training loader without a length, because the batches per epoch depend on the number of replicas.
+    """An endless iterator over training batches, with callbacks around each fetch.
 
-    Args:
-        loader: provides the batches and starts the steps.
-        begin: called when a loop begins to iterate.
-        before: called before each batch is taken from ``loader``.
-        after: called after each batch is taken, before Lightning receives it.
+    It has no ``__len__``, because the number of batches per epoch depends on how many replicas are alive.
     """
 
     def __init__(
@@ -36,7 +32,7 @@ class TrainLoader:
 
     @property
     def epochs_after_step(self) -> int:
-        """The number of complete epochs if the current step commits."""
+        """The number of epochs that will be complete if the current step succeeds."""
         sampler = self.loader.sampler
         if self.loader.is_streaming:
             return self.loader.epoch + sampler.step_ends_epoch

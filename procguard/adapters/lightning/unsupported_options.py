@@ -1,4 +1,4 @@
-"""Rejects, before training starts, ``Trainer`` options that cannot work when replicas join and leave."""
+"""Rejects ``Trainer`` options that cannot work when replicas join and leave during training."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ COUNTED_IN_BATCHES = {
     "limit_train_batches": "limit_train_batches=100",
     "val_check_interval": "val_check_interval=100, check_val_every_n_epoch=None",
 }
-"""``Trainer`` arguments that must be a batch count, not a fraction of an epoch, with a valid example."""
+"""A valid example for each ``Trainer`` argument that must not be a fraction of an epoch."""
 SEARCH_HINT = "run the search once without this strategy, then use the result on all replicas"
 CALLBACKS = {
     BatchSizeFinder: f"is not supported because all replicas must use the same batch size; {SEARCH_HINT}",
@@ -32,11 +32,9 @@ CALLBACKS = {
         "is not supported because a restarted replica cannot restore its schedule; use EMAWeightAveraging"
     ),
 }
-"""For each unsupported callback, the reason and the alternative."""
 
 
 def reject_unsupported_options(trainer: Any) -> None:
-    """Raise ``UsageError`` if the trainer's arguments or callbacks request an unsupported feature."""
     for callback in trainer.callbacks:
         for kind, reason in CALLBACKS.items():
             if isinstance(callback, kind):
@@ -57,7 +55,7 @@ def _reject_epoch_fractions(trainer: Any) -> None:
     Lightning would reject them later, with a misleading message about ``IterableDataset``.
     """
     for name, example in COUNTED_IN_BATCHES.items():
-        value = getattr(trainer, name, 1.0)  # a time-based val_check_interval leaves this unset
+        value = getattr(trainer, name, 1.0)  # the attribute is missing if val_check_interval is a duration
         if 0 < value < 1:
             raise UsageError(
                 f"Trainer({name}={value}) is a fraction of an epoch, but the epoch length depends on the "
@@ -66,7 +64,10 @@ def _reject_epoch_fractions(trainer: Any) -> None:
 
 
 def _reject_partial_steps(trainer: Any) -> None:
-    """Reject a batch limit that ends within a step, because Lightning would apply unaveraged gradients."""
+    """Require ``limit_train_batches`` to be a multiple of ``accumulate_grad_batches``.
+
+    Otherwise Lightning would run the epoch's last optimizer step on gradients that were never averaged.
+    """
     limit, accumulation_steps = trainer.limit_train_batches, trainer.accumulate_grad_batches
     if isinstance(limit, int) and limit % accumulation_steps:
         name = "fast_dev_run" if trainer.fast_dev_run else "limit_train_batches"

@@ -1,6 +1,6 @@
-"""The Gloo backend, and the helpers that it shares with the NCCL backend.
+"""The Gloo backend for cross-replica collectives, and the helpers that it shares with the NCCL backend.
 
-Nothing here blocks indefinitely inside PyTorch. See ``completion`` for how operations are awaited.
+Every blocking call into PyTorch has a timeout. See the ``completion`` module for how collectives are awaited.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class GlooBackend:
         self._watcher = CompletionWatcher("procguard-gloo")
 
     def connect(self) -> None:
-        """Gloo connects in its constructor."""
+        """Do nothing, because Gloo connects in its constructor."""
 
     def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         with self._watcher.launching():
@@ -70,17 +70,18 @@ class GlooBackend:
         self._watcher.close(self._abort)
 
     def _abort(self) -> None:
-        """Do nothing, as Gloo cannot abort.
+        """Do nothing, because Gloo cannot abort.
 
-        The watcher holds this bound method, which keeps the backend alive until its operations end.
+        ``CompletionWatcher`` holds a reference to this bound method, and thereby keeps the backend alive
+        until all pending collectives complete.
         """
 
 
 def _all_done(flats: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
     """Return whether all futures are done.
 
-    The ``flats`` argument only keeps the operands alive while the futures are pending. PyTorch would
-    otherwise free the operands on one of its own threads.
+    ``keep_alive`` holds references to the tensors being reduced, so that they are not freed on one of
+    PyTorch's background threads.
     """
     return all(future.done() for future in futures)
 
@@ -90,16 +91,15 @@ def _wait_for(works: Sequence[dist.Work], timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     for work in works:
         left_s = deadline - time.monotonic()
-        if left_s < 0.001:  # PyTorch counts milliseconds, and treats 0 as no limit
+        if left_s < 0.001:  # PyTorch truncates timeouts to milliseconds, and 0 means no timeout
             return
-        with suppress(RuntimeError):  # the future reports the operation's own error
+        with suppress(RuntimeError):  # errors are reported later, through the future
             work.wait(timedelta(seconds=left_s))
 
 
 def _gloo_problem(
     futures: Sequence[torch.futures.Future[Any]], place: Place, timeout_s: float
 ) -> Exception | None:
-    """Return the error of the first failed future, or None."""
     for future in futures:
         try:
             future.value()
@@ -133,6 +133,6 @@ def _gloo_devices(host: str) -> list[Any]:
     """Return Gloo devices for the interfaces in GLOO_SOCKET_IFNAME or, if it is unset, for ``host``."""
     if names := check_gloo_interfaces():
         return [dist.ProcessGroupGloo.create_device(interface=name) for name in names]
-    with suppress(RuntimeError):  # the name may resolve only on the peers, as behind NAT
+    with suppress(RuntimeError):  # behind NAT, this host may be unable to resolve its own name
         return [dist.ProcessGroupGloo.create_device(hostname=host)]
     return [dist.ProcessGroupGloo.create_default_device()]

@@ -22,8 +22,8 @@ def current_backward() -> int:
 
 def after_backward(callback: Callable[[], None]) -> None:
     """From inside a backward pass, run ``callback`` just before the user's ``backward()`` call returns."""
-    # Queue a function that queues the callback. The callback then runs after those of PyTorch's DDP and FSDP,
-    # which write the gradients.
+    # The callback is queued in two stages so that it runs after the end-of-backward callbacks of DDP and
+    # FSDP, which write the gradients.
     queue = torch.autograd.Variable._execution_engine.queue_callback
     queue(partial(queue, partial(_pass_ended, callback)))
 
@@ -35,7 +35,8 @@ def _pass_ended(callback: Callable[[], None]) -> None:
         callback()
         return
 
-    # Autograd ignores hooks added to a running node, so wait for the next node of the enclosing pass.
+    # A nested backward pass has ended, so defer the callback to the enclosing pass. Hook that pass's next
+    # node, because autograd ignores hooks added to the node that is currently running.
     def resume(gradients: Any) -> None:
         handle.remove()
         after_backward(callback)
