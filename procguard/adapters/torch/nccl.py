@@ -1,7 +1,7 @@
-"""The NCCL backend. It is tested against an emulator, never on a GPU.
+"""The NCCL backend of ProcGuard's process group. It is tested against an emulator, never on a GPU.
 
-Any call into NCCL can block on a dead peer, so each call runs on a thread that can be abandoned. Separate
-threads connect, launch collectives, deliver results, and abort.
+Each quorum (the current set of live replicas) gets its own communicator. Any NCCL call can hang on a dead
+peer, so all calls run on background threads that can be abandoned.
 """
 
 from __future__ import annotations
@@ -38,21 +38,19 @@ from procguard.errors import CollectiveAborted
 from procguard.system.threads import JobThread
 
 TORCH_TIMEOUT = timedelta(days=365)
-"""An effectively infinite timeout for torch. ProcGuard enforces timeouts itself, by ending the quorum."""
+"""Effectively disables PyTorch's timeout, because ProcGuard enforces its own."""
 LAUNCH_GRACE_S = 2.0
-"""How long an abort waits for a launch in progress. A launch exceeds this limit only if a peer fails while
-NCCL connects.
-"""
+"""How long an abort waits for a collective launch, which hangs only if a peer fails while NCCL connects."""
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    # Keep CUDA events alive. Without a watchdog, the flight recorder never drops its pointers to them.
+    # Without a watchdog, the flight recorder keeps pointers to CUDA events, so they must never be freed.
     "TORCH_NCCL_CUDA_EVENT_CACHE": "1",
 }
-"""Environment variables that select blocking-wait mode, in which torch starts no watchdog for a group.
+"""Environment variables that select blocking-wait mode, in which PyTorch starts no NCCL watchdog.
 
-Disabling error handling is not enough: after a network error the watchdog sets a process-wide flag, and the
-default group's monitor kills the process.
+Disabling async error handling is not enough. After a network error, the watchdog would still set a
+process-wide flag that makes the default group's heartbeat monitor kill the process.
 """
 
 _environment_lock = threading.Lock()
@@ -68,9 +66,8 @@ class NcclBackend:
     """One nonblocking NCCL communicator.
 
     Args:
-        barrier: returns once all ranks have called it, and raises if the quorum ends first.
-        waiting: returns a context manager that reports this rank as waiting. The backend enters it while the
-            host or the device waits for peers.
+        barrier: blocks until all ranks have called it. Raises if the quorum is aborted.
+        waiting: returns a context manager that marks this rank as blocked on its peers, rather than hung.
     """
 
     def __init__(
@@ -82,7 +79,7 @@ class NcclBackend:
         barrier: Callable[[], object],
         waiting: Waiting,
     ) -> None:
-        # Limit torch's wait for initialization (default: 30 minutes). The wait holds a lock that abort needs.
+        # Shorten PyTorch's 30-minute wait for NCCL initialization, which holds a lock that abort() needs.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout_s)))
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = TORCH_TIMEOUT
@@ -94,19 +91,18 @@ class NcclBackend:
         with torch.cuda.device(device), _environment(WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, place.rank, place.world_size, options)
             self._completions = torch.cuda.Stream(device)
-            self._results = torch.cuda.Stream(device, priority=-1)  # not from the pool that NCCL uses
+            # A high priority keeps this stream out of the stream pool that NCCL draws from.
+            self._results = torch.cuda.Stream(device, priority=-1)
         self._closed: Future[Any] = Future()
         self._communicator = threading.Lock()
-        """Serializes collective launches, status polls and the abort.
+        """Serializes collective launches, status polls and the abort, which race in PyTorch:
 
-        A poll during a launch makes torch cache the status "in progress" and miss all later errors. A poll
-        during an abort blocks with the GIL held. An abort during a launch leaves the launch polling a null
-        communicator.
+        - Polling during a launch caches the status "in progress", which hides all later errors.
+        - Polling during an abort blocks while holding the GIL.
+        - Aborting during a launch leaves the launching thread polling a null communicator.
         """
         self._kinds: set[Hashable] = set()
-        """The combinations of dtype, reduction and size that collectives have used so far."""
         self._newest = torch.cuda.Event()
-        """Completes when the operands of the last collective are ready."""
         self._launcher = _take_launcher()
         self._watcher = CompletionWatcher("procguard-nccl", partial(torch.cuda.set_device, device), waiting)
 
@@ -115,15 +111,15 @@ class NcclBackend:
             with torch.cuda.device(self._device):
                 self._nccl.eager_connect_single_device(self._device)
         finally:
-            if self._closed.done():  # the first abort may have come before the communicator existed
+            if self._closed.done():  # close() may have run before there was a communicator to abort
                 self._abort()
 
     def allreduce(self, payload: Payload, on_complete: OnComplete) -> WaitHandles:
         """Start an all-reduce, and return once its kernels are queued.
 
-        NCCL connects to the peers when it first uses an algorithm, and an abort cannot interrupt connecting
-        cleanly. A collective with a new combination of dtype, reduction and size (by power of two) therefore
-        waits for all ranks before it calls NCCL.
+        NCCL connects to peers lazily, on the first use of each algorithm, and cannot be aborted cleanly while
+        it connects. So a barrier precedes any collective that might select a new algorithm: one with a new
+        combination of dtype, reduce op and size (rounded to a power of two).
         """
         stream, done = torch.cuda.current_stream(self._device), torch.cuda.Event()
         ready = self._newest = stream.record_event()
@@ -136,7 +132,7 @@ class NcclBackend:
             launched = self._launcher.submit(partial(self._launch, payload, on_complete, stream, ready, done))
             wait([launched, self._closed], self._timeout_s, FIRST_COMPLETED)
         if not launched.done():
-            raise timeout_error(self._place, self._timeout_s)  # ignored if the quorum has already ended
+            raise timeout_error(self._place, self._timeout_s)
         launched.result()
         return WaitHandles(
             order=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing
@@ -157,7 +153,7 @@ class NcclBackend:
         with interpreter_exit.delay():
             torch.cuda.set_device(self._device)
             if self._communicator.acquire(timeout=LAUNCH_GRACE_S):
-                # The abort need not hold the lock: threads that take it later see that the backend is closed.
+                # The abort itself needs no lock, because later launches see that the backend is closed.
                 self._communicator.release()
             try:
                 self._nccl.abort()
@@ -198,7 +194,7 @@ class NcclBackend:
             raise CollectiveAborted(f"{self._place} was aborted", self._place.quorum_id)
 
     def _has_completed(self, works: Sequence[dist.Work]) -> bool:
-        """Return whether all works have finished or failed, or False if the communicator's lock is held."""
+        """Return whether all ``works`` have finished or failed. Returns False if the lock is busy."""
         if not self._communicator.acquire(blocking=False):
             return False
         try:
@@ -216,10 +212,7 @@ class NcclBackend:
         return None
 
     def _deliver(self, on_complete: OnComplete, problem: Exception | None) -> None:
-        """Deliver the result on a separate CUDA stream.
-
-        The training stream may be waiting for a later collective.
-        """
+        """Run ``on_complete`` on a side stream, as a later collective may block the training stream."""
         with torch.cuda.stream(self._results):
             on_complete(problem)
 
@@ -232,7 +225,6 @@ def _take_launcher() -> JobThread:
 
 @contextmanager
 def _environment(values: dict[str, str]) -> Iterator[None]:
-    """Set environment variables while PyTorch constructs a group, so that other groups are unaffected."""
     with _environment_lock:
         before = {name: os.environ.get(name) for name in values}
         os.environ.update(values)
@@ -256,10 +248,9 @@ def _has_run(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
 
 
 def _retire_for_graph_capture() -> None:
-    """Mark a collective as finished for CUDA graph capture.
+    """Decrement PyTorch's count of pending collectives, which is normally the watchdog's job.
 
-    PyTorch 2.6 delays graph capture until a watchdog has marked all collectives as finished, and this group
-    has no watchdog.
+    In PyTorch 2.6, CUDA graph capture blocks until this count reaches zero.
     """
     if (retire := _pending_query_counter()) is not None:
         retire()

@@ -1,13 +1,14 @@
-"""Keeps NaN and infinite gradients out of the average, according to ``Manager.on_nonfinite``.
+"""Keeps NaN and infinite gradients out of the cross-replica average, for ``on_nonfinite="exclude"``.
 
-Buckets are normally sent during the backward pass, before all gradients are known. A replica that finds a
-non-finite value therefore fails the step. It does so before it sends the last bucket or, on a GPU, before it
-enters the barrier that precedes the commit.
+Gradient buckets are normally all-reduced during the backward pass, so a non-finite value may be found too
+late to hold it back. Recovery therefore takes two attempts:
 
-When the step is retried, the reduction is deferred: no bucket is sent until the backward pass ends. All ranks
-of the affected replica can then send zeros instead of their gradients. A flag in the last bucket reports that
-a replica sent zeros. If the flag is set, an extra collective computes the fraction of the global batch that
-the remaining replicas hold. The reduced gradients are divided by that fraction.
+1. The affected replica reports an error, so all replicas discard the step and retry it.
+2. In the retry, the all-reduce is deferred until the backward pass ends. If the replica's gradients are
+   non-finite again, it is *excluded*: all its ranks send zeros instead.
+
+An excluded replica sets a flag, an extra element in the last bucket. All replicas then rescale the averaged
+gradients to make up for the missing samples.
 """
 
 from __future__ import annotations
@@ -27,26 +28,26 @@ from procguard.errors import CollectiveError
 OVERFLOWS_MAX = 5
 """The number of consecutive ``GradScaler`` overflows after which a replica counts as faulty.
 
-An overflow counts only if another replica had finite gradients in the same step. Each overflow halves the
-loss scale.
+Occasional overflows are normal. Steps in which all replicas overflow do not count.
 """
 EXCLUDED, FINITE_BEFORE = 0, 1
 """Indices of the flags in the last bucket.
 
-A rank sets the flag at ``EXCLUDED`` if its replica sends zeros. It sets the flag at ``FINITE_BEFORE + rank``
-if its gradients were finite in its last completed check. ``rank`` is the rank within the replica.
+- ``EXCLUDED``: this replica sent zeros instead of its gradients.
+- ``LAST_CHECK_FINITE + rank``: this rank's most recently checked gradients were finite. There is one such
+  flag for each rank of a replica.
 """
 
 _log = logging.getLogger(__name__)
 
 
 class FiniteCheck:
-    """Checks the gradients of one model in each reduction.
+    """Checks one model's gradients for non-finite values in each step.
 
     Args:
-        spans_replica: whether all ranks of the replica end their backward passes together. If so, they can
-            agree to exclude the replica's gradients. Otherwise, as with pipeline stages, non-finite gradients
-            always fail the step.
+        spans_replica: whether all ranks of the replica finish the backward pass together, which pipeline
+            stages do not. If False, the ranks cannot agree on an exclusion, so non-finite gradients always
+            fail the step.
     """
 
     def __init__(self, manager: Any, *, spans_replica: bool) -> None:
@@ -55,20 +56,19 @@ class FiniteCheck:
         ranks = dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE") or 1)
         self._can_defer = self.excludes and (spans_replica or ranks == 1)
         self.defers = False
-        """Whether this reduction waits for the end of the backward pass. The same on all ranks."""
+        """Whether this step's all-reduce is deferred until the backward pass ends."""
         self.expects_exclusion = False
-        """Whether any replica may send zeros in this reduction, as far as this replica can predict."""
+        """Whether some replica is likely to be excluded in this step, for example because it is a retry."""
         self._step = -2
         self._sums: list[torch.Tensor] = []
         self._is_excluded = self._saw_exclusion = False
         self._was_finite: bool | None = None
-        """Whether the last checked gradients were finite, or None if this replica had no samples then."""
+        """The result of the last check, or None if this replica had no samples in that step."""
         self._finite_before = False
         self._overflows = 0
         self._follows_overflow = False
 
     def begin(self) -> None:
-        """Start a reduction."""
         step = self._manager.current_step()
         self.defers = self._can_defer and (step == self._step or self._is_excluded)
         self.expects_exclusion = self.excludes and (step != self._step + 1 or self._saw_exclusion)
@@ -76,25 +76,21 @@ class FiniteCheck:
         self._step, self._sums, self._is_excluded = step, [], False
 
     def add(self, gradients: torch.Tensor) -> None:
-        """Include gradients in the check.
-
-        Only their sum is checked. It takes one pass to compute, and is non-finite if any element is
-        non-finite.
-        """
+        """Add gradients to the check. Only their sum is kept, since a NaN or infinity propagates to it."""
         is_narrow = gradients.dtype == torch.float16
         self._sums.append(gradients.sum(dtype=torch.float32 if is_narrow else None))
 
     def are_finite(self, contributes: bool) -> torch.Tensor | None:
-        """Return whether all gradients are finite, as a tensor.
-
-        Return None if ``contributes`` is False, which means that this replica has no samples in this step.
-        """
+        """Return whether all gradients are finite, or None if this replica contributes no samples."""
         if not contributes:
             return None
         return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
 
     def judge(self, are_finite: bool | None) -> bool:
-        """Return whether this replica must send zeros instead of its gradients. May fail the step."""
+        """Record the check's result, and return whether this replica must send zeros.
+
+        If the gradients should be excluded but cannot be, reports an error to the Manager instead.
+        """
         manager, is_finite = self._manager, are_finite is not False
         self._follows_overflow = self._was_finite is False and not is_finite
         self._was_finite = are_finite
@@ -119,16 +115,18 @@ class FiniteCheck:
     def flags(self, rank: int) -> list[int]:
         """Return the indices of the flags that this rank sets.
 
-        A summed flag is only compared with zero, so rounding in the bucket's dtype does not matter.
+        Flags are summed by the all-reduce and only tested for nonzero, so low-precision dtypes are safe.
         """
         finite_before = self._was_finite is True if self.defers else self._finite_before
         return [EXCLUDED] * self._is_excluded + [FINITE_BEFORE + rank] * finite_before
 
     def correction(self, flags: Sequence[float], rank: int, *, is_late: bool) -> float:
-        """Given the summed flags, return the factor that makes up for excluded replicas.
+        """Return the factor by which to scale the averaged gradients to make up for excluded replicas.
 
         Args:
-            is_late: the training loop has already used the gradients, so an exclusion fails the step.
+            flags: the flags after the all-reduce.
+            gradients_in_use: the training loop already has the gradients, so it is too late to rescale them.
+                If a replica was excluded, the step fails instead.
         """
         manager, self._saw_exclusion = self._manager, bool(flags[EXCLUDED])
         self._overflows = self._overflows + 1 if self._follows_overflow and flags[FINITE_BEFORE + rank] else 0

@@ -1,7 +1,7 @@
-"""``Optimizer``: starts a step in ``zero_grad`` and commits it in ``step``.
+"""The fault-tolerant ``Optimizer`` wrapper, which starts a step in ``zero_grad`` and commits it in ``step``.
 
-It subclasses torch's ``Optimizer`` so that learning rate schedulers accept it, and forwards everything else
-to the wrapped optimizer.
+A step *commits* if the Manager confirms that it ran without errors. Otherwise its gradients are discarded.
+The wrapper subclasses ``torch.optim.Optimizer`` so that learning rate schedulers accept it.
 """
 
 from __future__ import annotations
@@ -50,14 +50,15 @@ class Optimizer(torch.optim.Optimizer):
 
         adamw = torch.optim.AdamW(model.parameters())
         optimizer = Optimizer(manager, adamw, CosineAnnealingLR(adamw, T_max=STEPS))
-        optimizer.zero_grad()            # starts the step; it may also come last in the loop
+        optimizer.zero_grad()            # starts the step; may also be called after step()
         loss(model(batch)).backward()
         optimizer.step()                 # returns whether the step committed
 
     ``GradScaler.step`` accepts this optimizer if the Manager has ``use_async_quorum=False``. A step whose
     gradients overflowed commits and leaves the weights unchanged on all replicas.
 
-    ``scheduler`` advances once per committed step and is included in healing. Save it in your checkpoints.
+    ``scheduler`` advances once per committed step. Recovering replicas load its state from a peer
+    automatically, but you must add it to your own checkpoints.
 
     Only one ``Optimizer`` wrapper may commit a step. With two torch optimizers, such as Muon and AdamW, wrap
     one of them, and step the other when the wrapper's ``step`` returns True.
@@ -133,20 +134,23 @@ class Optimizer(torch.optim.Optimizer):
         return commits
 
     def _wrappers(self) -> set[DistributedDataParallel]:
-        """Return the model wrappers that own the first trainable parameter of each parameter group."""
+        """Return the DDP wrappers of the optimized models. Checks one trainable parameter per group."""
         trained = (next((p for p in group["params"] if p.requires_grad), None) for group in self.param_groups)
         found = {wrapper_of(parameter) for parameter in trained if parameter is not None}
         return {wrapper for wrapper in found if wrapper is not None}
 
     def _begin_step(self) -> None:
-        # After a graceful stop, a zero_grad at the end of the loop must not start a step, because this
-        # replica would then rejoin the job. If the loop continues anyway, backward starts the step.
+        # After a graceful stop, starting a step would make this replica rejoin the job, so a trailing
+        # zero_grad() must not start one. If training does continue, backward() starts the next step.
         if not (self._wrappers() and self.manager.should_stop()):
             begin_step(self.manager)
 
     def _is_state_initialization(self) -> bool:
-        """Recognize how ``torch.distributed.checkpoint`` creates optimizer state: it calls ``step`` with zero
-        gradients and a zero learning rate, and then ``zero_grad``. Neither is part of a training step."""
+        """Return whether ``torch.distributed.checkpoint`` is calling ``step`` to create optimizer state.
+
+        It runs ``step`` with zero gradients and a zero learning rate, followed by ``zero_grad``. Neither call
+        belongs to a training step.
+        """
         if self.optim.state or any(group.get("lr", 1) != 0 for group in self.param_groups):
             return False
         if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._wrappers()):
@@ -155,7 +159,6 @@ class Optimizer(torch.optim.Optimizer):
         return all(gradient is not None and not local(gradient).any() for gradient in gradients)
 
     def _problem(self) -> str | None:
-        """Return an error message if the training loop has misused this step, or else None."""
         if all(wrapper.has_reduced() for wrapper in self._wrappers()):
             return None
         return (
@@ -198,8 +201,7 @@ class Optimizer(torch.optim.Optimizer):
         self.optim.load_state_dict(state_dict)
 
     def __getattr__(self, name: str) -> Any:
-        """Forward ``param_groups``, ``state``, ``defaults`` and other attributes to the wrapped optimizer."""
-        if name == "optim":  # not set yet, for example during a copy
+        if name == "optim":  # avoid infinite recursion before __init__ has run
             raise AttributeError(name)
         return getattr(self.optim, name)
 
@@ -242,6 +244,6 @@ def _is_required(parameter: inspect.Parameter) -> bool:
 
 
 def register_scheduler(manager: Any, scheduler: Schedule) -> None:
-    """Register a scheduler as part of the state that healing replicas load."""
+    """Register a scheduler's state with the Manager, so that recovering replicas load it from a peer."""
     number = loop_of(manager).schedulers = loop_of(manager).schedulers + 1
     manager.register_state_dict_fn(f"schedule {number}", scheduler.load_state_dict, scheduler.state_dict)

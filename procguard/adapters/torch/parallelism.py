@@ -1,4 +1,4 @@
-"""Inspects how a model is distributed over the ranks of one replica."""
+"""Inspects how a model is distributed over the ranks of one replica: DDP, FSDP or tensor parallelism."""
 
 from __future__ import annotations
 
@@ -17,47 +17,43 @@ from procguard.errors import UsageError
 
 
 class Parallelism(NamedTuple):
-    """This rank's place among the ranks that train on different batches."""
+    """This rank's data-parallel rank (``data_rank``) and world size (``data_ranks``) within its replica."""
 
     data_rank: int
     data_ranks: int
     local_group: Any = None
-    """The ranks over which ProcGuard averages gradients, if no torch wrapper does."""
+    """The process group for averaging gradients within the replica, if ProcGuard has to do that itself."""
 
 
 def fsdp_modules(model: nn.Module) -> list[Any]:
-    """Return the modules to which ``fully_shard`` was applied."""
     return [module for module in model.modules() if hasattr(module, "_get_fsdp_state")]
 
 
 def fsdp_units(model: nn.Module) -> dict[int, int]:
     """Map the ``id`` of each parameter to the index of the innermost FSDP module that contains it.
 
-    Modules with higher indices usually finish their backward pass first. FSDP delivers a module's gradients
-    after those of all modules inside it, so the root's gradients come last.
+    Gradients usually become ready in descending index order, with those of the root module last.
     """
     return {id(each): unit for unit, module in enumerate(fsdp_modules(model)) for each in module.parameters()}
 
 
 def ddp_modules(model: nn.Module) -> list[Any]:
-    """Return the instances of torch's DDP in a model."""
     return [module for module in model.modules() if isinstance(module, TorchDDP)]
 
 
 def compute_device(parameter: torch.Tensor) -> torch.device:
-    """Return the device that trains a parameter. FSDP's offloading stores the parameter on the CPU."""
+    """Return the device on which a parameter is used, even if FSDP offloads it to the CPU."""
     if is_dtensor(parameter) and parameter.device_mesh.device_type != parameter.device.type:
         return torch.empty(0, device=parameter.device_mesh.device_type).device
     return parameter.device
 
 
 def describe(model: nn.Module) -> str:
-    """Summarize the trainable parameters in one line that replicas compare."""
+    """Summarize the trainable parameters in one line, to check that replicas run the same model."""
     trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
     shapes = [(tuple(each.shape), str(each.dtype)) for each in trained.values()]
     size = sum(each.numel() for each in trained.values())
-    # Replicas that run different ProcGuard releases compare this text, so it must not change for unsharded
-    # models.
+    # Replicas may run different ProcGuard releases, so an unsharded model's summary must never change.
     summary = f"{len(shapes)} parameters of {size:,} elements (shapes {_checksum(shapes)})"
     if not any(is_dtensor(each) for each in trained.values()):
         return summary
@@ -105,24 +101,24 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
     members = max((group.mesh_info.mesh.mesh.flatten().tolist() for group in groups), key=len)
     if len(members) > 1:
         infos = [p._module_info for each in groups for p in each.fsdp_params]
-        # sharded_param is stale until the first forward pass if weights were loaded by assignment.
+        # FSDP's sharded_param is stale between load_state_dict(assign=True) and the next forward pass.
         _require_managed("fully_shard", model, [getattr(each.module, each.param_name) for each in infos])
     return Parallelism(members.index(rank), len(members))
 
 
 def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bool | None:
-    """Return whether the ranks that hold the same model average their gradients with each other.
+    """Return whether a replica's ranks average their gradients. All ranks of the replica must call this.
 
-    A training loop may average gradients manually, so the ranks compare their gradient norms. Returns None if
-    the step has failed, or if each parameter's gradient norm is zero or non-finite on at least one rank. All
-    ranks of the replica must call this.
+    Without DDP or FSDP, the training loop may still average them manually. This is detected by comparing
+    gradient norms across ranks. Returns None if that is inconclusive: the step failed, or no parameter has a
+    finite, nonzero norm on every rank.
     """
     if ddp_modules(model) or any(is_dtensor(each) for each in model.parameters()) or fsdp_modules(model):
         return True
     if not dist.is_initialized():
         return False
     if dist.get_world_size() != ranks:
-        return True  # the replica's process group is unknown, so assume that the loop averages
+        return True  # no process group to compare norms over, so assume that gradients are averaged
     norms = [
         0.0 if each.grad is None else float(local(each.grad).float().norm()) for each in model.parameters()
     ]

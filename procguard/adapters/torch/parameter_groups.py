@@ -1,7 +1,7 @@
-"""Recreates the parameter groups that a script added to its optimizer during training.
+"""Recreates optimizer parameter groups that were added during training, so that saved state can be loaded.
 
-A restarted script builds the optimizer as it was at step 0, but may resume after the step in which it would
-call ``add_param_group``.
+For example, a script that calls ``add_param_group`` at step 100 and resumes at step 200 never makes that
+call, so its optimizer has fewer groups than the checkpoint.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ import torch
 
 
 def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> None:
-    """Append groups of parameters. ``load_state_dict`` must follow, to set their hyperparameters.
+    """Add the missing ``groups`` to the optimizer.
 
-    If the script later adds one of these groups itself, that call leaves the restored group as it is.
+    Call ``load_state_dict`` next to set their hyperparameters.
+
+    Also patches ``add_param_group``, so that it is a no-op if the script later adds one of these groups.
     """
     optimizer = getattr(optimizer, "optimizer", optimizer)  # unwraps Accelerate's optimizer
     add, restored = optimizer.add_param_group, [set(map(id, group)) for group in groups]
@@ -24,7 +26,7 @@ def restore_groups(optimizer: Any, groups: Sequence[Sequence[torch.Tensor]]) -> 
 
     def add_param_group(param_group: dict[str, Any]) -> None:
         given = param_group["params"]
-        if not isinstance(given, set):  # PyTorch rejects a set, because it has no order
+        if not isinstance(given, set):  # leave a set as it is, so that PyTorch still rejects it
             param_group["params"] = given = [given] if isinstance(given, torch.Tensor) else list(given)
         identities = {id(each[1] if isinstance(each, tuple) else each) for each in given}
         if identities in restored:

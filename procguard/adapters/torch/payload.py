@@ -1,8 +1,8 @@
-"""The operands of one all-reduce: private copies of the caller's tensors, flattened by dtype and device.
+"""Copies the input tensors of an all-reduce into flat buffers, one per dtype and device.
 
-The copies are private because a backend may keep writing to them long after the caller has aborted the
-operation. They are flat because each small tensor would otherwise need its own operation. A caller that does
-not need its tensors after a failure can avoid the copy with ``in_place``.
+Flattening avoids one collective per small tensor. Copying protects the caller's tensors, because a backend
+may keep writing to its buffers long after an abort. Callers that discard their tensors after a failure can
+skip the copy with ``in_place``.
 """
 
 from __future__ import annotations
@@ -18,18 +18,15 @@ from procguard.client.checkpoint.device import finish_writes
 from procguard.errors import UsageError
 
 OPS = {"sum": ReduceOp.SUM, "avg": ReduceOp.SUM, "max": ReduceOp.MAX, "min": ReduceOp.MIN}
-"""Gloo has no average, so ``Payload`` divides the sum itself."""
+"""Gloo has no AVG, so "avg" maps to SUM. ``Payload`` divides the result afterward."""
 
 
 class Kind(NamedTuple):
-    """The dtype and device of a flat tensor."""
-
     dtype: torch.dtype
     device: torch.device
 
 
 def new_pool() -> BufferPool[torch.Tensor]:
-    """Return a buffer pool for the payloads of one process group."""
     return BufferPool(_flat_tensor)
 
 
@@ -37,9 +34,9 @@ class Payload:
     """The operands of one all-reduce.
 
     Args:
-        ranks: the number of ranks in the all-reduce, by which "avg" divides the sum.
+        ranks: the world size, which is the divisor for "avg".
         in_place: do not copy a tensor that is contiguous and the only one of its dtype and device.
-        stages_cuda: accept CUDA tensors and reduce copies of them in host memory.
+        stage_on_cpu: copy CUDA tensors to host memory and reduce them there.
 
     Raises:
         UsageError: a buffer is not a dense tensor on ``device_type`` with a dtype in ``dtypes``, or ``op`` is
@@ -85,7 +82,7 @@ class Payload:
 
     @property
     def is_in_place(self) -> bool:
-        """Whether the results are in the caller's tensors as soon as the backend finishes."""
+        """Whether the backend writes the final result directly into the caller's tensors."""
         return not self._copied and self._divisor == 1
 
     def _copy(self, kind: Kind, tensors: list[torch.Tensor]) -> torch.Tensor:

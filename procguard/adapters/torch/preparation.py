@@ -85,20 +85,20 @@ def prepare(
         manager.shutdown()
 
     Each replica is a separate ``torch.distributed`` world. Gradients are averaged over all ranks of all
-    replicas. If the job is running, this call loads its state from a peer, including the schedulers and
-    gradient scalers that act on the optimizer. A job with one replica needs no lighthouse.
+    replicas. If the job is already running, this call loads the training state from a peer, including the
+    schedulers and gradient scalers that act on the optimizer. A job with one replica needs no lighthouse.
 
     Args:
         model: a plain module, a module in torch's DDP, or a module under ``fully_shard``, tensor parallelism,
-            or both. It must be on its device already, which selects Gloo or NCCL. In a list of
-            modules, those that no optimizer trains are returned as they are. Their state is still saved in
-            checkpoints and sent to recovering replicas.
+            or both. Move it to its device first: the device determines whether Gloo or NCCL is used. In a
+            list of modules, those that no optimizer trains are returned as they are. Their state is still
+            saved in checkpoints and sent to recovering replicas.
         optimizer: an optimizer over parameters of ``model``, or a list of them. The updates of one iteration
             commit together.
         loader: a ``DataLoader`` over the whole dataset, or None to load data yourself. Tensor-parallel ranks
             receive the same batch.
-        scheduler: one scheduler, or one per optimizer, for ``optimizer.step()`` to advance. Omit a scheduler
-            if your training loop calls its ``step``.
+        scheduler: a learning rate scheduler, or one per optimizer. ``optimizer.step()`` advances it. Do not
+            pass a scheduler that your training loop steps itself.
         scheduler_interval: whether the schedulers advance after each committed step, after each epoch, or
             only when the loop calls their ``step``. A scheduler that needs a metric is always "manual".
         batches_per_step: number of batches accumulated per step. Gradients are averaged across replicas after
@@ -116,8 +116,8 @@ def prepare(
             ``progress_timeout`` defaults to "auto".
         checkpoint_every: steps or time between checkpoints on disk. Default: 10 minutes.
         keep_checkpoints: number of checkpoints to keep. Default: 3.
-        snapshot_every: steps between snapshots in the memory of ``procguard-run``. Default: the shortest
-            interval at which snapshots take at most 3% of the training time.
+        snapshot_every: steps between snapshots, which are in-memory checkpoints held by the ``procguard-run``
+            launcher. Default: the shortest interval at which snapshots take at most 3% of the training time.
         snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2, or 3 with
             ``snapshot_every``.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
@@ -170,7 +170,8 @@ def prepare(
     if len(optimizers) > 1 and arguments.get("use_async_quorum"):
         raise UsageError("several optimizers update weights before the commit; remove use_async_quorum=True")
     group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
-    group.confirms_steps = True  # no replica commits while another has gradients left to send
+    # Add a barrier before each commit, so that no replica commits while another is still sending gradients.
+    group.confirms_steps = True
     manager = join_for_trainer(device=device, replica_local_keys=["model.buffers"], **arguments)
     try:
         whole = models[0] if len(models) == 1 else nn.ModuleList(models)
@@ -224,7 +225,6 @@ def _like(given: Any, results: list[Any]) -> Any:
 def _schedulers_for(
     optimizers: list[Any], given: Any, interval: str, *, has_loader: bool
 ) -> list[tuple[Schedule | None, str]]:
-    """Return each optimizer's scheduler, with its interval."""
     if interval not in ("step", "epoch", "manual"):
         raise UsageError(f"scheduler_interval is {interval!r}; use 'step', 'epoch' or 'manual'")
     if interval == "epoch" and not has_loader:
@@ -265,7 +265,6 @@ def _wrap_optimizers(
 
 
 def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
-    """Check the models and optimizers, and return the device."""
     are_modules = models and all(isinstance(each, nn.Module) for each in models)
     if not (
         are_modules and optimizers and all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
@@ -306,21 +305,20 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
 
 
 def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, int]:
-    """Return this rank and the replica's size, initializing ``torch.distributed`` if that is needed."""
+    """Initialize ``torch.distributed`` if needed, and return the rank and world size within the replica."""
     rank, ranks = arguments.get("rank"), arguments.get("world_size")
     if not dist.is_initialized():
         if str(ranks or os.environ.get("WORLD_SIZE") or 1) == "1":
             return 0, 1
         backend = "nccl" if device.type == "cuda" else "gloo"
         store, rank, ranks = next(dist.rendezvous("env://", -1 if rank is None else rank, ranks or -1))
-        # torchrun keeps its store, with the previous attempt's addresses, across restarts. Prefixing the keys
-        # with the restart count hides those addresses. This works only in a single-node replica, because each
-        # node counts restarts separately.
+        # torchrun's store survives restarts and still holds stale addresses, so prefix the keys with the
+        # restart count. Multi-node replicas cannot do this, because their nodes' restart counts may differ.
         if os.environ.get("GROUP_WORLD_SIZE") == "1":
             store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
         timeout = (
             3 * DEFAULT_TIMEOUT
-        )  # must exceed the Manager's default timeout, or a hung peer could crash this rank
+        )  # longer than the Manager's timeout, or a hung peer could crash this rank
         dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
     actual = dist.get_rank(), dist.get_world_size()
     if rank not in (None, actual[0]) or ranks not in (None, actual[1]):
@@ -332,10 +330,7 @@ def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, 
 
 
 def broadcast_unsharded(model: nn.Module) -> None:
-    """Broadcast rank 0's unsharded parameters and buffers to all ranks, as torch's DDP does.
-
-    The buffers of a sharded model are not broadcast.
-    """
+    """Broadcast rank 0's unsharded parameters, as DDP does, and its buffers if nothing is sharded."""
     is_sharded = any(is_dtensor(each) for each in model.parameters())
     for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
         if not is_dtensor(tensor):
@@ -352,10 +347,9 @@ def loader_for(
     seed: int | None = None,
     **options: Any,
 ) -> ElasticLoader:
-    """Wrap ``loader`` in an ``ElasticLoader``, which receives ``options`` as keyword arguments."""
     sampler: Any = getattr(loader, "sampler", None)
     keeps_order = False
-    if type(sampler) is DistributedSampler:  # ElasticLoader divides the data instead
+    if type(sampler) is DistributedSampler:  # ElasticLoader takes over the sharding of the dataset
         keeps_order, seed = seed is None and sampler.shuffle, sampler.seed if seed is None else seed
         copied = {name: getattr(loader, name) for name in (*COPIED, "persistent_workers")}
         loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)

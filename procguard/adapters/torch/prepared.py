@@ -1,4 +1,7 @@
-"""The model and optimizer wrappers that ``prepare`` returns."""
+"""The model and optimizer wrappers that ``prepare`` returns.
+
+The optimizer updates the weights only in steps that *commit*, that is, complete without a failure.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,8 @@ class PreparedModel(DistributedDataParallel):
     no rank used in a step has no gradient, as in a single process. ``prepare`` creates this wrapper.
 
     Args:
-        overlaps: whether gradient buckets may be sent before the backward pass ends.
-        duplicates: the check that warns if all replicas train on the same batches.
+        overlaps: whether to overlap the gradient all-reduce with the backward pass.
+        duplicates: a check that warns if all replicas train on the same batches.
     """
 
     _manager: Manager
@@ -48,11 +51,10 @@ class PreparedModel(DistributedDataParallel):
         super().__init__(manager, module, whole_replica=WholeReplica(local_group, overlaps))
         self.training = module.training
         self._sampler, self._duplicates = sampler, duplicates
-        # All replicas must use this class, because its buckets differ in size from those of the base class.
+        # Replicas cannot mix this class with its base class, because their bucket sizes differ.
         manager.require_alike("a model from prepare()")
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the wrapped module."""
         output = super().forward(*args, **kwargs)
         if not torch.compiler.is_compiling() and self._duplicates is not None and torch.is_grad_enabled():
             self._duplicates.saw_inputs((args, kwargs))
@@ -106,7 +108,7 @@ class PreparedModel(DistributedDataParallel):
 
 
 class ModelCopy(nn.Module):
-    """A copy of a prepared model that does not take part in the job, as ``deepcopy`` and ``pickle`` create.
+    """The result of deep-copying or pickling a ``PreparedModel``: a local model that does no communication.
 
     It has the same ``state_dict`` keys as the original.
     """
@@ -116,7 +118,6 @@ class ModelCopy(nn.Module):
         self.module, self.training = module, module.training
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the wrapped module."""
         return self.module(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
@@ -124,7 +125,6 @@ class ModelCopy(nn.Module):
 
 
 def _attribute(wrapper: nn.Module, name: str) -> Any:
-    """Look up an attribute on a wrapper, and then on its module."""
     try:
         return nn.Module.__getattr__(wrapper, name)
     except AttributeError:
@@ -148,17 +148,16 @@ class PreparedOptimizer(Optimizer):
     ) -> None:
         super().__init__(manager, optim, None if scheduler_interval == "manual" else scheduler)
         self.scheduler, self.scheduler_interval = scheduler, scheduler_interval
-        self._shared = shared  # keeps the gradient hooks alive if the loop only uses the original model
+        self._shared = shared  # keeps the gradient hooks alive even if the script drops the model wrapper
         self._last_position = (-1, 0)
-        """The job's step and the scheduler's ``last_epoch`` after the last ``advance_scheduler`` call."""
+        """Recorded by ``advance_scheduler``, to detect a training loop that also steps the scheduler."""
         shared.optimizers.append(self)
 
     def step(self, closure: Any = None) -> bool:
         """Update the weights if the step commits, and return whether it did.
 
-        With several optimizers, the last ``step`` call of an iteration commits the updates of all optimizers.
-        Each earlier call returns whether its update was applied. Those updates are rolled back if the step
-        fails afterward.
+        With several optimizers, only the last one to step in an iteration commits. The others update their
+        weights provisionally and return whether they did. Their updates are rolled back if the commit fails.
         """
         if "found_inf" in self.__dict__ and (scaler := _calling_scaler()) is not None:
             self._shared.discovered.use_scaler(scaler)
@@ -175,7 +174,7 @@ class PreparedOptimizer(Optimizer):
         return self._shared.step(self, self._apply)
 
     def advance_scheduler(self, steps: int, epochs: int) -> None:
-        """After a commit, step the scheduler ``steps`` or ``epochs`` times, as its interval requires."""
+        """Advance the scheduler by ``steps`` or by ``epochs``, depending on ``scheduler_interval``."""
         if self.scheduler is not None and self.scheduler_interval != "manual":
             for _ in range(steps if self.scheduler_interval == "step" else epochs):
                 self.scheduler.step()
@@ -187,7 +186,7 @@ class PreparedOptimizer(Optimizer):
     def _begin_step(self) -> None:
         is_begun_elsewhere = self._shared.sampler is not None or loop_of(self.manager).is_in_iteration
         if not (is_begun_elsewhere or self.manager.is_in_step()):
-            self.manager.exit_if_stopped()  # before the loop draws the next step's batch
+            self.manager.exit_if_stopped()  # exit now, before the training loop consumes another batch
             super()._begin_step()
 
     def _why_no_step(self) -> str:
@@ -240,7 +239,7 @@ def _calling_scaler() -> GradScaler | None:
 
 
 def foreign_parameter(parameter: torch.Tensor) -> UsageError:
-    """Return the error for an optimized parameter whose gradient would not be averaged."""
+    """Return the error for a parameter that is in the optimizer but not in any prepared model."""
     return UsageError(
         f"the optimizer has a parameter of shape {list(parameter.shape)} that is not in the model passed to "
         "prepare(); pass all trained modules in a list, with single parameters in an nn.ParameterList, and "

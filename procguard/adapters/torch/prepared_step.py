@@ -1,4 +1,7 @@
-"""``PreparedStep``: commits each training step for all models and optimizers of one ``prepare`` call."""
+"""Commits each training step atomically across all optimizers of one ``prepare`` call.
+
+A step *commits* if it completes without a failure. Otherwise it is discarded, and no weights change.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ from procguard.adapters.torch.updates import Updates
 from procguard.errors import CollectiveMismatch, UsageError
 
 UPDATES_MAX = 1000
-"""How often one optimizer may step within a single training step, before ``UsageError`` is raised."""
+"""The maximum number of ``step`` calls on one optimizer within a single training step."""
 DECAY_WARNING_FACTOR = 1e-3
-"""The learning rate decay factor that triggers a warning if it is reached within the first epoch.
+"""Warn if the learning rate falls below this fraction of its initial value within the first epoch.
 
-Such a fast decay suggests that a scheduler meant to advance per epoch is advancing per step.
+Such a fast decay suggests that a per-epoch scheduler is being stepped after every batch.
 """
 
 _log = logging.getLogger(__name__)
@@ -32,11 +35,8 @@ class PreparedStep:
     """The commit logic that all optimizers of one ``prepare`` call share.
 
     Args:
-        discovered: this rank's learning rate schedulers and gradient scalers.
+        discovered: the learning rate schedulers and gradient scalers found to act on the optimizers.
         duplicates: checks whether replicas train on identical batches. None disables the check.
-
-    Attributes:
-        optimizers: the ``PreparedOptimizer`` objects, which add themselves.
     """
 
     def __init__(
@@ -59,13 +59,14 @@ class PreparedStep:
 
     @property
     def has_updates(self) -> bool:
-        """Whether an optimizer has stepped, and the step has not ended."""
+        """Whether any optimizer has stepped in the current, still uncommitted training step."""
         return bool(self._updates.counts)
 
     def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
-        """Commit the step if all other optimizers have stepped.
+        """Handle one optimizer's ``step`` call. ``update`` applies its weight update.
 
-        Otherwise, back up the state and run ``update``, which is undone if the step is later discarded.
+        The last optimizer to step triggers the commit. Earlier ones are backed up before they update, so that
+        they can be rolled back.
         """
         manager, index = self._manager, self.optimizers.index(optimizer)
         if self._updates.add(index):
@@ -83,12 +84,12 @@ class PreparedStep:
         return True
 
     def end(self) -> None:
-        """Commit a step in which only some of the optimizers took part."""
+        """At the end of an iteration, commit the step even if some optimizers have not stepped."""
         if self.has_updates and self._manager.is_in_step():
             self._commit(lambda: None)
 
     def roll_back(self) -> None:
-        """Undo the updates of a step that the loop has abandoned."""
+        """Undo the optimizer updates of the current, uncommitted step."""
         self._updates.end(committed=False)
 
     def _commit(self, last_update: Callable[[], None]) -> bool:
@@ -120,7 +121,8 @@ class PreparedStep:
         """
         if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
             self._mismatches += 1
-            # Tolerate one mismatch, which also occurs if a peer is already comparing its final weights.
+            # A single mismatch can be benign: a peer that has finished training may be running its final
+            # weight comparison, which is a different collective.
             if self._mismatches > 1:
                 raise UsageError(
                     f"the replicas updated different models in step {self._manager.current_step()}. Choose "

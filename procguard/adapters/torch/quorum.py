@@ -1,12 +1,11 @@
-"""One configured quorum of a PyTorch process group: its pending collectives and the error that ended it.
+"""Runs the collectives of one quorum on a Gloo or NCCL backend.
 
-A *task* is one pending collective. Exactly one thread completes its future: the thread that removes the task
-from the quorum under the quorum's lock. Normally, this is the thread on which the backend finished the task.
-After an abort, a timeout, a peer failure or a new ``configure`` call, it is the thread that ends the quorum.
+A *quorum* is the set of replicas that currently train together. It *ends* on an abort, a timeout, a peer
+failure or a reconfiguration. A *task* is one pending collective, with a future for its result.
 
-Only the thread that completes the future writes to the caller's tensors. The backend works on private copies,
-so it may safely keep running an aborted operation. The exception is a collective with ``in_place=True``,
-where the backend may write directly to the caller's tensors.
+A task's completion can race with the end of its quorum. Whichever thread removes the task from the quorum
+first completes the future, and only that thread may write to the caller's tensors. Unless ``in_place=True``,
+the backend works on copies, so an aborted collective can safely keep running.
 """
 
 from __future__ import annotations
@@ -27,17 +26,17 @@ StreamWait = Callable[[], None]
 
 
 class WaitHandles(NamedTuple):
-    """The ways to wait for an operation in flight. A field is None if the backend does not support it."""
+    """Callbacks for waiting on a collective in flight. Those that a backend does not support are None."""
 
-    order: StreamWait | None = None  # orders the current CUDA stream after the operation
+    order: StreamWait | None = None
     wait_briefly: Callable[[], None] | None = None
-    """Waits briefly for the operation, on the thread that needs the result."""
+    """Blocks for a few milliseconds at most. Avoids a thread handoff if the collective finishes that soon."""
     is_computing: Callable[[], bool] | None = None
-    """Whether this rank's own device has yet to produce the operands of a collective."""
+    """Returns whether the local GPU is still computing the collective's inputs."""
 
 
 class Backend(Protocol):
-    """The connections of one quorum."""
+    """A Gloo or NCCL communicator for one quorum."""
 
     def connect(self) -> None:
         """Finish connecting. Blocks; ``close`` may be called meanwhile."""
@@ -58,11 +57,11 @@ class TorchQuorum(GroupQuorum):
     def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
         super().__init__(place, timeout_s, on_end)
         self._launching = threading.Lock()
-        """Orders calls into the backend. These can block, so ``end`` never takes this lock."""
+        """Serializes backend calls. They can block, so ending the quorum must never take this lock."""
         self._backend: Backend | None = None
 
     def adopt(self, backend: Backend) -> None:
-        """Attach a connected backend and complete the configuration."""
+        """Attach an already connected backend, and mark the quorum as ready for collectives."""
         self.attach(backend)
         self.finish(self.forming)
 
@@ -81,7 +80,7 @@ class TorchQuorum(GroupQuorum):
         return self.launch(task)
 
     def launch(self, task: Task) -> WaitHandles:
-        """Pass a task to the backend, after ``register``. A quorum of one replica has no backend."""
+        """Start a task that has already been registered. With a single replica, it completes immediately."""
         problem: Exception | None = None
         with self._launching:
             with self._lock:
@@ -91,7 +90,7 @@ class TorchQuorum(GroupQuorum):
             if backend is not None:
                 try:
                     return backend.allreduce(payload, partial(self._on_complete, task))
-                except Exception as raised:  # noqa: BLE001  # torch's error fails the task
+                except Exception as raised:  # noqa: BLE001 # reported through the task's future
                     problem = without_frames(raised)
         self._on_complete(task, problem)
         return WaitHandles()
@@ -112,7 +111,7 @@ class TorchQuorum(GroupQuorum):
         payload, task.payload = task.payload, None  # free the payload even if the task is still referenced
         try:
             task.future.set_result(None if payload is None else payload.deliver())
-        except Exception as problem:  # noqa: BLE001  # the future reports the failed write
+        except Exception as problem:  # noqa: BLE001 # reported through the task's future
             failure = CollectiveError(f"cannot write the result: {problem}", self.place.quorum_id)
             task.future.set_exception(failure)
             self.end(failure)
@@ -128,7 +127,6 @@ class TorchQuorum(GroupQuorum):
 
 
 def backend_error(what: str, error: BaseException, place: Place) -> CollectiveError:
-    """Convert an error of Gloo or NCCL."""
     text = f"{what}: {first_line(error)}"
     if "Duplicate GPU" in text:
         fix = "give each replica its own GPUs with CUDA_VISIBLE_DEVICES, or pass pg=ProcessGroupGloo()"
@@ -139,6 +137,6 @@ def backend_error(what: str, error: BaseException, place: Place) -> CollectiveEr
 def first_line(error: BaseException) -> str:
     """Return an error's message without PyTorch's stack trace, source paths and advice."""
     text = (str(error).strip().splitlines() or [type(error).__name__])[0].partition(" This is typically ")[0]
-    if reason := str(error).partition("Last error:")[2].strip():  # NCCL's own explanation
+    if reason := str(error).partition("Last error:")[2].strip():  # NCCL appends the root cause here
         text += f": {reason.splitlines()[0]}"
     return re.sub(r"^\[[^\]]*\.(cpp|cc|h|hpp):[0-9]+\] *", "", text)

@@ -1,8 +1,8 @@
-"""Lets each rank of a replica average only its own part of a bucket with the other replicas.
+"""Hierarchical all-reduce of gradient buckets, for replicas with several ranks.
 
-A bucket passes through three stages: a reduce-scatter within the replica, an all-reduce of this rank's part
-across replicas, and an all-gather within the replica. All ranks issue the local collectives in the same
-order, even in a failed step, because some ranks may not have detected the failure yet.
+Each bucket is reduce-scattered within the replica, all-reduced shard by shard across replicas, and then
+all-gathered within the replica. The intra-replica collectives run in the same order even in a failed step,
+because some ranks may not have detected the failure yet.
 """
 
 from __future__ import annotations
@@ -18,10 +18,7 @@ import torch
 import torch.distributed as dist
 
 BUCKETS_IN_FLIGHT = 3
-"""The number of later buckets that start before a bucket is all-gathered.
-
-This overlap keeps the network between the replicas busy.
-"""
+"""The pipeline depth: bucket 0 is all-gathered when bucket 3 starts. This keeps the network busy."""
 
 
 @dataclass
@@ -30,18 +27,18 @@ class _Transit:
     average: Callable[[torch.Tensor], Any]
     scatter: Any
     received: torch.Tensor | None = None
-    """Every rank's values for this rank's part of the bucket, if the backend does not sum them."""
+    """With Gloo, the all-to-all output: every rank's version of this rank's shard, not yet summed."""
     work: Any = None
 
 
 class RankExchange:
-    """Moves the buckets of one backward pass through the stages.
+    """Pipelines the hierarchical all-reduce over the buckets of one backward pass.
 
     On a GPU, all waits happen in a side stream, so that neither the host nor the backward pass blocks.
 
     Args:
-        group: the ranks of this replica.
-        waiting: returns a context manager to enter while this rank may be blocked by other replicas.
+        group: the process group of this replica's ranks.
+        waiting: returns a context manager that marks this rank as blocked on its peers, rather than hung.
     """
 
     def __init__(
@@ -59,14 +56,14 @@ class RankExchange:
         """Start reducing a bucket. Its size must be a multiple of the number of ranks.
 
         Args:
-            average: starts the all-reduce of a part across replicas, and returns its work or None.
+            allreduce_shard: starts the cross-replica all-reduce of a shard, and returns its ``Work`` or None.
         """
         with self._in_side_stream():
             if self._uses_nccl:
                 scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
                 work = scatter(self._part(flat), flat, group=self._group, async_op=True)
                 self._scattering.append(_Transit(flat, average, work))
-            else:  # Gloo's reduce-scatter is a full all-reduce
+            else:  # use all-to-all, because Gloo implements reduce-scatter as a full all-reduce
                 received = torch.empty_like(flat)
                 work = dist.all_to_all_single(received, flat, group=self._group, async_op=True)
                 self._scattering.append(_Transit(flat, average, work, received))
@@ -117,7 +114,8 @@ class RankExchange:
             gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
             self._gathers.append(gather(transit.flat, self._part(transit.flat), self._group, async_op=True))
             return
-        for rank, part in enumerate(transit.flat.view(self._size, -1)):  # Gloo's all-gather copies twice
+        # Broadcast each shard instead of using Gloo's all-gather, which copies the data twice.
+        for rank, part in enumerate(transit.flat.view(self._size, -1)):
             source = dist.get_global_rank(self._group, rank)
             self._gathers.append(dist.broadcast(part, source, self._group, async_op=True))
 
