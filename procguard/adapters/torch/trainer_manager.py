@@ -1,4 +1,7 @@
-"""Creates the ``Manager`` for a framework's ``Trainer``, and elects the replica that writes checkpoints."""
+"""Creates the ``Manager`` for ``prepare`` and the framework integrations, and elects checkpoint writers.
+
+The quorum is the set of replicas that take part in a step. A replica heals by loading a peer's state.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +26,7 @@ from procguard.client.manager import Manager
 from procguard.wire.messages import STOP_DEADLINE_S
 
 DEFAULT_TIMEOUT = timedelta(minutes=10)
-"""The default timeout. It is long because peers wait while a trainer evaluates or writes checkpoints.
-
-A crash is reported to the peers immediately, regardless of this timeout.
-"""
+"""Long, because peers wait while a replica evaluates or saves. It does not delay crash detection."""
 POLL_S = 0.05
 EVALUATION_SEED = 0
 
@@ -44,14 +44,11 @@ def join_for_trainer(
     may_differ: Collection[str] = (),
     **arguments: Any,
 ) -> TrainingManager:
-    """Join the job. The replica heals before it fetches a batch, so that the trainer's counters are current.
+    """Join the job with synchronous healing, so that a trainer's step count is right when it loads a batch.
 
     Args:
-        pg: the process group. Default: NCCL on a GPU and Gloo otherwise.
-        replica_local_keys: the state keys of values that each replica computes from its own batches, such as
-            logged losses. ``check_state_every`` ignores them.
-        may_differ: the state keys whose values are specific to each replica. Healing does not overwrite them.
-        arguments: additional ``Manager`` arguments, which override the defaults set here.
+        replica_local_keys: state keys that are not compared between replicas, such as logged losses.
+        may_differ: state keys that healing must not overwrite.
     """
     own: dict[str, Any] = {"timeout": DEFAULT_TIMEOUT, "use_async_quorum": False}
     manager = TrainingManager(
@@ -67,27 +64,24 @@ def join_for_trainer(
 
 
 def process_group_for(device: torch.device) -> TorchProcessGroup:
-    """Return an NCCL group for a CUDA device, and a Gloo group otherwise."""
     return ProcessGroupNCCL() if device.type == "cuda" else ProcessGroupGloo()
 
 
 def resume(manager: Manager, saved: dict[str, int]) -> None:
-    """Continue from a saved ``Manager.state_dict``.
+    """Load a saved ``Manager.state_dict``.
 
-    If another replica is already training, this replica heals from it, even if both are at the same step. The
-    other replica's callbacks may have unfrozen layers, and a checkpoint does not record which layers are
-    frozen.
+    If a peer is already training, this replica will still heal from it, even at the same step, because a
+    checkpoint does not record which layers the framework's callbacks have unfrozen.
     """
     manager.load_state_dict(saved | {"committed_in": min(saved.get("committed_in", 0), 0)})
 
 
 @contextmanager
 def evaluation(manager: Manager, device: torch.device) -> Iterator[None]:
-    """Give all replicas the same random numbers during an evaluation, and pause ``progress_timeout``.
+    """Run an evaluation with a fixed seed and with ``progress_timeout`` paused. Restores the RNG state.
 
-    Each replica's callbacks and schedulers act on that replica's evaluation results, so the results must
-    match. Token masking and text generation use random number generators, which training has advanced
-    differently on each replica. The generators are restored afterward, so that training is not affected.
+    Callbacks and LR schedulers act on evaluation results, so all replicas must get the same results, even if
+    the evaluation uses random token masking or sampling.
     """
     python, numpy = random.getstate(), np.random.get_state()
     with (
@@ -105,14 +99,13 @@ def evaluation(manager: Manager, device: torch.device) -> Iterator[None]:
 
 
 class WriterElection:
-    """Elects the replica that writes a step's output: the first quorum member that has not exited.
+    """Elects the replica that writes a step's output files: the first quorum member that has not exited.
 
-    Create an election when there is output to write. The output stays the same until the next step commits,
-    so another replica can take over if the writer exits. A writer is replaced only after its exit has been
-    reported. A replica that is merely missing from the next quorum may still be writing.
+    All replicas hold the same state until the next commit, so any member can take over from the writer.
+    Takeover requires a confirmed exit, because a writer that dropped out of the quorum may still be running.
 
     Args:
-        is_written: returns whether the output is complete. A writer's graceful exit does not prove that.
+        is_written: returns whether the output is complete. Even a graceful exit may leave it incomplete.
     """
 
     def __init__(self, manager: Manager, is_written: Callable[[], bool] = lambda: False) -> None:
@@ -121,24 +114,23 @@ class WriterElection:
         me = manager.replica_id()
         self._before = [*takewhile(lambda each: each.replica_id != me, manager.members())]
         self.has_written = False
-        """Whether this replica has written the output. The caller sets it."""
+        """Set by the caller after this replica has written the output."""
 
     @property
     def rank(self) -> int:
-        """The number of replicas that precede this one in the quorum's member list."""
+        """This replica's index in the quorum."""
         return len(self._before)
 
     def must_write(self) -> bool:
-        """Return whether this replica must write, because all preceding replicas exited without writing."""
+        """Return whether this replica is first in the quorum, or all before it exited without writing."""
         if not self._before:
             return True
         return all(self._has_exited(each) for each in self._before) and not self._is_written()
 
     def is_first_alive(self) -> bool:
-        """Return whether this replica is responsible for logs and for files saved after training.
+        """Return whether this replica is responsible for logging and for saving the final model.
 
-        A replica that left gracefully keeps that responsibility, because it has saved the files or is saving
-        them.
+        An earlier quorum member that exited gracefully counts as alive, because it saves the model itself.
         """
         return self.has_written or all(self._has_exited(each, failures_only=True) for each in self._before)
 
@@ -157,7 +149,6 @@ class WriterElection:
                 time.sleep(POLL_S)
 
     def _has_exited(self, peer: Any, *, failures_only: bool = False) -> bool:
-        """Return whether a peer has exited. With ``failures_only``, a graceful exit does not count."""
         for notice in self._manager.failures():
             is_its = notice.replica_id == peer.replica_id and notice.incarnation >= peer.incarnation
             if is_its and not (failures_only and notice.left_in_good_order):
@@ -172,9 +163,9 @@ class CheckpointWriter:
     The other replicas keep the write pending until the next commit, in case the writer fails.
 
     Args:
-        is_written: whether a path holds a complete checkpoint of the current step.
-        on_rank: receives this replica's index in the quorum. The replica with index 0 writes and logs.
-        all_ranks: whether writing is a collective. All ranks of the replica must then make the same calls.
+        is_written: returns whether a path holds a complete checkpoint of the current step.
+        set_replica_rank: receives this replica's index in the quorum, or 0 if it takes over as the writer.
+        all_ranks: whether writing is a collective. If so, all ranks of the replica must make the same calls.
     """
 
     def __init__(
@@ -196,18 +187,17 @@ class CheckpointWriter:
         self._election: WriterElection | None = None
 
     def healed(self) -> None:
-        """After healing, stop this replica from writing the pending checkpoints.
+        """Make this replica ineligible to write the checkpoints that were requested before it healed.
 
-        They stay in ``pending``, so that ``flush`` makes the same collectives as on ranks that did not heal.
+        ``pending`` is kept, so that ``flush`` runs the same collectives on every rank, healed or not.
         """
         self.requested, self._election = set(), None
 
     def agree(self, value: bool) -> bool:
-        """Return whether a value is true on all ranks that write together."""
         return all(all_gather_values(bool(value))) if self.all_ranks else bool(value)
 
     def elect(self) -> None:
-        """Pass this replica's position in the current quorum to ``on_rank``."""
+        """Call ``set_replica_rank`` with this replica's index in the current quorum."""
         self._on_rank(WriterElection(self._manager).rank)
 
     def save(self, path: Any, write: Callable[[], None]) -> None:
@@ -222,8 +212,8 @@ class CheckpointWriter:
     def flush(self) -> None:
         """Write the pending checkpoints if this replica is now the elected writer.
 
-        Call before waiting for a quorum, and again before a commit, because a failure notification may arrive
-        after the quorum that excludes the failed writer.
+        Call it both before waiting for a quorum and before committing, because the writer's failure may be
+        reported only after the new quorum has formed.
         """
         if self.pending and self.agree(self._election is not None and self._election.must_write()):
             assert self._election is not None
@@ -235,7 +225,7 @@ class CheckpointWriter:
                     write()
 
     def finish(self, timeout: timedelta) -> None:
-        """Wait for the last checkpoint, and choose the replica that saves files after training."""
+        """Wait until the last checkpoint is written, then elect the replica that saves the final model."""
         election = self._election or WriterElection(self._manager)
         if self.pending and self._election is not None:
             election.await_writer(timeout)
@@ -244,10 +234,7 @@ class CheckpointWriter:
 
 
 def exists_uncached(path: Path) -> bool:
-    """Return whether a path exists, even if another replica has just created it on NFS.
-
-    Listing the directory bypasses NFS's cache, which may report the path as missing for up to a minute.
-    """
+    """Like ``path.exists()``, but bypasses the NFS lookup cache, which can be up to a minute stale."""
     try:
         return path.name in os.listdir(path.parent)
     except FileNotFoundError:
@@ -255,7 +242,6 @@ def exists_uncached(path: Path) -> bool:
 
 
 def warn_of_nothing_saved(where: Any) -> None:
-    """Warn that another replica is to write ``where``, and that this replica cannot detect if it fails."""
     _log.warning(
         "This replica does not write %s: the first replica that finished training does. If "
         "that replica has failed since, use the last checkpoint",

@@ -1,4 +1,4 @@
-"""Sets up the ranks, model and data of a Lightning or Transformers replica, as ``prepare`` does."""
+"""Sets up one replica (a copy of the model, on one or more ranks) for Lightning or Transformers."""
 
 from __future__ import annotations
 
@@ -23,11 +23,9 @@ from procguard.errors import UsageError
 
 
 class TrainerReplica:
-    """This process's part in a replica whose training loop belongs to Lightning or Transformers.
+    """The equivalent of ``prepare()``, split into steps that a framework calls from its own hooks.
 
-    Args:
-        manager: arguments for the ``Manager``.
-        loader: arguments for the ``ElasticLoader``.
+    ``manager`` and ``loader`` are the keyword arguments for the ``Manager`` and the ``ElasticLoader``.
     """
 
     def __init__(self, manager: dict[str, Any], loader: dict[str, Any]) -> None:
@@ -40,7 +38,8 @@ class TrainerReplica:
     def connect_ranks(self, device: torch.device) -> None:
         """Initialize ``torch.distributed`` if the replica has several ranks."""
         self.rank, self.ranks = join_replica(device, self.arguments)
-        self.parallelism = Parallelism(self.rank, self.ranks)  # a hook may load data before ``inspect``
+        # Set a default, because a framework hook may load data before ``detect_parallelism`` runs.
+        self.parallelism = Parallelism(self.rank, self.ranks)
 
     def join(
         self,
@@ -57,7 +56,7 @@ class TrainerReplica:
         return join_for_trainer(load, save, device, replica_local_keys=replica_local_keys, **arguments)
 
     def inspect(self, model: nn.Module) -> None:
-        """Determine how the model is distributed. All ranks must call this."""
+        """Detect how the model is sharded across ranks. All ranks must call this."""
         if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
             raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use FSDP version 2")
         for module in fsdp_modules(model):
@@ -65,7 +64,7 @@ class TrainerReplica:
         self.parallelism = parallelism_of(model, self.rank, self.ranks)
 
     def synchronize(self, model: nn.Module) -> None:
-        """Call ``inspect``, and start all ranks from the same weights."""
+        """Call ``detect_parallelism``, and broadcast the unsharded weights to the replica's other ranks."""
         self.inspect(model)
         if self.ranks > 1:
             broadcast_unsharded(model)
@@ -79,25 +78,25 @@ class TrainerReplica:
     def loader(
         self, manager: TrainingManager, loader: Any, seed: int | None, batches_per_step: int
     ) -> ElasticLoader:
-        """Divide the data among the replicas and their data-parallel ranks. Call ``inspect`` first."""
+        """Shard the data across replicas and data-parallel ranks. Call ``detect_parallelism`` first."""
         options = {"seed": seed, "batches_per_step": batches_per_step} | self._loader
         return loader_for(manager, loader, self.parallelism, **options)
 
     def start_checkpoints(
         self, manager: TrainingManager, model: ModelState, loader: ElasticLoader, name: str, rest: StateFns
     ) -> None:
-        """Resume from ``checkpoint_dir``. ``rest`` is the framework's state without ``model``.
+        """Resume from ``checkpoint_dir``, and start saving checkpoints.
 
-        ``name`` is the key under which ``rest`` is saved, such as "lightning".
+        ``framework_state`` excludes the model. It is saved under the key ``name``, such as "lightning".
         """
         self._saved = ManagerState(model, loader.sampler, {DEFAULT_PART: (name, rest)})
         manager.start_checkpoints(self._saved)
 
     def undo_epoch_hooks(self, manager: TrainingManager, rest: StateFns) -> None:
-        """After a mid-epoch resume, arrange to undo changes made between this call and the first step.
+        """Keep the epoch-start hooks from taking effect twice after a mid-epoch resume.
 
-        The framework is about to begin that epoch again, and the checkpoint already includes the effects of
-        the hooks that run at the start of the epoch.
+        The framework reruns these hooks, although the checkpoint already includes their effects. Call this
+        before they run. Their changes are then reverted before the first step.
         """
         saved, self._saved = self._saved, None
         if saved is not None and saved.resumed_progress is not None:
@@ -109,28 +108,25 @@ class TrainerReplica:
 
     @property
     def _is_prepared(self) -> bool:
-        """Whether the model needs the ``PreparedModel`` wrapper, for several ranks or a fixed global batch.
+        """Whether to wrap the model in ``PreparedModel`` instead of ProcGuard's ``DistributedDataParallel``.
 
-        Otherwise the wrapper is ``DistributedDataParallel``, which is compatible with replicas that run the
-        previous release.
+        The latter is preferred, because it interoperates with replicas that run the previous release.
         """
         return self.ranks > 1 or self.global_batch_size is not None
 
 
 def buffer_keys(model: nn.Module, prefix: str) -> list[str]:
-    """Return the state keys of a model's buffers, whose values may differ between replicas."""
     return [f"{prefix}.{name}" for name, _ in model.named_buffers(remove_duplicate=False)]
 
 
 def loader_options(
     global_batch_size: int | None, seed_micro_batches: bool, others: dict[str, Any] | None
 ) -> dict[str, Any]:
-    """Combine the data arguments that all frameworks accept."""
     return {"global_batch_size": global_batch_size, "seed_micro_batches": seed_micro_batches} | (others or {})
 
 
 def reject_accumulation(global_batch_size: int | None, option: str, value: int) -> None:
-    """Raise ``UsageError`` if the framework's own accumulation is combined with a fixed global batch."""
+    """Raise ``UsageError`` if the framework's gradient accumulation is used with ``global_batch_size``."""
     if global_batch_size is not None and value != 1:
         raise UsageError(
             f"{option}={value} conflicts with global_batch_size={global_batch_size}, which determines how "

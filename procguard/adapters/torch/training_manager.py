@@ -1,8 +1,8 @@
 """``TrainingManager``: the ``Manager`` that ``prepare``, Lightning and Transformers use.
 
-It adds built-in checkpoints, and runs without a lighthouse if the job has one replica. Snapshots and healing
-both read the training state at the start of a step. They therefore capture everything that the training loop
-did in the previous iteration, even after ``optimizer.step()``.
+It adds checkpointing, and lets a single-replica job run without a lighthouse (the coordination server).
+Snapshots (in-memory checkpoints) and healing (loading a peer's state) both read the state at the start of a
+step, so they include changes that the previous iteration made after ``optimizer.step()``.
 """
 
 from __future__ import annotations
@@ -47,20 +47,18 @@ from procguard.snapshots.format import Job
 from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 WATCH_S = 1.0
-"""The interval between checks of whether the lighthouse is reachable."""
 LONE_RETRIES = 100
-"""The retry limit without a lighthouse, where nothing else would end a job whose steps keep failing."""
+"""The default ``max_retries`` without a lighthouse. Keeps a failing step from being retried forever."""
 IDLE_ITERATIONS_MAX = 1000
-"""How often ``steps`` may repeat a step that the loop has not ended, before it raises ``UsageError``."""
+"""``steps()`` raises ``UsageError`` after this many consecutive iterations without ``optimizer.step()``."""
 BREAK_HINT = "To stop early, decide by a value that all replicas share, such as manager.average(loss)"
 FINAL_WAIT = timedelta(seconds=30)
-"""How long ``shutdown`` waits for the other replicas to compare the final weights."""
 
 _log = logging.getLogger(__name__)
 
 
 class LoopState(Protocol):
-    """State that the training loop updates itself, and that must be rolled back if a step is discarded."""
+    """Hooks that roll back objects such as LR schedulers when a step is discarded instead of committed."""
 
     def before_step(self) -> None: ...
 
@@ -68,16 +66,16 @@ class LoopState(Protocol):
 
     def step_ended(self, *, committed: bool) -> None: ...
 
-    def undo(self) -> None: ...  # called when training ends
+    def undo(self) -> None: ...  # reverts uncommitted changes; called when training ends
 
-    def state_replaced(self) -> None: ...  # called after the Manager has loaded other state
+    def state_replaced(self) -> None: ...  # called by ``load_state_dict``
 
 
 class TrainingManager(VerifyingManager):
     """A ``Manager`` that also takes the checkpoint arguments of ``prepare``. All ranks must create it.
 
     Attributes:
-        own_parts: the keys of the state that ProcGuard itself registered. All other keys are the script's.
+        builtin_state_keys: the state keys that ProcGuard registered, as opposed to the user's script.
     """
 
     def __init__(self, **arguments: Any) -> None:
@@ -85,11 +83,10 @@ class TrainingManager(VerifyingManager):
         self._checkpoint_options = CheckpointOptions.take(arguments)
         self._snapshots: Snapshotter | None = None
         self._saved: ManagerState | None = None
-        """Reads and loads the state that checkpoints contain. Set by ``start_checkpoints``."""
+        """None before ``start_checkpoints`` and after the final checkpoint."""
         self._is_current = True
-        """False between healing and the next commit. Meanwhile, the ranks may be at different steps."""
+        """False from a heal until the next commit, because this replica's ranks may be at different steps."""
         self._leads = True
-        """Whether this replica writes the checkpoints: ``participating_rank()`` was 0 at its last commit."""
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
         self.resumed: ResumedState | None = None
@@ -132,11 +129,10 @@ class TrainingManager(VerifyingManager):
         return super().current_step()
 
     def steps(self, count: int) -> Iterator[int]:
-        """Like ``range(count)``, but yields the job's step, and yields it again after a discarded step.
+        """Like ``range(count)``, but starts at the job's current step and repeats any discarded step.
 
-        Each step begins before its number is yielded, so healing and checkpointing happen at the top of the
-        loop. The loop ends early after a graceful stop. When the loop ends, the replicas compare their
-        weights.
+        Healing and checkpointing happen at the top of each iteration. A graceful stop ends the loop early.
+        After the loop, the replicas verify that their weights match.
         """
         repeats, self._loop.is_counted = 0, True
         while not self._has_reached(count):
@@ -164,11 +160,11 @@ class TrainingManager(VerifyingManager):
 
     @property
     def ends_with_peer(self) -> bool:
-        """Whether a loop over ``epochs`` or ``steps`` must end because another replica has finished."""
+        """Whether a peer has finished training, so that ``loader.epochs()`` or ``steps()`` must end too."""
         return self._loop.is_counted and self._peer_finished_at == self._committed_step()
 
     def loop_must_end(self) -> bool:
-        """Call ``exit_if_stopped``, then return whether the loop must end even if it has iterations left."""
+        """Return whether to end the training loop early. May exit the process (see ``exit_if_stopped``)."""
         self.exit_if_stopped()
         if self.ends_with_peer and not self._has_reported_end:
             self._has_reported_end = True
@@ -180,11 +176,10 @@ class TrainingManager(VerifyingManager):
         return self.ends_with_peer or self.should_stop()
 
     def average(self, value: float) -> float:
-        """Return the mean of a metric over all ranks of all replicas.
+        """Return the mean of a metric over all ranks of all replicas, for decisions such as early stopping.
 
-        If a peer fails, the result is the mean over this replica's ranks only.
-
-        Call it on all ranks at the same point of the loop. Use it for decisions such as early stopping.
+        Call it on all ranks at the same point of the loop. If a peer fails, the result is the mean over this
+        replica's ranks only.
         """
         own = float(value)
         mean = fmean(row[0] for row in self.gather_between_steps([own]) or [[own]])
@@ -205,8 +200,8 @@ class TrainingManager(VerifyingManager):
         failed = {
             (each.replica_id, each.incarnation) for each in self.failures() if not each.left_in_good_order
         }
-        # A peer that has finished training chose the main process among the members of the last committed
-        # step. Use the same members, so that both replicas choose the same process.
+        # A peer that has already finished chose the main process from the quorum of the last committed step.
+        # Choose from the same quorum, so that both replicas agree.
         last = self._last_committed if self.ends_with_peer else None
         members = self.members() if last is None else self._members_of(last)
         ahead = takewhile(lambda each: each.replica_id != self.replica_id(), members)
@@ -216,7 +211,6 @@ class TrainingManager(VerifyingManager):
 
     @property
     def is_shut_down(self) -> bool:
-        """Whether this replica has left the job."""
         return self._closed
 
     @property
@@ -225,20 +219,19 @@ class TrainingManager(VerifyingManager):
         return self._options.init_sync
 
     def registered_keys(self) -> list[str]:
-        """Return the keys of all state that is registered for healing and checkpoints."""
         return list(self._state.registered)
 
     def script_parts(self) -> dict[str, StateFns]:
-        """Return the state that the script has registered."""
+        """Return the save and load functions that the user's script has registered, by key."""
         return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
 
     def may_have_counter(self, epoch: int) -> bool:
-        """Return whether the script may have registered an epoch counter: an int within 1 of ``epoch``."""
+        """Guess whether the script saves its own epoch counter, by looking for an int near ``epoch``."""
         values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
         return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
 
     def peer_has_finished(self, wait_s: float = 0.0) -> bool:
-        """Return whether another replica has completed its training at this replica's step."""
+        """Return whether a peer has finished training at the current step. Blocks for up to ``wait_s``."""
         with self._peer_finished:
             return self._peer_finished.wait_for(
                 lambda: self._peer_finished_at == self._committed_step(), wait_s
@@ -258,7 +251,6 @@ class TrainingManager(VerifyingManager):
 
     @property
     def has_checkpoints(self) -> bool:
-        """Whether a ``checkpoint_dir`` was given."""
         return self._checkpoint_options is not None
 
     @property
@@ -293,7 +285,7 @@ class TrainingManager(VerifyingManager):
             self._watch_lighthouse(was_unreachable=False)
 
     def _watch_lighthouse(self, *, was_unreachable: bool) -> None:
-        """Request a checkpoint if the lighthouse becomes unreachable, even during a wait for a quorum."""
+        """Poll the lighthouse, and request a checkpoint as soon as it becomes unreachable."""
         if self._snapshots is not None and self._saved is not None:
             is_unreachable = self._membership.is_lighthouse_unreachable
             if is_unreachable and not was_unreachable and self._leads:
@@ -301,11 +293,11 @@ class TrainingManager(VerifyingManager):
             self._call_later(WATCH_S, partial(self._watch_lighthouse, was_unreachable=is_unreachable))
 
     def checkpoint_status(self) -> CheckpointStatus | None:
-        """Return the newest snapshot and checkpoint and the last error. None without ``checkpoint_dir``."""
+        """Return the status of snapshots and checkpoints, or None if there is no ``checkpoint_dir``."""
         return None if self._snapshots is None else self._snapshots.status()
 
     def exit_if_stopped(self) -> None:
-        """With ``checkpoint_dir``, save and exit with code 143 if ``should_stop`` is True."""
+        """With ``checkpoint_dir``, write a checkpoint and exit with code 143 if a stop was requested."""
         if self._snapshots is not None and self.should_stop() and not self.ends_with_peer:
             self.shutdown(finished=False)
 
@@ -319,7 +311,7 @@ class TrainingManager(VerifyingManager):
         self._state.register(key, load_state_dict, state_dict)
         if self._saved is not None:
             self._saved.load_registered(key)
-        self._state.load_registered()  # last, because state received from a peer is newer than the checkpoint
+        self._state.load_registered()  # last, because a peer's state is newer than the checkpoint
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """See ``Manager.load_state_dict``."""
@@ -330,7 +322,7 @@ class TrainingManager(VerifyingManager):
             self.loop_state.state_replaced()
 
     def await_snapshot(self) -> None:
-        """Wait for the snapshot copy, so that the weights can be modified before the commit."""
+        """Wait until the background snapshot copy is done, so that the weights are safe to modify."""
         if self._snapshots is not None:
             self._snapshots.wait()
 
@@ -410,7 +402,7 @@ class TrainingManager(VerifyingManager):
         try:
             self._end_training(is_complete=wait and reason is LeaveReason.FINISHED)
         except ProcGuardError:
-            self.shutdown(wait=False)  # reports a failure, because an exception is being handled
+            self.shutdown(wait=False)  # inside ``except``, ``shutdown`` reports this replica as failed
             raise
         if self._snapshots is None:
             super().shutdown(wait, finished=finished)
@@ -468,7 +460,7 @@ class TrainingManager(VerifyingManager):
 
 
 def _job_of(options: ManagerOptions) -> Job:
-    """Identify a job by its ID and by all addresses that this node knows for its lighthouse."""
+    """Build the job's identity from its ID and the port and resolved addresses of its lighthouse."""
     places = _addresses(options.lighthouse.host)
     if any(_is_loopback(each) for each in places):
         places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}

@@ -1,7 +1,7 @@
-"""Combines the updates of several optimizers into one step, which commits or is discarded as a whole.
+"""Makes a training step with several optimizers atomic: either all updates are kept, or none.
 
-A GAN's generator needs the updated discriminator before the step can commit. All updates but the last are
-therefore applied tentatively, and rolled back from a copy if the step fails.
+A step commits only at its last ``optimizer.step()``, but a GAN's generator needs the updated discriminator
+before that. Earlier updates are therefore applied tentatively, and rolled back if the step fails.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ class Backup:
         self._groups: list[dict[str, Any]] = []
 
     def take(self) -> None:
-        """Copy the current values."""
         optimizer = self._optimizer
         self._state = {key: dict(values) for key, values in optimizer.state.items()}
         self._groups = [dict(group) for group in optimizer.param_groups]
@@ -38,7 +37,6 @@ class Backup:
         _copy(self._copies, self._tensors)
 
     def restore(self) -> None:
-        """Go back to the values of the last ``take``."""
         _copy(self._tensors, self._copies)
         self._optimizer.state.clear()
         self._optimizer.state.update(self._state)
@@ -47,11 +45,7 @@ class Backup:
 
 
 class Updates:
-    """Tracks which optimizers have stepped since the last commit.
-
-    Attributes:
-        counts: the number of ``step`` calls since the last commit, by optimizer index.
-    """
+    """Counts the ``step()`` calls of each optimizer since the last commit, and can roll them back."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._backups = [Backup(each) for each in optimizers]
@@ -59,18 +53,17 @@ class Updates:
         self._applied: list[int] = []
 
     def add(self, index: int) -> bool:
-        """Record a call of ``step``, and return whether all optimizers have stepped now."""
+        """Record an ``optimizer.step()`` call, and return whether every optimizer has now stepped."""
         self.counts[index] += 1
         return len(self.counts) == len(self._backups)
 
     def back_up(self, index: int) -> None:
-        """Call this before a tentative update."""
+        """Back up an optimizer before its first tentative update in this step."""
         if index not in self._applied:
             self._backups[index].take()
             self._applied.append(index)
 
     def end(self, *, committed: bool) -> None:
-        """Keep or roll back the tentative updates."""
         # Roll back in reverse order, because optimizers may share parameters.
         for index in () if committed else reversed(self._applied):
             self._backups[index].restore()
@@ -78,7 +71,7 @@ class Updates:
 
 
 class OptimizerList:
-    """Presents optimizers of disjoint parameters as one, for checkpoints."""
+    """Makes several optimizers with disjoint parameters look like a single optimizer, for checkpointing."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._optimizers = optimizers

@@ -1,4 +1,4 @@
-"""``VerifyingManager``: checks that healing worked, and that all replicas end with the same weights."""
+"""Detects replicas that have diverged, after healing (loading a peer's state) and at the end of training."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _log = logging.getLogger(__name__)
 
 
 class VerifyingManager(Manager):
-    """The part of ``TrainingManager`` that compares replicas."""
+    """The base class of ``TrainingManager``. It implements the divergence checks."""
 
     has_peers = True
     """False if the job has one replica and no lighthouse."""
@@ -34,7 +34,7 @@ class VerifyingManager(Manager):
     _verified_at = 0
     """The committed step at which the final weights were last checked."""
     _recurrence = ""
-    """The error message if this replica still differs from its peer after healing again. Otherwise empty."""
+    """Set if this replica still differs from its peer after healing a second time."""
 
     def verify_heals(
         self,
@@ -43,13 +43,13 @@ class VerifyingManager(Manager):
         essential: Sequence[str],
         epoch: Callable[[], int] | None,
     ) -> None:
-        """Compare the replicas after each heal or resume, and at the end. ``prepare`` calls this.
+        """Enable the divergence checks after each heal or resume, and at the end of training.
 
-        If a healed replica's state differs from its peer's, the replica heals again. If the difference
-        recurs, all replicas raise ``ReplicasDiverged``.
+        A replica that differs from its peer heals a second time. If it diverges again, all replicas raise
+        ``ReplicasDiverged``.
 
         Args:
-            essential: dotted paths into the registered state. Differences elsewhere are only reported.
+            must_match: dotted paths of the state that must not differ. Other differences only log a warning.
             epoch: returns the number of completed epochs.
         """
         if not self.has_peers:
@@ -61,10 +61,10 @@ class VerifyingManager(Manager):
             self._heal_check.state_loaded()
 
     def gather_between_steps(self, values: Sequence[float]) -> list[list[float]] | None:
-        """Gather ``values`` from every replica that took part in the last step, ordered by replica rank.
+        """All-gather ``values`` across the replicas that took part in the last step.
 
-        Each rank exchanges values with the same rank of the other replicas. Returns None if no step has run
-        yet, if the last step did not commit, or if a peer fails. See ``reduce_between_steps``.
+        Returns one row per replica, ordered by replica rank. Returns None before the first step, after a step
+        that did not commit, or if a peer fails.
         """
         current = self._round
         if current is None or current.formed.exception() is not None or current.plan is None:
@@ -75,7 +75,7 @@ class VerifyingManager(Manager):
         return None if reduced is None else reduced.tolist()
 
     def verify_final_weights(self, timeout: timedelta | None = None) -> None:
-        """Compare the trained parameters of all replicas, once per step at most.
+        """Check that all replicas have the same trained parameters. Runs at most once per step.
 
         This runs automatically after a loop over ``loader.epochs()`` or ``manager.steps()``, and in
         ``manager.shutdown()``.
@@ -135,10 +135,10 @@ class VerifyingManager(Manager):
         super()._load(current)
 
     def _examine(self, current: Round, healed_at: int) -> None:
-        """Compare this replica's state with the peer's state that the step attempt ``current`` fetched.
+        """Diagnose a checksum mismatch by comparing the local state with the state fetched from a peer.
 
-        The peer's state is loaded only if values under the ``essential`` paths differ by more than rounding
-        errors. It is not loaded if the peer has NaN or infinite values under those paths.
+        This replica loads the peer's state only if the ``must_match`` values differ by more than rounding
+        errors. It never loads that state if the peer's ``must_match`` values contain NaN or infinity.
         """
         check, step = self._heal_check, self._committed_step()
         assert check is not None
@@ -151,7 +151,7 @@ class VerifyingManager(Manager):
             text += f" in {listed(found.errors)}"
             if check.found_error():
                 self._recurrence = f"{RECURRENCE_PREFIX}{text}. Likely cause: {found.likely_cause()}"
-                self.request_stop("job", self._recurrence)  # the next quorum notifies all replicas
+                self.request_stop("job", self._recurrence)  # propagates to all replicas
             else:
                 _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
             return

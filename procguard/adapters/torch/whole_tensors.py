@@ -1,6 +1,6 @@
-"""Converts between the DTensors of a sharded model and the whole tensors of a checkpoint file.
+"""Converts between the DTensors of a sharded model and the full tensors of a checkpoint file.
 
-Every conversion is a collective, so all ranks of the replica must take part.
+Every conversion is a collective, so all ranks that share the model must take part.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from procguard.client.checkpoint.shards import is_dtensor
 
 
 def is_sharded(model: nn.Module) -> bool:
-    """Return whether FSDP2 or tensor parallelism divides the model among ranks."""
+    """Return whether the model uses FSDP2 or tensor parallelism."""
     return bool(fsdp_modules(model)) or any(is_dtensor(each) for each in model.parameters())
 
 
 def gather(state: Any) -> Any:
-    """Replace the DTensors in nested dicts and lists with whole CPU tensors on rank 0, and None elsewhere."""
+    """Replace each DTensor in a nested state with a full CPU tensor on rank 0, and None on other ranks."""
     if is_dtensor(state):
         whole = state.detach().full_tensor()
         return whole.cpu() if dist.get_rank() == 0 else None
@@ -33,14 +33,14 @@ def gather(state: Any) -> Any:
     if isinstance(state, dict):
         gathered = {key: gather(value) for key, value in state.items()}
         if any(gathered[key] is not value for key, value in state.items()):
-            state = copy(state)  # keeps the type, and the version metadata of a module's state
+            state = copy(state)  # ``copy`` preserves the dict's type and a state dict's ``_metadata``
             state.update(gathered)
     return state
 
 
 @contextmanager
 def saving_whole(models: Sequence[nn.Module], optimizers: Sequence[Any]) -> Iterator[None]:
-    """Make ``state_dict`` replace DTensors with whole CPU tensors on rank 0, and with None elsewhere."""
+    """Apply ``gather`` to the result of every ``state_dict()`` call in this context."""
     with ExitStack() as hooks:
         for each in (*models, *optimizers):
             hook = each.register_state_dict_post_hook(lambda _, state, *rest: state.update(gather(state)))
@@ -50,7 +50,7 @@ def saving_whole(models: Sequence[nn.Module], optimizers: Sequence[Any]) -> Iter
 
 @contextmanager
 def loading_whole(models: Sequence[nn.Module], optimizers: Sequence[Any]) -> Iterator[None]:
-    """Make ``load_state_dict`` accept whole tensors in place of DTensors."""
+    """Make ``load_state_dict()`` accept full tensors in place of DTensors in this context."""
     with ExitStack() as hooks:
         for model in filter(is_sharded, models):
             hooks.enter_context(model.register_load_state_dict_pre_hook(_shard_model))
@@ -81,10 +81,9 @@ def _shard_optimizer(optimizer: Any, state: dict[str, Any]) -> dict[str, Any]:
 
 
 def _shard_like(own: Any, value: Any) -> Any:
-    """If ``own`` is a DTensor and ``value`` is a whole tensor of its shape, shard ``value`` like ``own``."""
     is_whole = isinstance(value, torch.Tensor) and not is_dtensor(value)
     if not (is_dtensor(own) and is_whole and value.shape == own.shape):
         return value
-    from torch.distributed.tensor import distribute_tensor  # slow to import, and loaded by now
+    from torch.distributed.tensor import distribute_tensor  # imported lazily, because it is slow
 
     return distribute_tensor(value, own.device_mesh, own.placements)

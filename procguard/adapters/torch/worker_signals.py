@@ -1,4 +1,4 @@
-"""Keeps data loader workers alive through a SIGTERM that a scheduler sends to every process of a job."""
+"""Keeps DataLoader workers alive when a cluster scheduler sends SIGTERM to every process of a job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ POLL_S = 0.25
 
 
 def surviving_sigterm(loader: DataLoader[Any]) -> DataLoader[Any]:
-    """Copy a loader that has workers. The copy's workers exit on SIGTERM only if the trainer sent it."""
+    """Return a copy of ``loader`` whose workers ignore SIGTERM unless it comes from the training process."""
     if not isinstance(loader, DataLoader) or not loader.num_workers:
         return loader
     loader = copy.copy(loader)
@@ -27,16 +27,17 @@ def surviving_sigterm(loader: DataLoader[Any]) -> DataLoader[Any]:
 
 def _initialize(initialize: Callable[[int], None] | None, worker: int) -> None:
     if (parent := parent_process()) is not None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # only sigwaitinfo names the sender
+        # Block SIGTERM, so that ``sigtimedwait`` can receive it along with the sender's PID.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         threading.Thread(target=_await_parent, args=(parent.pid,), daemon=True).start()
     if initialize is not None:
         initialize(worker)
 
 
 def _await_parent(pid: int) -> None:
-    """Exit when the trainer sends SIGTERM or has exited.
+    """Exit this worker when the training process sends SIGTERM or dies.
 
-    An orphaned worker must exit, because the launcher waits for it before restarting the trainer.
+    An orphaned worker would block the restart of training, because the launcher waits for it to exit.
     """
     started_by = os.getppid()
     while os.getppid() == started_by:

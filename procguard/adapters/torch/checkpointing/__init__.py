@@ -1,6 +1,5 @@
-"""Copies a training state into snapshots, and resumes from them.
+"""Saves the training state to in-memory snapshots and on-disk checkpoints, and resumes from them.
 
-``Snapshotter`` is the main class. ``TrainingManager`` calls it for scripts that use ``prepare`` or a training
-framework. ``Checkpointer`` calls it for scripts without a Manager. ``procguard.snapshots`` manages the
-snapshots' buffers and files.
+``Snapshotter`` is the main class. Scripts use it through ``TrainingManager`` or, if they have no ``Manager``,
+through ``Checkpointer``. The storage layer is in ``procguard.snapshots``.
 """

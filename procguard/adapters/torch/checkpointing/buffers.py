@@ -1,6 +1,6 @@
-"""Copies tensors into a slot, the memory region that holds one rank's snapshot.
+"""Copies tensors into shared memory for a snapshot (an in-memory checkpoint).
 
-Some tensors are copied between two steps, and the rest in the background during the next step.
+A ``Slot`` is the memory for one rank's snapshot. A ``Chunk`` describes where one tensor is stored in it.
 """
 
 from __future__ import annotations
@@ -23,24 +23,23 @@ _log = logging.getLogger(__name__)
 
 
 class Buffer:
-    """A slot that is mapped into this process. Each chunk (the data of one tensor) has a tensor view."""
+    """A memory-mapped ``Slot``, with a tensor view of each chunk."""
 
     def __init__(self, slot: Slot) -> None:
         self.slot = slot
         self.chunks: tuple[Chunk, ...] | None = None
         self.views: dict[str, torch.Tensor] = {}
-        """The tensors by key. A chunk that shares the memory of another has no view."""
+        """The views by tensor key. Tied tensors share their memory, and have only one entry."""
         self._unpin: Callable[[], Any] = lambda: None
 
     def arrange(
         self, chunks: tuple[Chunk, ...], end: int, spare_bytes: Callable[[], int], pins: bool
     ) -> None:
-        """Allocate and map the memory for ``chunks``. Raises ``MemoryError``.
+        """Allocate and map the memory for ``chunks``, or raise ``MemoryError``.
 
         Args:
             end: the byte offset at which the tensor data ends.
             spare_bytes: returns how much more memory may be allocated.
-            pins: whether to page-lock the memory for faster CUDA copies.
         """
         self.unmap()
         self.slot.reserve(end + INDEX_BYTES, spare_bytes)
@@ -61,7 +60,6 @@ class Buffer:
         self.chunks, self.views = None, {}
 
     def release(self) -> None:
-        """Return the memory to the system."""
         self.unmap()
         self.slot.release()
 
@@ -91,7 +89,7 @@ class Copy:
         return not self._events
 
     def run(self) -> None:
-        """Return when all copies are complete."""
+        """Perform the copies, and block until they are complete."""
         by_kind: dict[tuple[torch.device, torch.dtype], tuple[list[Any], list[Any]]] = {}
         for target, source in self._pairs:
             targets, sources = by_kind.setdefault((source.device, source.dtype), ([], []))

@@ -1,4 +1,4 @@
-"""Splits a state into its structure and its tensors, and decides which rank holds each tensor."""
+"""Splits a state dict into structure and tensors for a snapshot, and assigns the tensors to ranks."""
 
 from __future__ import annotations
 
@@ -24,29 +24,29 @@ PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 class Form(NamedTuple):
-    """Describes one rank's shard of a tensor: its position, its size and the ranks that hold it."""
+    """Describes this rank's shard of a tensor. A plain tensor has a single shard."""
 
     key: str
     group: int
-    """The lowest rank that has any part of the tensor. For a DTensor, the lowest rank of its mesh."""
+    """The lowest rank that has any shard of the tensor. Tells apart different tensors with the same key."""
     dtype: torch.dtype
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]
     holders: tuple[int, ...]
-    """The ranks that have a copy of this same part."""
+    """The ranks on which this shard is replicated."""
     same_as: str | None
     """The key of an earlier tensor that shares this tensor's memory, as with tied weights."""
 
 
 class Source(NamedTuple):
-    """The tensor from which a shard's values are copied."""
+    """The live tensor that a snapshot copies from."""
 
     tensor: torch.Tensor
     """The tensor as it appears in the state. Its version counter reveals in-place changes."""
     data: torch.Tensor
-    """The values on this rank, as a dense tensor. For a DTensor, this is the local shard."""
+    """The local shard of a DTensor, or else the tensor itself."""
     is_trained: bool
-    """Whether this is a parameter or optimizer state, which normally only ``optimizer.step`` changes."""
+    """True for parameters and optimizer state, which normally change only in ``optimizer.step()``."""
 
 
 class _Sharding(NamedTuple):
@@ -57,27 +57,23 @@ class _Sharding(NamedTuple):
 
 
 class _Described(NamedTuple):
-    """The cached description of a tensor."""
-
     memory: tuple[Any, ...]
-    """The tensor's address, layout, dtype and sharding. If any of them changes, the description is stale."""
+    """The tensor's address, layout, dtype and sharding. A change invalidates this cache entry."""
     node: list[Any]
-    """The list that replaces the tensor in ``Capture.structure``."""
+    """The placeholder for the tensor in ``Capture.structure``."""
     form: Form
     is_trained: bool
 
 
 class Capture(NamedTuple):
-    """One state, read at a step boundary."""
-
     structure: Any
-    """The state without its array contents, encoded as nested lists (see ``procguard.snapshots.format``)."""
+    """The state dict with placeholders instead of tensors, encoded as in ``procguard.snapshots.format``."""
     forms: list[Form]
     sources: dict[str, Source]
 
 
 class Capturer:
-    """Captures one rank's state. It caches tensor descriptions, because a capture blocks training."""
+    """Captures the state dict of one rank. Tensor metadata is cached, because capturing blocks training."""
 
     def __init__(self, model: ModelState, rank: int) -> None:
         self._model, self._own = model, (rank,)
@@ -85,7 +81,7 @@ class Capturer:
         self._described: dict[KeyPath, _Described] = {}
 
     def capture(self, state: dict[str, Any]) -> Capture:
-        """Split a state into its structure and tensors. Raises ``UnsupportedState`` if it cannot be saved."""
+        """Split ``state``. Raises ``UnsupportedState`` if it contains a value that cannot be saved."""
         self._forms: list[Form] = []
         self._sources: dict[str, Source] = {}
         self._seen: dict[Any, Form] = {}
@@ -181,14 +177,13 @@ class Capturer:
 
 
 def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
-    """Return the chunks that this rank holds, and the offset in its snapshot buffer at which they end.
+    """Return the chunks (tensor shards) that this rank stores, and their end offset in its snapshot buffer.
 
-    If several ranks have the same tensor, one rank per node keeps it in memory, and only one node writes it
-    to disk. The ranks compute this assignment without communicating, because they all process the same
-    tensors in the same order.
+    Replicated tensors are deduplicated: one rank per node keeps a copy in memory, and one node writes it to
+    disk. The assignment is deterministic, so the ranks agree on it without communicating.
 
     Args:
-        nodes: the node of each rank.
+        nodes: the node name of each rank.
     """
     chunks: dict[str, Chunk] = {}
     held, written = Counter[Any](), Counter[Any]()
@@ -211,7 +206,7 @@ def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tup
 
 
 def offsets_of(tensor: Any) -> tuple[int, ...]:
-    """Return where this rank's shard begins in the whole tensor."""
+    """Return the offsets of this rank's shard in the full tensor."""
     if not is_dtensor(tensor):
         return (0,) * int(tensor.dim())
     return tuple(map(int, tensor.__create_chunk_list__()[0].offsets))

@@ -40,7 +40,7 @@ _log = logging.getLogger(__name__)
 
 
 class Checkpointer:
-    """Checkpoints for a script that keeps PyTorch's own DDP, FSDP2 or pipeline stages.
+    """Checkpointing for a script that uses plain PyTorch DDP, FSDP2 or pipeline parallelism.
 
     Create it on every rank, from the main thread, after ``init_process_group``. The constructor resumes from
     the newest intact snapshot or checkpoint, if there is one::
@@ -57,10 +57,10 @@ class Checkpointer:
         checkpoint_dir: a directory that all ranks share.
         model: this rank's module, with its parallelism applied.
         optimizer: an optimizer over parameters of ``model``.
-        state: further objects with ``state_dict`` and ``load_state_dict``, by name, such as a scheduler, a
-            ``GradScaler`` or a ``StatefulDataLoader``. Each rank's values are saved separately.
+        state: other objects with ``state_dict`` and ``load_state_dict``, keyed by name, such as a scheduler,
+            a ``GradScaler`` or a ``StatefulDataLoader``. Each rank's values are saved separately.
         checkpoint_every, keep_checkpoints, snapshot_every, snapshot_buffers: see ``prepare``.
-        stop_signals: signals on which all ranks save after the same step and exit with code 143.
+        stop_signals: these signals make all ranks save a checkpoint at the same step and exit with code 143.
 
     Raises:
         UsageError: an argument is invalid, or the directory belongs to another model or a running job.
@@ -118,7 +118,7 @@ class Checkpointer:
         return self._step
 
     def end_step(self) -> None:
-        """Count a step, and take a snapshot if one is due. Call on all ranks, after all state has changed.
+        """Advance ``step``, and take a snapshot if one is due. Call on all ranks at the end of each step.
 
         Raises:
             SystemExit: with code 143, after a stop was requested and the checkpoint was written.
@@ -242,9 +242,9 @@ def _validate(model: Any, optimizer: Any, objects: dict[str, Any], settings: Tra
 
 
 def _sharing_ranks(model: nn.Module, rank: int) -> tuple[int, ...]:
-    """Return the ranks that are known to have the same unsharded parameters as this rank.
+    """Return the ranks that hold a copy of this rank's unsharded parameters, including this rank.
 
-    Other ranks are included only if a single DDP wrapper manages all parameters.
+    Replication is detected only if a single DDP wrapper manages all parameters.
     """
     for wrapper in ddp_modules(model):
         has_all = len(list(wrapper.parameters())) == len(list(model.parameters()))

@@ -1,4 +1,4 @@
-"""The global random number generators of Python, NumPy and PyTorch, as part of a checkpoint."""
+"""Saves and restores the global RNG states of Python, NumPy and PyTorch for checkpoints."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from procguard.adapters.torch.seeding import derived_seed, seed_all
 
 
 def generator_state() -> dict[str, Any]:
-    """Return copies of the states."""
     version, words, gauss = random.getstate()
     state = {
         "python": {"version": version, "words": np.array(words, dtype=np.int64), "gauss": gauss},
@@ -23,12 +22,11 @@ def generator_state() -> dict[str, Any]:
 
 
 def restore_generators(state: dict[str, Any] | None, step: int) -> None:
-    """Continue the saved sequences.
+    """Restore the RNG states that ``generator_state`` returned.
 
-    Args:
-        state: the saved generator states, or None if the checkpoint has none for this rank. With None, the
-            generators are reseeded from ``step``. Loading another rank's states would correlate the two
-            ranks, and doing nothing would repeat the random numbers of the job's first steps.
+    ``state`` is None if the checkpoint has no RNG states for this rank. The generators are then reseeded from
+    ``step``, so that this rank does not repeat the random numbers from the start of training. Borrowing
+    another rank's states would give both ranks the same numbers.
     """
     if state is None:
         seed_all(derived_seed(int(torch.randint(2**31, (), device="cpu")), step))
