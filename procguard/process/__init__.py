@@ -1,10 +1,14 @@
-"""Starts, watches, stops and adopts processes for the guard, ``procguard-run``, ``procguard-worker`` and the
-Slurm runner.
+"""Starts, monitors and stops worker processes, and adopts those left running by a previous supervisor.
 
-``manager`` is the entry point and runs all workers on one event loop. ``lifecycle`` decides the next action
-for a worker without I/O, ``worker`` performs it, ``spawn`` starts and signals the main process, and
-``orphans`` finds its leftover descendants. ``health`` decides whether a running worker has failed, and
-``restart_policy`` when to restart it.
+Used by the guard (ProcGuard's supervisor), ``procguard-run``, ``procguard-worker`` and the Slurm runner.
+
+- ``manager``: the entry point, which manages all workers on one event loop.
+- ``lifecycle``: the state machine that decides each worker's next action.
+- ``worker``: performs those actions.
+- ``spawn``: starts and signals a worker's main process.
+- ``orphans``: finds descendants that outlive the main process.
+- ``health``: detects failures of running workers.
+- ``restart_policy``: decides when to restart a worker.
 """
 
 from __future__ import annotations

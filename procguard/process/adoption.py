@@ -1,6 +1,7 @@
-"""Finds the workers that a previous supervisor with the same state directory left running.
+"""Lets a restarted supervisor adopt the workers that its predecessor left running.
 
-Each worker has a *record*, a file that is written before its process starts. The PID is added afterward.
+Each worker has a *record*, a file in the state directory. The record is written before the worker's process
+starts, and the PID is added afterward.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ from procguard.system import proc
 _log = logging.getLogger(__name__)
 
 INTENT_WAIT_S = 0.5
-"""How long to search for a worker's process if its record is only an intent to start, without a PID."""
+"""How long to search for the process of a worker whose record has no PID."""
 INTENT_PAUSE_S = 0.02
 
 
 class Survivors:
-    """Finds the processes of ``workers`` that are still running, by their records and start tokens.
+    """Finds the worker processes that have outlived the previous supervisor.
 
-    The constructor can block briefly. If the previous supervisor was killed between a worker's fork and exec,
-    the worker's record has no PID. The constructor then waits until it finds a process with the worker's
-    start token, a unique ID in the process's environment.
+    If that supervisor was killed while starting a worker, the record has no PID. The process is then
+    identified by a unique token in its environment. The token appears only after exec, so the constructor may
+    block for up to ``PID_SEARCH_TIMEOUT_S``.
     """
 
     def __init__(self, book: RecordBook, workers: Mapping[str, Worker]) -> None:
@@ -47,7 +48,10 @@ class Survivors:
             time.sleep(INTENT_PAUSE_S)
 
     def adopt(self, worker_ids: Iterable[str]) -> Iterable[str]:
-        """Yield the IDs of the adopted workers. Call this on the event loop's thread."""
+        """Adopt those of ``worker_ids`` that are running, and yield their IDs.
+
+        Call on the event loop thread.
+        """
         for worker_id in worker_ids:
             worker = self._workers[worker_id]
             if worker.adopt(self._records.get(worker_id), self._carriers.get(worker.key, [])):
@@ -62,7 +66,10 @@ class Survivors:
 
 
 def unregistered_workers(book: RecordBook, registered: Collection[str]) -> dict[str, WorkerConfig]:
-    """Return the settings needed to stop each unregistered worker that has a record from this boot."""
+    """Return a minimal config for stopping each worker that has a record but is not in ``registered``.
+
+    Records from before the last reboot are ignored.
+    """
     boot = proc.boot_id()
     return {
         worker_id: _stop_settings(record)
@@ -72,7 +79,7 @@ def unregistered_workers(book: RecordBook, registered: Collection[str]) -> dict[
 
 
 def _stop_settings(record: Record) -> WorkerConfig:
-    """Return settings sufficient to stop a worker, using the defaults if the recorded ones are invalid."""
+    """Build a config from a record's stop settings, falling back to the defaults if they are invalid."""
     placeholder = {"command": ("-",)}
     try:
         return parse_worker(record.worker_id, {**placeholder, **record.ending})

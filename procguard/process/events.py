@@ -20,9 +20,9 @@ class WorkerStatus:
         pid: None if no process is running.
         started_at: Start time, in Unix seconds.
         restarts: Number of starts after the first.
-        adopted: Whether a previous guard started the process.
-        next_start_at: When a delayed start is due, in Unix seconds.
-        outdated: Whether the settings have changed since the process started.
+        adopted: Whether the process was started by a previous supervisor.
+        next_start_at: When the worker is scheduled to start, in Unix seconds.
+        outdated: Whether the worker's configuration has changed since the process started.
         host: Empty for a local worker.
     """
 
@@ -58,7 +58,7 @@ class WorkerStatus:
 
 @dataclass(frozen=True, slots=True)
 class WorkerStarted:
-    """A worker's process was started, or adopted from a previous guard. ``at`` is in Unix seconds."""
+    """A worker's process was started, or adopted from a previous supervisor. ``at`` is in Unix seconds."""
 
     worker_id: str
     pid: int
@@ -68,7 +68,7 @@ class WorkerStarted:
 
 @dataclass(frozen=True, slots=True)
 class WorkerEnded:
-    """A worker's process exited, or a delayed start failed. ``at`` is in Unix seconds.
+    """A worker's process exited, or a scheduled start failed. ``at`` is in Unix seconds.
 
     This event is published immediately, even if descendants of the process are still running. The worker's
     next start waits for those descendants to exit.
@@ -81,7 +81,10 @@ class WorkerEnded:
 
 @dataclass(frozen=True, slots=True)
 class WorkerUnkillable:
-    """A worker's process survived SIGKILL and is no longer waited for. ``WorkerEnded`` may still follow."""
+    """A worker's process survived SIGKILL, so the manager stopped waiting.
+
+    ``WorkerEnded`` may still follow.
+    """
 
     worker_id: str
     pid: int | None

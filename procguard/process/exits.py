@@ -27,7 +27,7 @@ class WorkerState(str, Enum):
     STOPPING = "stopping"
     """A stop was requested, and at least one process is still running."""
     WAITING = "waiting"
-    """A start is due after a delay."""
+    """Scheduled to start after a delay, such as a restart backoff."""
     FINISHED = "finished"
     """Exited on its own with code 0."""
     FAILED = "failed"
@@ -35,9 +35,9 @@ class WorkerState(str, Enum):
     UNKILLABLE = "unkillable"
     """A process survived SIGKILL because it is stuck in a system call (state D)."""
     UNREACHABLE = "unreachable"
-    """The remote agent is not responding, so the worker may still be running."""
+    """The agent on the worker's remote host is not responding, so the worker may still be running."""
     EXHAUSTED = "exhausted"
-    """Reached its restart limit. Only the guard reports this state; ``ProcessManager`` never does."""
+    """Reached its restart limit. Reported by the guard (the supervisor), never by ``ProcessManager``."""
 
 
 class StopReason(str, Enum):
@@ -51,13 +51,13 @@ class StopReason(str, Enum):
     WATCHDOG = "watchdog"
     """The worker was found to be hung."""
     SHUTDOWN = "shutdown"
-    """The guard (the supervisor) is shutting down."""
+    """The guard is shutting down."""
     RELOAD = "reload"
     """A configuration reload removes or restarts the worker."""
 
 
 class ExitKind(str, Enum):
-    """The class of an exit."""
+    """How a worker's process ended."""
 
     CLEAN = "clean"
     ERROR = "error"
@@ -70,11 +70,14 @@ class ExitKind(str, Enum):
     """Stopped on request: by an operator, recovery, a reload, or guard shutdown."""
     UNKILLABLE = "unkillable"
     UNKNOWN = "unknown"
-    """The exit was not observed, or this kernel does not keep the status of adopted processes."""
+    """The exit status is unavailable.
+
+    Either the exit was not observed, or the process was adopted from a previous supervisor and this kernel
+    does not keep the status of such processes.
+    """
 
 
 FAILURES = frozenset({ExitKind.ERROR, ExitKind.SIGNAL, ExitKind.OOM, ExitKind.WATCHDOG, ExitKind.UNKNOWN})
-"""The exit kinds that count as a worker failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +116,7 @@ _STOPPED_TEXTS = {
 
 
 def may_have_message(status: int | None) -> bool:
-    """Whether a process that exited with this wait status probably wrote the reason to stderr."""
+    """Return whether a process with this wait status probably wrote an error message to stderr."""
     if status is None:
         return False
     number = status & 0x7F
@@ -153,7 +156,7 @@ def _from_wait_status(status: int | None, *, oom: bool) -> Exit:
 
 
 def not_started(why: str) -> Exit:
-    """Return the ``Exit`` that represents a failed start."""
+    """Return the ``Exit`` for a process that could not be started."""
     return Exit(ExitKind.ERROR, text=f"could not be started: {why}")
 
 

@@ -1,8 +1,8 @@
-"""Tracks quorum requests, and answers all participants together when a quorum forms.
+"""How the lighthouse (the quorum server) handles quorum requests.
 
-Whenever a job has changed, the ``rules`` module decides whether a quorum can form. This module then sends the
-quorum, or records what the job is waiting for. Each request has a *round* number, which identifies the
-member's attempt at a training step.
+Each replica (a *member* of the job) requests a quorum before a training step. This module collects the
+requests, asks the ``rules`` module whether a quorum can form, and answers all participants together. Members
+reuse a *standing quorum* for step after step, without new requests, until it is invalidated.
 """
 
 from __future__ import annotations
@@ -49,16 +49,14 @@ from procguard.wire.protocol import KIND_OF
 from procguard.wire.snapshot_messages import MemberState
 
 RANKS_SENT_PER_S = 4_000_000
-"""The assumed send rate, in rank entries per second, for estimating a quorum's delivery time.
+"""A conservative estimate of how many rank entries per second the lighthouse can send.
 
-A quorum message has one entry of about 100 bytes per rank, and each recipient gets its own copy. A 10 Gbit/s
-network carries at least twice this rate.
+A quorum message contains one entry of about 100 bytes per rank, so this rate uses under half of a 10 Gbit/s
+link.
 """
 
 
 class QuorumRequests:
-    """Receives quorum requests, decides each job's quorum, and sends it to the participants."""
-
     def __init__(
         self,
         settings: Settings,
@@ -79,10 +77,10 @@ class QuorumRequests:
     # --- requests
 
     def request(self, peer: bytes, request: QuorumRequest, now: float) -> None:
-        """Handle ``QuorumRequest``.
+        """Handle a ``QuorumRequest``.
 
-        A repeated request gets the same answer again, unless that answer may still be in transit. With a
-        thousand replica groups, the answers total a gigabyte, so resending them would only delay delivery.
+        A retried request gets the cached answer, unless the original answer may still be in transit. With a
+        thousand replicas, the answers total a gigabyte, and duplicates would only add to the backlog.
         """
         slot = self._members.find(peer, request.token)
         if slot is None:
@@ -103,7 +101,7 @@ class QuorumRequests:
         if self._observers.take(job, member, peer, request, now):
             return
         is_outdated = participant.round < (member.request.round if member.request else member.answered_round)
-        if not is_outdated:  # a delayed request must not redirect answers to a closed connection
+        if not is_outdated:  # a stale request may come from a connection that has since closed
             member.request_peer = peer
         if participant.round == member.answered_round and member.answer is not None:
             to = peer, self._ids.epoch
@@ -137,16 +135,16 @@ class QuorumRequests:
             job.incidents.requested(request.participant, last, now)
 
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
-        """Drop a withdrawn quorum request, and acknowledge the withdrawal so that the sender can leave."""
+        """Cancel a member's quorum request, and acknowledge it so that the member can leave the job."""
         participant = request.participant
-        # A member's request to stop only itself must not replace an operator's request to stop the whole job.
+        # Keep the stop request with the wider scope: stopping the whole job overrides stopping one replica.
         if participant.stops:
             stops, reason = max(
                 (member.stops, member.stop_reason), (participant.stops, participant.stop_reason)
             )
             member.stops, member.stop_reason, member.stop_sent_step = stops, reason, participant.step
             self._members.changed(member.job_id)
-            if stops is StopScope.JOB:  # the other members learn this from their next quorum
+            if stops is StopScope.JOB:  # peers receive the stop request with their next quorum
                 for other in self._members.jobs[member.job_id].live():
                     if other.stops is not StopScope.JOB and not other.is_leaving:
                         other.stops, other.stop_reason, other.stop_sent_step = stops, reason, None
@@ -156,7 +154,7 @@ class QuorumRequests:
             self.expire(member, now)
 
     def repeat_answer(self, peer: bytes, wanted: AnswerWanted, now: float) -> None:
-        """Handle ``AnswerWanted``: resend the quorum of the given round, if one was sent."""
+        """Resend a cached quorum to a member that reports not having received it."""
         slot = self._members.by_token.get(wanted.token)
         if slot is None or slot.member.incarnation != wanted.incarnation:
             return
@@ -165,17 +163,14 @@ class QuorumRequests:
             self._outbox.send(peer, QuorumFormed(self._ids.epoch, slot.member.answer))
 
     def expire(self, member: Member, now: float) -> None:
-        """Drop a request that the member no longer waits for."""
+        """Drop a member's quorum request after it has timed out or been withdrawn."""
         member.end_request(now)
         self._members.changed(member.job_id)
 
     # --- the standing quorum
 
     def watch_standing(self, job: Job, now: float) -> None:
-        """Record the current step of a standing quorum (a quorum that is reused for every step).
-
-        Schedule a call of ``decide`` if a quorum request is pending or a member must stop.
-        """
+        """Track the standing quorum's step, and schedule ``decide`` if a new quorum may be needed."""
         standing = job.standing
         if standing is None:
             return
@@ -184,9 +179,10 @@ class QuorumRequests:
             self._members.changed(job.job_id)
 
     def invalidate_standing(self, job: Job, standing: StandingQuorum, now: float) -> None:
-        """End a standing quorum if a member requests a quorum, a replica can join, or a member must stop.
+        """Invalidate the standing quorum if there is a new quorum request or a member has to stop.
 
-        This queues a notification for the members, so call it before the job's notifications are published.
+        This only queues the notification to the members, so call it before publishing the job's
+        notifications.
         """
         requesting = _pending_requests(job)
         steps = [
@@ -206,7 +202,7 @@ class QuorumRequests:
     # --- decisions
 
     def decide(self, job: Job, now: float) -> None:
-        """Form a job's next quorum if possible, or record what it waits for."""
+        """Form the job's next quorum if possible. Otherwise record why it has to wait."""
         standing = job.standing
         conditions = Conditions(
             job.min_replicas,
@@ -240,7 +236,7 @@ class QuorumRequests:
             self._wait(job, admitted if isinstance(admitted, Waiting) else None, now)
 
     def answer_quarantined(self, job: Job, now: float) -> None:
-        """Tell quarantined members (excluded from quorums) to run a trial step alone, or to exit."""
+        """Tell replicas that are quarantined as unhealthy to run a test step on their own, or to exit."""
         for member in self._health.due_for_trial(job, now):
             assert member.request is not None
             directive = self._health.trial_directive(member)
@@ -251,7 +247,7 @@ class QuorumRequests:
             self._timers.stop(Timer.REQUEST, member)
 
     def _wait(self, job: Job, waiting: Waiting | None, now: float) -> None:
-        """Record what the next quorum waits for and update its timers. None ends the wait."""
+        """Record why no quorum can form yet, and update the timers. Pass None when the wait is over."""
         stragglers = waiting is not None and waiting.only_for_stragglers
         unanswered = waiting is not None and waiting.have > 0 and job.claimed and not job.claim_invalidated
         self._timers.run_while(stragglers, Timer.JOIN, job, now, self._settings.join_timeout_s)
@@ -260,7 +256,7 @@ class QuorumRequests:
         job.requests_missing = waiting.need - waiting.have if waiting else 0
 
     def notify_waiting(self, job: Job, now: float) -> None:
-        """Send waiting members the reason for the wait, and any stop request not yet sent to them."""
+        """Tell waiting members why no quorum has formed yet, and deliver any pending stop requests."""
         requesting = [m for m in job.live() if m.request]
         if not requesting:
             return
@@ -274,11 +270,11 @@ class QuorumRequests:
                 self._outbox.send(m.request_peer, drain)
 
     def invalidate_claimed(self, job: Job) -> None:
-        """Invalidate a quorum that reached only some of its members before the lighthouse restarted.
+        """Break the deadlock that occurs if the lighthouse restarts partway through sending a quorum.
 
-        The restarted lighthouse knows this quorum only because members report ("claim") it. Those members are
-        blocked in a collective, while the other members are blocked in a quorum request. Invalidation is
-        harmless if a member is not blocked but is between two steps.
+        Members that received the quorum block in a collective, while the rest still wait for an answer to
+        their requests. Invalidating the quorum makes all of them request a new one. This is harmless for a
+        member that is not actually blocked.
         """
         assert job.previous is not None
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
@@ -299,8 +295,8 @@ class QuorumRequests:
         join_timeout_s = self._settings.join_timeout_s
         was_in = frozenset(job.previous.members) if job.previous else frozenset()
         if any(m.request and (m.replica_id, m.incarnation) in was_in for m in live):
-            # A member of the previous quorum has requested the next one, so the members that are leaving have
-            # run their last step. Do not wait for them.
+            # Do not wait for members that are leaving. One of their peers has requested the next quorum, so
+            # their final step is over.
             live = [member for member in live if not member.is_leaving]
         for member in live:
             member.note_step(now)
@@ -318,7 +314,7 @@ class QuorumRequests:
     # --- answers
 
     def _form(self, job: Job, formed: Formed, start: Start, now: float) -> None:
-        """Send the quorum to all participants in one message, and defer the bookkeeping."""
+        """Create the quorum and send it. Bookkeeping is deferred so that it does not delay the answer."""
         participants = _with_stops(job, formed.participants)
         members = tuple([(p.replica_id, p.incarnation) for p in participants])
         last = job.previous
@@ -343,14 +339,14 @@ class QuorumRequests:
         job.standing = None
         if lease_s > 0:
             job.standing = StandingQuorum(job.previous, self._settings, now)
-            # Record the step now, because the next heartbeats may still report an earlier one.
+            # Record the quorum's first step now, because heartbeats may still report an earlier step.
             job.standing.observe_step(participants[0].step, now)
         for replica_id in formed.excluded:
             self._exclude(job.members[replica_id], quorum_id)
         self._outbox.defer(self._note_formed, job, quorum, is_new, now)
 
     def _answer(self, job: Job, quorum: Quorum, now: float) -> None:
-        """Answer all participants, and keep the answer in case it is lost."""
+        """Send the quorum to its participants, and cache it in case it has to be resent."""
         peers = []
         for participant in quorum.participants:
             member = job.members[participant.replica_id]
@@ -376,7 +372,6 @@ class QuorumRequests:
             self._note_divergence(job, divergence, now)
 
     def _note_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
-        """Log and count a newly found divergence of replica states."""
         job.divergence, job.diverged_at = divergence, now
         self._outbox.counters["times that replicas had diverged"] += 1
         self._outbox.log(
@@ -389,13 +384,12 @@ class QuorumRequests:
 
 
 def _sending_s(quorum: Quorum) -> float:
-    """Estimate how long it takes to deliver the answer to all participants."""
     ranks = sum([len(participant.ranks) for participant in quorum.participants])
     return len(quorum.participants) * ranks / RANKS_SENT_PER_S
 
 
 def _can_stand(participants: Sequence[Participant]) -> bool:
-    """Return whether the quorum can be reused: all members support that, and none must stop or heal."""
+    """Return whether every participant supports standing quorums, is up to date, and is not stopping."""
     step, committed_in = participants[0].step, participants[0].committed_in
     for each in participants:
         if not each.can_stand or each.stops or each.step != step or each.committed_in != committed_in:
@@ -404,7 +398,6 @@ def _can_stand(participants: Sequence[Participant]) -> bool:
 
 
 def _previous_quorum_is_gone(job: Job) -> bool:
-    """Return whether each member of the previous quorum has definitely exited or has already rejoined."""
     members = job.previous.members if job.previous else ()
     live = {member.replica_id for member in job.live()}
     return all(
@@ -415,12 +408,11 @@ def _previous_quorum_is_gone(job: Job) -> bool:
 
 
 def _pending_requests(job: Job) -> list[Participant]:
-    """Return the pending requests of all members that are not in quarantine."""
     return [m.request for m in job.members.values() if m.request and m.health.quarantine is None]
 
 
 def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
-    """Return whether a member is about to be quarantined, or must still be told to stop."""
+    """Return whether a member is about to be quarantined or has an undelivered stop request."""
     return any(
         member.unsent_stop is not StopScope.NONE or member.health.eviction is not None
         for member in job.members.values()
@@ -429,9 +421,10 @@ def _has_departing_member(job: Job, standing: StandingQuorum) -> bool:
 
 
 def _with_stops(job: Job, requests: Sequence[Participant]) -> tuple[Participant, ...]:
-    """Return the quorum requests, with ``stops`` set for each member that an operator wants to stop.
+    """Return ``requests`` with any pending stop requests attached, so that the quorum delivers them.
 
-    A member that keeps training after being told to stop does not support stopping, and is not told again.
+    Some trainers do not support graceful stops. If a member has kept training after receiving a stop request,
+    the request is not repeated.
     """
     participants = []
     for request in requests:
@@ -447,6 +440,5 @@ def _with_stops(job: Job, requests: Sequence[Participant]) -> tuple[Participant,
 
 
 def _step_of(job: Job, standing: StandingQuorum) -> int:
-    """Return the step of the most advanced member, according to the last heartbeats."""
     members = [job.members[name] for name in standing.members if name in job.members]
     return max([m.step for m in members if standing.has(m.replica_id, m.incarnation)], default=0)

@@ -1,9 +1,9 @@
-"""The rules that decide which replicas form the next quorum. This module does no I/O and reads no clock.
+"""Pure functions that choose the members of the next quorum, used by the lighthouse (the quorum server).
 
-Members are compared by ``(replica_id, incarnation)``, so a process that failed and rejoined is a different
-member. A suspect member, which has lost its connection and is in its grace period, cannot be in the new
-quorum. It still counts as alive when the majority is computed. It stays suspect for at most
-``disconnect_grace``.
+Members are identified by ``(replica_id, incarnation)``, so a restarted replica is a new member.
+
+A member that has lost its connection is *suspect* for up to ``disconnect_grace``. It cannot join the new
+quorum, but it still counts as alive when the required majority is computed.
 """
 
 from __future__ import annotations
@@ -19,17 +19,14 @@ MISSING_NAMED_MAX = 8
 
 
 class MemberStatus(Struct, frozen=True):
-    """The inputs to the quorum decision from one live member."""
+    """One live member's inputs to the quorum decision."""
 
     replica_id: str
     incarnation: Incarnation
     suspect: bool
     request: Participant | None
     counted: bool
-    """Whether the member has ever requested a quorum, and has not been idle for too long since then.
-
-    A quorum needs more than half of the members that have ``counted`` set.
-    """
+    """False if the member has never requested a quorum, or has been idle for too long."""
 
 
 class Conditions(Struct, frozen=True):
@@ -37,17 +34,17 @@ class Conditions(Struct, frozen=True):
 
     min_replicas: int
     settling: bool
-    """The lighthouse has just restarted, and members of an earlier quorum might not have reconnected yet."""
+    """The lighthouse has just restarted, and members may still be reconnecting."""
     claimed: bool
-    """The lighthouse has restarted, and knows the previous quorum only from what members reported."""
+    """The previous quorum formed before a lighthouse restart, and was restored from members' reports."""
     join_timeout_expired: bool
-    """At least ``join_timeout`` has passed since there were enough requests to form a quorum."""
+    """There have been enough requests for a quorum for at least ``join_timeout``."""
     quorum_stands: bool = False
-    """The previous quorum's members may still be training in it, and none has requested a new one."""
+    """The members of the previous quorum may still be reusing it for further training steps."""
 
 
 class Formed(Struct, frozen=True):
-    """The decision that a quorum forms."""
+    """The result of ``decide`` when a quorum can form."""
 
     participants: tuple[Participant, ...]
     excluded: tuple[str, ...]
@@ -55,7 +52,7 @@ class Formed(Struct, frozen=True):
 
 
 class Waiting(NamedTuple):
-    """No quorum forms yet: ``have`` of ``need`` members are ready."""
+    """The result of ``decide`` when no quorum can form yet: ``have`` members are ready, out of ``need``."""
 
     reason: Reason
     have: int
@@ -64,10 +61,7 @@ class Waiting(NamedTuple):
 
     @property
     def only_for_stragglers(self) -> bool:
-        """Whether there are enough requests for a quorum, but some live members have not sent one.
-
-        The quorum forms without those members after ``join_timeout``.
-        """
+        """Whether a quorum could form now, but is waiting up to ``join_timeout`` for slower members."""
         return self.reason in (Reason.PREVIOUS_MEMBERS_MISSING, Reason.MEMBERS_MISSING)
 
     def message(self) -> QuorumWaiting:
@@ -77,11 +71,10 @@ class Waiting(NamedTuple):
 def decide(
     live: Sequence[MemberStatus], previous: QuorumClaim | None, conditions: Conditions
 ) -> Formed | Waiting:
-    """Decide which quorum forms now, or what it waits for.
+    """Return the next quorum, or the reason why it cannot form yet.
 
     Args:
         live: all alive or suspect members, sorted by ``replica_id``.
-        previous: the last quorum of this job.
     """
     was_in = frozenset(previous.members) if previous else frozenset()
     incumbents = [m for m in live if (m.replica_id, m.incarnation) in was_in]
@@ -90,7 +83,7 @@ def decide(
         names = tuple([name for name, _ in previous.members])
         return _missing(Reason.QUORUM_STANDS, len(names), names)
     if any(m.request.shrink_only for m in incumbents if m.request and not m.suspect):
-        live = incumbents  # other members can neither join nor count toward the majority
+        live = incumbents  # with shrink_only, new members neither join nor count toward the majority
         candidates = [m for m in candidates if (m.replica_id, m.incarnation) in was_in]
 
     too_few = _too_few(live, candidates, conditions.min_replicas)
@@ -105,7 +98,7 @@ def decide(
         return _formed(candidates, absent)
     if absent:
         return _missing(Reason.PREVIOUS_MEMBERS_MISSING, len(incumbents), absent)
-    if conditions.claimed:  # no member of the previous quorum has reconnected to the restarted lighthouse
+    if conditions.claimed:  # no previous member has reconnected since the lighthouse restarted
         return Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1)
     missing = _not_among(live, candidates)
     if missing:
@@ -114,13 +107,13 @@ def decide(
 
 
 def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions) -> Formed | None:
-    """Return the quorum if every live member has requested it and no special case applies, or else None.
+    """A fast path for ``decide``, for the common case where every live member has requested a quorum.
 
-    This is a fast path for ``decide``, which gives the same result but visits each member several times.
+    Returns None if the caller must fall back to ``decide``.
 
     Args:
-        requests: one per live member, sorted by ``replica_id``. An entry is None if that member has no
-            request or is suspect.
+        requests: one entry per live member, sorted by ``replica_id``. None stands for a member that is
+            suspect or has sent no request.
     """
     if conditions.settling or conditions.claimed or conditions.quorum_stands:
         return None
@@ -135,7 +128,7 @@ def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions
 def _too_few(
     live: Sequence[MemberStatus], candidates: Sequence[MemberStatus], min_replicas: int
 ) -> Waiting | None:
-    """Return what to wait for, unless there are ``min_replicas`` candidates and they form a majority."""
+    """Return ``Waiting`` if the candidates are fewer than ``min_replicas`` or are not a majority."""
     have = len(candidates)
     if not have:
         return Waiting(Reason.NOBODY_ASKED, 0, min_replicas)

@@ -1,14 +1,12 @@
-"""The standing quorum, which its members reuse for every step until it is invalidated. Does no I/O.
+"""Tracks a *standing quorum*: a quorum that its members reuse at every step instead of requesting a new one.
 
-A step's collectives need all members of the quorum, so no step can complete once a member requests another
-quorum or has definitely exited. Until one of these two events is reported, the lighthouse assumes that all
-members are training, even if they send no heartbeats. The assumption also ends when the quorum's lease
-expires. While the assumption holds, no other quorum forms.
+The quorum has a *lease*. Members stop using it if they lose contact with the lighthouse (the quorum server)
+for that long. Until the lease expires, even silent members may still be training, so no other quorum may
+form. The exception is when a member is known to have exited or has requested a new quorum, because the others
+cannot complete a collective without it.
 
-The *lease* is the time for which the quorum stays valid without contact between its members and the
-lighthouse. A member stops using the quorum after one lease period without such contact.
-
-A new replica joins at a step far enough ahead that all members are notified before they reach it.
+To change the membership, the lighthouse broadcasts a ``Regroup``, which tells the members at which step to
+request a new quorum. It picks a step far enough ahead that every member is notified in time.
 """
 
 from __future__ import annotations
@@ -18,23 +16,18 @@ from collections import deque
 from procguard.wire.messages import CauseKind, Incarnation, QuorumClaim, Regroup, Settings
 
 CHANGES_KEPT = 4
-"""The minimum number of observed step changes that are kept to estimate the step time."""
+"""The minimum number of samples to keep for estimating the step time."""
 OBSERVED_S_MIN = 0.4
-"""The minimum time that the observations must span before the step time is estimated."""
+"""How long to observe the members' progress before estimating the step time."""
 NOTIFY_INTERVALS = 5
-"""The number of heartbeat intervals that it takes to notify every member of a ``Regroup``.
-
-A ``Regroup`` tells the members at which step to request a new quorum. The intervals are counted from the
-heartbeat that reported the last step.
-"""
+"""How many heartbeat intervals to allow for a ``Regroup`` to reach every member."""
 OBSERVATION_DELAY_S = 0.6
-"""The longest time that the lighthouse takes to observe that the members have reached a new step.
+"""The maximum delay between the members reaching a step and the lighthouse noticing it.
 
-The next heartbeat reports the step, and the lighthouse checks the reported steps once per ``Beacon`` (its
-periodic broadcast).
+The step is reported in the next heartbeat, and then sampled at the lighthouse's next periodic broadcast.
 """
 LATE_S = 0.3
-"""After one member reaches the step that a ``Regroup`` announced, how long the others get to reach it."""
+"""Once one member reaches the step given in a ``Regroup``, how long the others have to catch up."""
 DEFINITE_ENDS = frozenset(
     {
         CauseKind.LEFT,
@@ -44,12 +37,11 @@ DEFINITE_ENDS = frozenset(
         CauseKind.SUPERSEDED,
     }
 )
-"""The causes that prove that a member has stopped training.
+"""The departure causes that prove that a member has stopped training.
 
-Missing heartbeats prove nothing, because a partitioned member keeps training. If a connection closes and the
-member does not reconnect, its process is assumed to have exited, although a firewall reset looks the same. A
-new process with the member's replica ID also counts as proof, because it is started only after the old
-process has exited.
+A heartbeat timeout is not among them, because a partitioned member can keep training. A closed connection
+without a reconnect counts as an exit, although a firewall reset would look the same. A new process with the
+same replica ID also counts, because a replacement starts only after the old process has exited.
 """
 
 
@@ -57,10 +49,10 @@ class StandingQuorum:
     """The state of one standing quorum, from when it forms until the next quorum forms.
 
     Attributes:
-        is_over: no step can complete, because a member requested another quorum or has definitely exited.
-        is_end_published: a member's failure or departure was published, so the others request a new quorum.
-        is_unreachable: all members went silent together, so none of them is marked as failed yet.
-        regroup: the last ``Regroup`` published for this quorum.
+        is_over: no further step can complete, because a member has exited or requested a new quorum.
+        is_departure_published: the members have been notified that one of them failed or left.
+        is_unreachable: all members went silent at the same time, so none is marked as failed yet.
+        regroup: the last ``Regroup`` broadcast for this quorum.
     """
 
     def __init__(self, quorum: QuorumClaim, settings: Settings, now: float) -> None:
@@ -77,46 +69,41 @@ class StandingQuorum:
         self._notify_s = NOTIFY_INTERVALS * self._heartbeat_s
         self._renewed_at = now
         self._steps: deque[tuple[float, int]] = deque()
-        """The time at which each recent step was first observed, and that step."""
+        """``(time first observed, step)`` for each recent step."""
 
     def has(self, replica_id: str, incarnation: Incarnation) -> bool:
-        """Return whether this incarnation of a replica is a member."""
         return self.members.get(replica_id) == incarnation
 
     def ended(self, replica_id: str, incarnation: Incarnation, kind: CauseKind) -> None:
-        """Record that a member has failed or left.
-
-        This is called twice for a member that first times out and later exits.
-        """
+        """Record that a member has failed or left. Called twice if a member times out and later exits."""
         if self.has(replica_id, incarnation):
             self.is_end_published = True
             self.is_over = self.is_over or kind in DEFINITE_ENDS
 
     def rejoins(self, replica_id: str, incarnation: Incarnation) -> None:
-        """Record that a process has abandoned this incarnation to rejoin."""
+        """Record that a member is rejoining the job as a new process incarnation, which ends this quorum."""
         self.is_over = self.is_over or self.has(replica_id, incarnation)
 
     # --- the lease
 
     def renew(self, now: float) -> None:
-        """Renew the lease, because a member has received all notifications published so far.
+        """Renew the lease, unless the members have been told to abandon this quorum immediately.
 
-        The lease is not renewed if those notifications invalidate the quorum.
+        Call this when a member is known to have received all notifications published so far.
         """
         if not self.is_end_published and (self.regroup is None or self.regroup.at_step):
             self._renewed_at = now
 
     def may_be_training(self, now: float) -> bool:
-        """Return whether the members may still be training in this quorum, even if they are silent."""
         return not self.is_over and now < self._renewed_at + self._lease_s
 
     # --- invalidation
 
     def on_member_request(self, step: int, now: float) -> Regroup | None:
-        """Record that a member has requested a new quorum at ``step``. That step can no longer complete.
+        """Record that a member has requested a new quorum at ``step``, which therefore cannot complete.
 
-        Return the ``Regroup`` to publish. Return None if the member has just reached the step that an earlier
-        ``Regroup`` announced, since the other members are about to send their requests too.
+        Returns the ``Regroup`` to broadcast, or None if an earlier ``Regroup`` already makes the other
+        members request a new quorum by this step.
         """
         if not self.is_over:
             self.is_over, self._over_at = True, now
@@ -126,11 +113,13 @@ class StandingQuorum:
         return self._invalidate(step, now, is_over=True)
 
     def schedule_regroup(self, step: int, now: float) -> Regroup | None:
-        """Return a ``Regroup`` that announces the step at which all members request a new quorum, or None.
+        """Plan a membership change, and return the ``Regroup`` to broadcast now, if any.
 
-        This is called when a replica wants to join or a member must stop. ``step`` is the most advanced
-        member's step. If the members slow down and do not reach the announced step within a lease, they are
-        told to regroup at their current step.
+        Call this while a replica is waiting to join or a member has to stop. If the members do not reach the
+        planned step within one lease period, a second ``Regroup`` tells them to regroup immediately.
+
+        Args:
+            step: the highest step that any member has reported.
         """
         if self.regroup is not None:
             is_late = self.regroup.at_step > 0 and now >= self._invalidated_at + self._lease_s
@@ -146,20 +135,20 @@ class StandingQuorum:
         return self.regroup
 
     def observe_step(self, step: int, now: float) -> None:
-        """Record the members' step. Call this at least once per beacon."""
+        """Sample the members' current step. Call this at every periodic broadcast of the lighthouse."""
         if not self._steps or step > self._steps[-1][1]:
             self._steps.append((now, step))
         while len(self._steps) > CHANGES_KEPT and now - self._steps[1][0] >= OBSERVED_S_MIN:
             self._steps.popleft()
 
     def _steps_until_notified(self, now: float) -> int:
-        """Estimate how many steps complete before all members receive what is published now."""
+        """Estimate how many steps will complete before a message sent now has reached every member."""
         (first_at, first), (last_at, last) = self._steps[0], self._steps[-1]
-        if last == first:  # the step time is unknown, so assume that the step is about to end
+        if last == first:  # the step time is unknown, so assume that this step is almost done
             return int(self._notify_s / (now - first_at)) + 1
-        # Two observations can be almost simultaneous, so use at least one heartbeat interval.
+        # Measure over at least one heartbeat interval, because two samples can be almost simultaneous.
         step_s = max(last_at - first_at, self._heartbeat_s) / (last - first)
         since_last_s = now - last_at + OBSERVATION_DELAY_S
-        # Cap the estimate, since the members may have paused after their last step, for example to evaluate.
+        # Cap the step count, because the members may have paused training, for example to evaluate.
         at_most = int(self._notify_s / step_s) + 1
         return min(int((since_last_s + self._notify_s) / step_s), at_most)

@@ -1,11 +1,13 @@
-"""The rendezvous of elastic agents: decides the nodes, the ranks and the end of each round.
+"""The lighthouse's rendezvous backend for elastic agents, such as torchrun's.
 
-A *round* is one attempt to run the workers on a fixed set of nodes.
+A *run* consists of the agents, one per node, that share a run ID. A *round* is one attempt to run their
+workers on a fixed set of nodes. Agents join the lighthouse (the quorum server) as members of the job
+``rdzv/RUN_ID``, so its regular failure detection covers them too.
 
-Each agent joins the job ``rdzv/RUN_ID`` as an ordinary member, so the lighthouse's usual failure detection
-covers agents too. This package receives ``NodeReport`` and ``StoreRequest``, and sends ``RoundFormed``,
-``RunStatus`` and ``StoreAnswer``. Start with ``formation``, which has the rules for forming a round. ``run``
-holds a run's state, ``store`` is a round's key-value store, and ``requests`` handles the messages.
+- ``formation``: the rules for forming a round. Start here.
+- ``run``: the state of a run.
+- ``store``: the key-value store of a round.
+- ``requests``: the message handlers.
 """
 
 from __future__ import annotations

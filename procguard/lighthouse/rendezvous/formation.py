@@ -1,15 +1,14 @@
-"""Pure functions that decide when a round forms and assign group ranks.
+"""Pure functions that decide when a rendezvous round forms, and assign each node its group rank.
 
-A round is one formation of the worker group across all nodes. Each restart of the workers begins a new round.
+A *round* is one attempt to run the workers on a fixed set of nodes. Every restart begins a new round.
 
 1. A round needs at least ``min_nodes`` nodes.
-2. The round waits for the live nodes of the previous round, which must first stop their workers. A node that
-   takes longer than ``STOP_S`` joins later as a new node.
-3. Once all live nodes of the previous round have requested to join, the round forms immediately and includes
-   any waiting nodes. A first round with fewer than ``max_nodes`` nodes waits ``last_call_s`` for more nodes.
+2. The first round waits up to ``last_call_s`` for more nodes, unless it already has ``max_nodes``.
+3. A later round forms as soon as all surviving nodes have stopped their workers and asked to rejoin. A node
+   that takes longer than ``WORKER_STOP_TIMEOUT_S`` is left out, and joins later as a new node.
 
-Nodes of the previous round take priority, so a new node never displaces them. A node gets its requested rank,
-or else its previous rank. The remaining nodes get the unused ranks.
+New nodes never displace nodes of the previous round. A node gets the rank that it requested, or else its
+previous rank, or else an unused one.
 """
 
 from __future__ import annotations
@@ -26,26 +25,26 @@ STOP_S = 45.0
 
 
 class Candidate(NamedTuple):
-    """A live node that requests to join the next round."""
+    """A live node that has asked to join the next round."""
 
     name: str
     suspect: bool
-    """Whether its connection is lost and its grace period is running."""
+    """Whether the node is disconnected but still within its grace period for reconnecting."""
     node_rank: int | None
-    """The requested rank."""
+    """The rank that the node requested, if any."""
     last_rank: int | None
-    """The rank that it had in the last round."""
+    """The node's rank in the previous round, or None for a new node."""
 
 
 def decide(
     candidates: Sequence[Candidate], absent: Sequence[str], limits: RunLimits, *, wait_expired: bool
 ) -> tuple[str, ...] | RoundWaiting:
-    """Return the node names of the next round in group rank order, or what the round waits for.
+    """Return the names of the next round's nodes in rank order, or the reason why it cannot form yet.
 
     Args:
-        candidates: in order of arrival.
-        absent: live nodes of the last round that have not requested to join yet.
-        wait_expired: the previous call returned ``RoundWaiting``, and that wait has timed out.
+        candidates: the nodes that have asked to join, in order of arrival.
+        absent: live nodes of the previous round that have not yet asked to rejoin.
+        wait_expired: whether the timeout given by ``wait_timeout_s`` has expired.
     """
     ready = [candidate for candidate in candidates if not candidate.suspect]
     missing = (*absent, *(candidate.name for candidate in candidates if candidate.suspect))
@@ -67,7 +66,7 @@ def wait_timeout_s(waiting: RoundWaiting, limits: RunLimits) -> float | None:
 
 
 def by_rank(nodes: Sequence[Candidate]) -> tuple[str, ...]:
-    """Return the node names, indexed by group rank."""
+    """Return the node names in group rank order."""
     places: dict[int, str] = {}
     preferences: list[Mapping[str, int | None]] = [
         {node.name: node.node_rank for node in nodes},
@@ -90,5 +89,5 @@ def _or_last(rank: int | None) -> float:
 
 
 def should_grow(joining: int, nodes: int, limits: RunLimits) -> bool:
-    """Return whether to cancel a running round to admit new nodes. A full round is never canceled."""
+    """Return whether to restart the running workers in order to admit the nodes that are waiting to join."""
     return joining > 0 and nodes < limits.max_nodes

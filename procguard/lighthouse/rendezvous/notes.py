@@ -1,10 +1,10 @@
-"""Notes that the nodes of a run leave for each other, such as the states of their workers.
+"""Lets the nodes of an elastic job share small values through the lighthouse (the rendezvous server).
 
-This module does no I/O.
+Each node publishes one value (a *note*) per key, such as the state of its workers, and gets back the values
+of all nodes. Unlike the rendezvous store, notes remain readable after the workers are told to restart. They
+are lost if the lighthouse restarts, after which the nodes publish them again.
 
-Unlike the key-value store of a rendezvous round, notes remain readable after the round is canceled. A
-lighthouse restart loses the notes, but the nodes then write them again. A note is sent as a store request
-whose key has a reserved prefix. That key is the note's *topic*.
+Notes are sent as ordinary store requests whose key (the *topic*) starts with ``NOTES_PREFIX``.
 """
 
 from __future__ import annotations
@@ -14,26 +14,25 @@ from procguard.wire.rendezvous_messages import NOTES_PREFIX, StoreAnswer, StoreR
 
 TOPICS_MAX = 4
 BYTES_MAX = FRAME_BYTES_MAX * 3 // 4
-"""The size limit for all notes on one topic, so that they fit into one answer."""
+"""The limit on the total size of a topic's notes, which must fit in a single response."""
 
 
 class Notes:
-    """One note per node and topic, for the most recently created topics."""
+    """Stores each node's latest note per topic. Beyond ``TOPICS_MAX`` topics, the oldest is evicted."""
 
     def __init__(self) -> None:
         self._topics: dict[str, dict[str, tuple[int, bytes]]] = {}
 
     @staticmethod
     def handles(request: StoreRequest) -> bool:
-        """Whether a request is about notes rather than the round's store."""
         return len(request.keys) == len(request.values) == 1 and request.keys[0].startswith(NOTES_PREFIX)
 
     def exchange(self, node: str, request: StoreRequest) -> StoreAnswer:
-        """Replace a node's note, and answer with all nonempty notes on the topic."""
+        """Store this node's note, and return the nonempty notes of all nodes for the same topic."""
         notes = self._topics.setdefault(request.keys[0], {})
         if len(self._topics) > TOPICS_MAX:
             del self._topics[next(iter(self._topics))]
-        if request.serial >= notes.get(node, (0, b""))[0]:  # ignore a delayed request
+        if request.serial >= notes.get(node, (0, b""))[0]:  # ignore an out-of-order request
             others = sum(len(note) for name, (_, note) in notes.items() if name != node)
             fits = others + len(request.values[0]) <= BYTES_MAX
             notes[node] = request.serial, request.values[0] if fits else b""

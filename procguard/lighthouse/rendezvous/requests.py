@@ -1,11 +1,11 @@
-"""Handles the messages of elastic agents. The ``run`` module holds a run's state and decisions.
+"""The message handlers of the lighthouse's rendezvous backend for elastic agents, such as torchrun's.
 
-A *run* is the rendezvous of the agents that share a run ID. The lighthouse tracks these agents as the members
-of one job. A *round* is one attempt to run the workers on a fixed set of nodes. A ``Slot`` is the
-lighthouse's record of one member process, here an agent.
+A *run* consists of the agents, one per node, that share a run ID. The lighthouse (the coordination server)
+tracks them as the members of one job, with a ``Slot`` for each agent process. A *round* is one attempt to run
+the workers on a fixed set of nodes.
 
-The lighthouse handles several messages at a time. This module then checks every run whose job has changed:
-which nodes are gone, whether a round forms, and which nodes to notify.
+The handlers record incoming messages. The lighthouse then calls ``decide`` once for each run that has
+changed.
 """
 
 from __future__ import annotations
@@ -35,19 +35,17 @@ from procguard.wire.rendezvous_messages import (
 from procguard.wire.snapshot_messages import MemberState, RunView
 
 JOB_PREFIX = "rdzv/"
-"""The prefix of the jobs whose members are agents. The run ID follows it."""
+"""A run's job ID is this prefix followed by the run ID."""
 OUTAGE_S = 600.0
-"""How long the eviction of a node that sends no heartbeats may be postponed.
+"""The maximum time to postpone evicting a node that has stopped sending heartbeats.
 
-If the node's workers belong to a replica with a longer quorum timeout, that timeout applies instead.
+If the node's workers use a longer quorum timeout, that timeout applies instead.
 """
 
 INITIAL_STATUS = Run("").status(0)
 
 
 class RendezvousRequests:
-    """Handles the node reports and store requests of all runs."""
-
     def __init__(
         self,
         settings: Settings,
@@ -82,8 +80,8 @@ class RendezvousRequests:
             return
         run = self.runs.setdefault(job_id, Run(job_id))
         if run.end is RunEnd.SUCCEEDED and name not in run.nodes and not report.round:
-            # This node may belong to the next run with the same ID. It repeats its report until the finished
-            # run is deleted.
+            # This run has finished, so an unknown node may be starting a new run with the same ID. The node
+            # will keep retrying until the finished run is deleted.
             self._outbox.send(peer, INITIAL_STATUS._replace(epoch=self._ids.epoch))
             return
         if report.claim is not None:
@@ -97,7 +95,7 @@ class RendezvousRequests:
             self._outbox.send(peer, rejection)
             return
         assigned = run.round_for_report(name, report.serial)
-        if assigned is not None and report.offer is not None:  # the node missed RoundFormed
+        if assigned is not None and report.offer is not None:  # resend a lost RoundFormed
             self._outbox.send(peer, RoundFormed(self._ids.epoch, assigned))
         if is_new:
             run.unanswered[name] = max(report.serial, run.unanswered.get(name, 0))
@@ -108,7 +106,7 @@ class RendezvousRequests:
     def store(self, peer: bytes, request: StoreRequest, now: float) -> None:
         """Handle an operation on a round's key-value store.
 
-        A node that has not reported its state since a lighthouse restart must retry.
+        After a lighthouse restart, a node's requests are ignored until it has sent a ``NodeReport``.
         """
         slot = self._members.find(peer, request.token)
         run = self.runs.get(slot.member.job_id) if slot else None
@@ -132,21 +130,23 @@ class RendezvousRequests:
     # --- decisions
 
     def wait_expired(self, run: Run) -> None:
-        """Handle the expiry of the wait for more nodes."""
+        """Timer callback: stop waiting for more nodes to join the round."""
         run.wait_expired = True
         self._members.changed(run.job_id)
 
     def confirm_failure(self, run: Run) -> None:
-        """Attribute a worker failure to the worker itself, because no lost node was detected in time."""
+        """Timer callback: treat a worker failure as genuine, since no lost node was found to explain it."""
         run.is_failure_confirmed = True
         self._members.changed(run.job_id)
 
     def postpones_eviction(self, slot: Slot, now: float) -> bool:
-        """Return whether to postpone a silent node's eviction, which would restart all workers of the run.
+        """Return whether to postpone evicting a silent node, since eviction restarts every worker.
 
-        The eviction is postponed while no other node sends heartbeats either, which indicates a lighthouse
-        outage. It is also postponed while the run's workers hold the only up-to-date copy of the training
-        state, or have finished training and not exited yet.
+        Eviction is postponed in any of these cases:
+
+        - All other nodes are silent too, which suggests that the lighthouse itself is cut off.
+        - The run's workers hold the only up-to-date copy of the training state.
+        - The run's workers have finished training but have not exited yet.
         """
         member = slot.member
         run = self.runs.get(member.job_id)
@@ -164,7 +164,7 @@ class RendezvousRequests:
     def _postpones_node_eviction(
         self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False
     ) -> bool:
-        """Return whether to keep waiting for a node. If not, mark its replica as about to restart."""
+        """Return whether to keep waiting for a silent node. If not, mark ``replica`` as restarting."""
         launch = self._members.launches.latest.get(replica.job_id) if replica else None
         holder = launch.members.get(replica.group) if launch and replica else None
         if silent_s < max(OUTAGE_S, replica.quorum_timeout_s if replica else 0.0):
@@ -177,9 +177,9 @@ class RendezvousRequests:
         return False
 
     def _stayed_reachable(self, slot: Slot, run: Run, now: float) -> bool:
-        """Return whether this node has been reachable for at least the run's keep-alive timeout.
+        """Return whether this node has been continuously reachable for the run's keep-alive timeout.
 
-        If so, a lighthouse outage cannot explain why another node is silent.
+        If so, another node's silence cannot be blamed on a lighthouse outage.
         """
         has_heartbeat = now - slot.heartbeat_at <= self._settings.heartbeat_timeout_s
         return (
@@ -226,8 +226,9 @@ class RendezvousRequests:
     def _tolerate_stalls(self, job: Job, run: Run, now: float) -> None:
         """Raise the nodes' failure detection timeouts to the run's keep-alive timeout.
 
-        Evicting a node restarts every worker, so a short stall should not cause an eviction. Between rounds
-        the workers restart anyway, so a node whose connection closes gets only the usual grace period.
+        Evicting a node restarts every worker, so a brief stall must not trigger it. The grace period after a
+        disconnect is raised only while a round is running, because between rounds the workers are restarting
+        anyway.
         """
         is_running = run.round is not None and not run.called_off and run.end is RunEnd.OPEN
         grace_s = run.keep_alive_s if is_running else 0.0
@@ -236,17 +237,20 @@ class RendezvousRequests:
                 self._leases.set_minimums(slot, run.keep_alive_s, grace_s, now)
 
     def _set_timer(self, run: Run, now: float) -> None:
-        """Start or stop the timer that limits the wait for nodes. Restart it if the wait's reason changed."""
+        """Start or stop the timeout for nodes to join.
+
+        It restarts whenever the reason for waiting changes.
+        """
         length_s = wait_timeout_s(run.waiting, run.limits) if run.limits else None
         if run.last_status is None or run.waiting.reason is not run.last_status.waiting.reason:
             self._timers.stop(Timer.NODES_AWAITED, run)
         self._timers.run_while(length_s is not None, Timer.NODES_AWAITED, run, now, length_s or 0.0)
 
     def _broadcast_status(self, run: Run) -> None:
-        """Broadcast a change of status.
+        """Broadcast the run's status if it has changed.
 
-        The status field ``waiting`` describes what the next round waits for. It changes with every new node,
-        so a change of that field alone is not broadcast. Nodes receive it in the answers to their reports.
+        Changes to ``RunStatus.waiting`` alone are not broadcast, because every arriving node would cause one.
+        Nodes receive that field in the answers to their own reports.
         """
         before, run.last_status = run.last_status, run.status(self._ids.epoch)
         status = run.last_status
@@ -259,7 +263,7 @@ class RendezvousRequests:
             self._outbox.log(text, run.job_id)
 
     def _answer_reports(self, run: Run) -> None:
-        """Answer new node reports, but not while a worker failure may still end the run."""
+        """Answer pending node reports, unless a worker failure may be about to end the run."""
         if run.exceeds_restart_limit:
             return
         for name, serial in run.unanswered.items():
@@ -278,7 +282,6 @@ def _slots(job: Job) -> Iterable[Slot]:
 
 
 def _change_messages(run: Run, before: RunStatus) -> list[str]:
-    """Return log messages for the changes since ``before``."""
     texts = []
     if run.called_off and run.called_off != before.called_off:
         texts.append(f"Round {before.round.number} of {run.job_id} was canceled: {run.called_off}")
@@ -291,7 +294,6 @@ def _change_messages(run: Run, before: RunStatus) -> list[str]:
 
 
 def _ended(job: Job, present: RoundAssignment | None) -> dict[str, Cause]:
-    """Return the nodes of the round ``present`` that are known to have failed or left, with the causes."""
     return {
         node.name: job.cause_of_end(node.name, node.incarnation)
         for node in (present.nodes if present else ())

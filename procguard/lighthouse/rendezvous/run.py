@@ -1,11 +1,11 @@
-"""The rendezvous state of one run: its nodes, its current round, and why that round was canceled. No I/O.
+"""The state machine that the lighthouse (the rendezvous server) keeps for each elastic run.
 
-A round is one rendezvous and the run of the workers that follows it. A round is canceled when one of its
-nodes is lost, a worker fails, or a new node can be added. Its nodes are then told why. They stop their
-workers and request to join the next round. The ``formation`` module decides when that round forms.
+A *run* consists of the nodes that share a run ID. A *round* is one attempt to run their workers on a fixed
+set of nodes. It is canceled when a node is lost, a worker fails, or a new node can be added. The nodes then
+stop their workers and each sends a join request (an *offer*) for the next round.
 
-The run succeeds only when the workers of every node in one round have succeeded. It also ends when a node
-aborts it or the restart limit is reached.
+The run succeeds when all workers of one round succeed. It also ends if a node aborts it or the restart limit
+is reached.
 """
 
 from __future__ import annotations
@@ -37,15 +37,13 @@ NOT_WAITING = RoundWaiting(RoundReason.GOES_ON, 0, 0, ())
 
 
 class LiveNode(NamedTuple):
-    """A node that has joined the lighthouse, and has neither failed nor left."""
-
     incarnation: Incarnation
     suspect: bool
-    """Whether the node's connection is lost and its grace period for reconnecting is running."""
+    """Whether the node is disconnected but still within its grace period for reconnecting."""
 
 
 class Node:
-    """What a node has reported."""
+    """The state that a node last reported."""
 
     __slots__ = ("can_restart", "incarnation", "offer", "peer", "serial")
 
@@ -54,38 +52,36 @@ class Node:
         self.peer = b""
         """The ID of the connection on which the node's last report arrived."""
         self.serial = 0
-        """The serial number of the node's last report."""
+        """The sequence number of the node's last report."""
         self.can_restart = True
-        """False once torchrun's agent has entered its exit barrier."""
+        """False once the node's torchrun agent is in its exit barrier, where it cannot restart workers."""
         self.offer: NodeOffer | None = None
         """The node's request to join the next round."""
 
 
 class Run:
-    """The nodes of one run, and the round that they are in."""
-
     def __init__(self, job_id: str) -> None:
         self.job_id = job_id
         self.nodes: dict[str, Node] = {}
-        """Live nodes that have reported, by name. Those waiting to join are in order of arrival."""
+        """Live nodes by name. Nodes that are waiting to join are ordered by arrival."""
         self.limits: RunLimits | None = None
         self.keep_alive_s = 0.0
         """The longest keep-alive timeout that any node has requested."""
         self.round: RoundAssignment | None = None
         self.claimed_at = -inf
-        """The last time that a node reported being in a round that formed before the lighthouse restart."""
+        """After a lighthouse restart, the last time that a node reported which round it is in."""
         self.called_off = ""
-        """Why ``round`` was canceled, or empty while it is running."""
+        """Why the current round was canceled, or empty if it is still running."""
         self.finished: dict[str, Finish] = {}
-        """The nodes of ``round`` whose workers have succeeded, including nodes that have left since."""
+        """The nodes whose workers succeeded in the current round, including nodes that have since left."""
         self.failure = ""
-        """The worker failure in ``round``.
+        """A description of the worker failure that canceled the current round, or empty.
 
-        The failure counts toward the restart limit only when the next round forms. The delay is needed
-        because the real cause may be a lost node, which takes slightly longer to detect.
+        The failure is not counted toward the restart limit until the next round forms, because its real cause
+        may be a lost node, which takes slightly longer to detect.
         """
         self.is_failure_confirmed = False
-        """Whether enough time has passed since the failure to detect any lost node."""
+        """Whether enough time has passed since ``failure`` to rule out a lost node as its cause."""
         self.restart_count = 0
         self.end = RunEnd.OPEN
         self.end_reason = ""
@@ -93,19 +89,14 @@ class Run:
         self.wait_expired = False
         """Whether the wait for more nodes has timed out. Cleared by the next attempt to form a round."""
         self.unanswered: dict[str, int] = {}
-        """The serial number of each node's unanswered report, by node name."""
+        """For each node, the sequence number of its report that still needs an answer."""
         self.last_status: RunStatus | None = None
-        """The last status that was broadcast."""
         self.store = Store(0)
         self.notes = Notes()
-        """Data that nodes share, such as worker states. It stays readable after a round is canceled."""
+        """Values that nodes share, such as worker states. Unlike ``store``, they outlive a canceled round."""
         self._last_number = 0
-        """The highest round number known to any node.
-
-        Round numbers continue from this value even if all nodes are evicted and rejoin.
-        """
+        """Keeps round numbers increasing, even if all nodes are evicted and then rejoin."""
         self._ranks: dict[tuple[str, Incarnation], int] = {}
-        """The group ranks of the nodes in ``round``."""
 
     # --- node reports
 
@@ -127,14 +118,13 @@ class Run:
         self.nodes[name] = node
         if is_new:
             self._change(name, node, report)
-        # Check repeated reports too: after a lighthouse restart, a node resends its last report and adds the
-        # round that it is in.
+        # Process report.finish even in a duplicate report. After a lighthouse restart, a node resends its
+        # last report, and only then includes the round that it applies to.
         if report.finish and self._is_about_round(name, node, report):
             self.finished[name] = report.finish
         return None
 
     def _other_offers(self, name: str) -> dict[str, NodeOffer]:
-        """Return the latest join request (``NodeOffer``) of each live node other than ``name``."""
         nodes = self.round.nodes if self.round else ()
         offers = {node.name: node.offer for node in nodes if node.name in self.nodes}
         offers.update({n: node.offer for n, node in self.nodes.items() if node.offer is not None})
@@ -142,7 +132,6 @@ class Run:
         return offers
 
     def _change(self, name: str, node: Node, report: NodeReport) -> None:
-        """Apply a report that has not been seen before."""
         self._last_number = max(self._last_number, report.round)
         is_in_round = self._rank_of(name, node) is not None
         if report.failure and self._is_about_round(name, node, report) and not self.called_off:
@@ -156,7 +145,7 @@ class Run:
                 self.finished.pop(name, None)
             self.keep_alive_s = max(self.keep_alive_s, report.offer.keep_alive_s)
             self.limits = report.offer.limits
-            self.nodes[name] = self.nodes.pop(name)  # move it to the end of the arrival order
+            self.nodes[name] = self.nodes.pop(name)  # move the node to the end of the arrival order
 
     def _is_about_round(self, name: str, node: Node, report: NodeReport) -> bool:
         is_in_round = self._rank_of(name, node) is not None
@@ -166,7 +155,7 @@ class Run:
         """After a lighthouse restart, restore the current round from the copy that a node has sent."""
         if self.round is None or claim.id > self.round.id:
             self._begin(claim)
-            self.store.is_over = True  # its contents are lost
+            self.store.is_over = True  # the store's contents were lost in the restart
             self.restart_count = max(self.restart_count, claim.restart_count)
             self.limits = claim.nodes[0].offer.limits if claim.nodes else None
 
@@ -191,20 +180,20 @@ class Run:
         return bool(self.failure) and is_last and self.end is RunEnd.OPEN
 
     def cancel_round(self, reason: str) -> None:
-        """Cancel the current round. The first reason is kept."""
+        """Cancel the current round. If it is already canceled, keep the original reason."""
         self.called_off = self.called_off or reason
 
     def finish(self, end: RunEnd, reason: str) -> None:
-        """End the run for all nodes. The first result is kept."""
+        """End the run for all nodes. Does nothing if it has already ended."""
         if self.end is RunEnd.OPEN:
             self.end, self.end_reason = end, reason
 
     def update(self, live: Mapping[str, LiveNode], ended: Mapping[str, Cause], *, settling: bool) -> None:
-        """Cancel the round or end the run if the set of live nodes requires it.
+        """Cancel the round or end the run, as needed, given which nodes are alive.
 
         Args:
-            ended: why each node of the current round has failed or left, if the cause is known.
-            settling: the lighthouse has restarted, and unknown nodes may still reconnect.
+            ended: the nodes of the current round that are known to have failed or left, with the causes.
+            settling: whether the lighthouse has just restarted, so that missing nodes may still reconnect.
         """
         for name in [n for n, node in self.nodes.items() if not _is_alive(node, live.get(n))]:
             del self.nodes[name]
@@ -253,7 +242,7 @@ class Run:
     def form(
         self, live: Mapping[str, LiveNode], epoch: int, *, settling: bool
     ) -> RoundAssignment | RoundWaiting:
-        """Form the next round if possible, or return what it waits for."""
+        """Form the next round if possible. Otherwise return the reason why it has to wait."""
         self.waiting = NOT_WAITING
         wait_expired, self.wait_expired = self.wait_expired, False
         requesting = {name: node.offer for name, node in self.nodes.items() if node.offer is not None}
@@ -289,12 +278,12 @@ class Run:
         return not self.nodes and not any(_is_alive(node, live.get(node.name)) for node in nodes)
 
     def serial_of(self, name: str, incarnation: Incarnation) -> int:
-        """Return the serial of a node's last report, or 0 if there was none."""
+        """Return the sequence number of a node's last report, or 0 if there was none."""
         node = self.nodes.get(name)
         return node.serial if node is not None and node.incarnation == incarnation else 0
 
     def status(self, epoch: int, answers: int = 0) -> RunStatus:
-        """Return the run's status. ``answers`` is the serial number of the report being answered, or 0."""
+        """Return the run's status. ``in_reply_to`` is a report's sequence number, or 0 if unsolicited."""
         return RunStatus(
             epoch,
             answers,
@@ -307,28 +296,26 @@ class Run:
         )
 
     def round_for_report(self, name: str, serial: int) -> RoundAssignment | None:
-        """Return the current round if it was formed in response to this report of the node."""
+        """Return the current round if the node joined it with the report numbered ``serial``."""
         nodes = self.round.nodes if self.round else ()
         return self.round if any((node.name, node.serial) == (name, serial) for node in nodes) else None
 
     def _absent(self, live: Mapping[str, LiveNode], requesting: Collection[str]) -> list[str]:
-        """Return the live nodes of the last round whose request to rejoin is still expected."""
+        """Return the surviving nodes of the previous round that are expected to rejoin but have not yet."""
         nodes = self.round.nodes if self.round else ()
         names = [node.name for node in nodes if _is_alive(node, live.get(node.name))]
         return [n for n in names if n not in requesting and self.finished.get(n) is not Finish.FOR_GOOD]
 
     def _rank_of(self, name: str, node: Node) -> int | None:
-        """Return a node's group rank in the current or last round."""
         return self._ranks.get((name, node.incarnation))
 
 
 def _is_alive(node: Node | RoundNode, live: LiveNode | None) -> bool:
-    """Return whether this incarnation of the node is alive."""
     return live is not None and live.incarnation == node.incarnation
 
 
 def _check_offer(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected | None:
-    """Return a rejection if the offer is invalid or conflicts with another live node's, or else None."""
+    """Validate a join request, and check that it does not conflict with those of the other nodes."""
     limits = offer.limits
     if not 1 <= limits.min_nodes <= limits.max_nodes:
         return _conflict(

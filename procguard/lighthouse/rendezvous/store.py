@@ -1,10 +1,10 @@
-"""The key-value store of one rendezvous round. It is in the lighthouse, so it survives node failures. No I/O.
+"""The key-value store through which elastic agents exchange data at the start of a rendezvous round.
 
-It holds the data that agents exchange at the start of a round, and its size is limited. It closes when the
-round ends and notifies waiting nodes, so that they do not wait for a node that is gone.
+It is hosted by the lighthouse (the rendezvous server), so it survives the failure of any node. When the round
+ends, the store closes and fails all blocked reads, so that no node waits for a peer that is gone.
 
-A request may be repeated because its answer was lost. Each node has at most one request in flight. The store
-remembers the answer to each node's last write, so a repeated ``add`` does not increment a counter twice.
+Retries are idempotent. Each node has at most one request in flight, and the store caches the answer to its
+last write, so a retried ``add`` does not increment a counter twice.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ DIGITS_MAX = 19
 
 
 class Store:
-    """The values by key, and the nodes that are blocked on missing keys."""
+    """A size-limited key-value store whose reads block until all requested keys exist."""
 
     def __init__(self, round_number: int) -> None:
         self.round = round_number
@@ -26,14 +26,12 @@ class Store:
         self._values: dict[str, bytes] = {}
         self._bytes = 0
         self._written: dict[str, StoreAnswer] = {}
-        """The answer to each node's last write."""
         self._waiting: dict[str, StoreRequest] = {}
-        """The blocked read of each node."""
         self._wanted: dict[str, dict[str, None]] = {}
-        """The waiting nodes, by the first key that they are missing."""
+        """Each blocked node is listed under the first key that it is missing."""
 
     def request(self, node: str, request: StoreRequest) -> list[tuple[str, StoreAnswer]]:
-        """Handle a request of a node. Returns answers, each with the node that it is for."""
+        """Handle a request, and return ``(node, answer)`` pairs to send. A write may unblock other nodes."""
         if self.is_over or request.round != self.round:
             return [(node, _round_over_answer(request))]
         last = self._written.get(node)
@@ -48,7 +46,7 @@ class Store:
         return self._write(node, request)
 
     def end(self) -> list[tuple[str, StoreAnswer]]:
-        """Close the store, and return the answers for all waiting nodes."""
+        """Close the store, and return an error answer for each blocked read."""
         self.is_over = True
         answers = [(node, _round_over_answer(request)) for node, request in self._waiting.items()]
         for table in (self._values, self._written, self._waiting, self._wanted):
@@ -86,7 +84,7 @@ class Store:
         return [(node, self._written[node]), *self._wake(new)]
 
     def _wake(self, keys: dict[str, bytes]) -> list[tuple[str, StoreAnswer]]:
-        """Answer the nodes that waited for these keys and are missing no others."""
+        """Retry the reads that were blocked on any of ``keys``."""
         answers = []
         for key in keys:
             for node in self._wanted.pop(key, {}):
