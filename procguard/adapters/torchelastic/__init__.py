@@ -1,11 +1,8 @@
 """A torchrun rendezvous backend: ``torchrun --rdzv-backend procguard --rdzv-endpoint HOST:29510``.
 
-torchrun finds ``entry`` through the ``torchrun.handlers`` entry point. ``parameters`` parses its options,
-``backend`` is the rendezvous handler, and ``store`` is the agents' shared store. ``stop_signals`` notifies
-the other nodes of a stop signal.
-
-torch calls ``entry`` whenever its rendezvous package is imported, and treats any error as a missing backend.
-This module therefore defers its own imports until the backend is used.
+``entry`` is registered as a ``torchrun.handlers`` entry point. PyTorch calls it whenever
+``torch.distributed.elastic.rendezvous`` is imported, and treats any error as a missing backend. This module
+therefore defers its own imports until the backend is used.
 """
 
 from __future__ import annotations

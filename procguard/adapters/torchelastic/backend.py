@@ -1,4 +1,4 @@
-"""``LighthouseBackend``: implements torchrun's rendezvous handler with a lighthouse.
+"""A torchrun rendezvous handler backed by the lighthouse, ProcGuard's coordination server.
 
 While its workers are healthy, torchrun's agent polls ``num_nodes_waiting``. If the result is positive, the
 agent restarts its workers without counting a failure. This backend returns a positive value when a node joins
@@ -41,12 +41,12 @@ _log = logging.getLogger(__name__)
 
 BACKEND = "procguard"
 FRAMES_MAX = 10
-"""How many stack frames to search for the agent, since torch's decorators add frames."""
+"""The agent's frame is not the direct caller, because PyTorch's decorators add frames."""
 REMAINING = "_remaining_restarts"
 
 
 def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
-    """Register this node with the run, and return its handler. Raises like ``torchelastic.create``."""
+    """Register this node with the lighthouse. See ``create`` in this package for the exceptions."""
     default = str(Variable(LIGHTHOUSE, str).read(os.environ) or "")
     found = parse_parameters(params.endpoint, params.min_nodes, params.max_nodes, params.config, default)
     try:
@@ -68,8 +68,6 @@ def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
 
 
 class LighthouseBackend(RendezvousHandler):
-    """The rendezvous handler of one node."""
-
     def __init__(self, rendezvous: LighthouseRendezvous) -> None:
         self._rendezvous = rendezvous
         self._round: Round | None = None
@@ -87,7 +85,7 @@ class LighthouseBackend(RendezvousHandler):
         return True
 
     def next_rendezvous(self) -> RendezvousInfo:
-        """Wait for the next round. A call during an active round means that the local workers failed."""
+        """Wait for the next round. If the current round is still active, report that local workers failed."""
         self._workers_store = None
         if self._round is not None and not self._rendezvous.called_off():
             self._rendezvous.workers_failed("see the log of that node")
@@ -130,8 +128,8 @@ class LighthouseBackend(RendezvousHandler):
         self._rendezvous.close("closed by an agent")
 
     def shutdown(self) -> bool:
-        """Leave the run. The other nodes continue, unless the run is complete or has no restarts left."""
-        error = sys.exc_info()[1]  # torch calls this while the fatal exception is propagating
+        """Leave the rendezvous. If this node's workers used up ``--max-restarts``, close it for all nodes."""
+        error = sys.exc_info()[1]  # torchrun calls shutdown() while the agent's exception is propagating
         if isinstance(error, ChildFailedError):
             rank, failure = error.get_first_failure()
             why = f"workers failed on {self._rendezvous.name}: rank {rank}: exit code {failure.exitcode}"
@@ -143,14 +141,14 @@ class LighthouseBackend(RendezvousHandler):
 
 
 def share_restart_count(count: int) -> None:
-    """Set the calling agent's restart count to the restart count of the whole job.
+    """Overwrite the calling agent's restart count with the job-wide count.
 
-    Each agent counts only its own workers' failures. ``TORCHELASTIC_RESTART_COUNT`` would therefore differ
-    between nodes, and a ten-node job could fail ten times as often as ``--max-restarts`` allows. ProcGuard's
-    replica groups also derive names from that variable, so their ranks would disagree on those names. torch
-    has no API for setting the count, so this sets a private attribute that the agent reads on each restart.
+    By default, each agent counts only its own workers' failures, so a ten-node job could restart ten times as
+    often as ``--max-restarts`` allows. ``TORCHELASTIC_RESTART_COUNT`` would also differ between nodes,
+    although ProcGuard needs the same value on all ranks of a replica.
 
-    Does nothing if no compatible agent is on the call stack.
+    PyTorch has no API for this, so we find the agent on the call stack and set a private attribute. Does
+    nothing if no compatible agent is found.
     """
     frame = inspect.currentframe()
     for _ in range(FRAMES_MAX):

@@ -17,8 +17,6 @@ LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
 
 
 class Parameters(NamedTuple):
-    """Validated rendezvous parameters."""
-
     lighthouse: str
     where_set: str
     """The name of the option or environment variable that supplied ``lighthouse``."""
@@ -62,13 +60,9 @@ IGNORED_C10D_KEYS = {
 def parse_parameters(
     endpoint: str, min_nodes: int, max_nodes: int, conf: Mapping[str, Any], default_endpoint: str
 ) -> Parameters:
-    """Parse the parameters that torchrun passes to a backend.
+    """Parse the parameters that torchrun passes to a backend. Raises ``UsageError`` if they are invalid.
 
-    Args:
-        default_endpoint: the value of ``PROCGUARD_LIGHTHOUSE``, which is used if ``endpoint`` is empty.
-
-    Raises:
-        UsageError: an option is invalid or the lighthouse address is missing.
+    ``default_endpoint`` is the value of ``PROCGUARD_LIGHTHOUSE``, which is used if ``endpoint`` is empty.
     """
     values = {name: default for name, (_, _, default) in KEYS.items()}
     for name, value in conf.items():

@@ -1,9 +1,9 @@
-"""Notifies the other nodes immediately when this node receives a stop signal.
+"""Lets the rendezvous backend notify the other nodes as soon as torchrun receives a stop signal.
 
-torchrun's agent turns SIGTERM into an exception, spends up to 30 s stopping its workers, and never calls the
-rendezvous again. Meanwhile, the other nodes' workers fail because their peers are gone, and each of those
-nodes would count that as a failure of its own. Python writes each signal number to a wakeup descriptor before
-it runs any handler, so a thread waits on that descriptor.
+On SIGTERM, torchrun's agent spends up to 30 s stopping its workers and never calls the rendezvous handler
+again. Without a notification, the other nodes would see their collectives fail and blame their own workers.
+
+The agent installs its own signal handlers, so this module observes signals through ``signal.set_wakeup_fd``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ STOP_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.S
 
 
 def on_stop_signal(call: Callable[[], None]) -> None:
-    """Run ``call`` on a background thread on each stop signal. Must be called from the main thread."""
+    """Run ``callback`` on a background thread on each stop signal. Must be called from the main thread."""
     if threading.current_thread() is not threading.main_thread():
         _log.warning(
             "Not in the main thread: other nodes will detect a SIGTERM only after this process exits"
@@ -37,15 +37,15 @@ def on_stop_signal(call: Callable[[], None]) -> None:
 
 @cache
 def _disable_wakeup_fd_after_fork() -> None:
-    """Disable the wakeup descriptor in forked children. Registered only once.
+    """Register a fork hook, once per process, that disables the wakeup descriptor in the child.
 
-    Otherwise, a signal to a forked worker (``start_method="fork"``) would look like a stop of this node.
+    Otherwise, a signal sent to a forked worker would be mistaken for a signal sent to the agent.
     """
     os.register_at_fork(after_in_child=partial(signal.set_wakeup_fd, -1))
 
 
 def _wait(reader: socket.socket, writer: socket.socket, call: Callable[[], None]) -> None:
-    """Wait for signals. Holds ``writer`` open, because signals are written to it until the process exits."""
+    """``writer`` is passed only to keep it from being garbage collected and closed."""
     while number := reader.recv(1):
         if number[0] in STOP_SIGNALS:
             call()

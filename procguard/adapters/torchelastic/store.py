@@ -1,10 +1,11 @@
-"""The store through which torchrun's agents exchange their worker counts at the start of a rendezvous round.
+"""A c10d ``Store`` through which torchrun's agents exchange worker counts after each rendezvous.
 
-It is backed by the round's store at the lighthouse. torch's agent exits on any error from the store, so if a
-node fails during the exchange, the survivors read placeholder values instead. They start their workers, see
-on the next poll that the round was canceled, and join the next round.
+The data lives on the lighthouse (ProcGuard's coordination server), in a separate store per rendezvous round.
+An agent exits on any store error. If a node fails during the exchange, reads therefore return placeholder
+values instead of raising. The surviving agents start their workers, see on their next poll that the round was
+canceled, and rendezvous again.
 
-The lighthouse also implements the exit barrier, which passes only when every node has succeeded.
+The lighthouse also implements torchrun's exit barrier, which passes only when every node has succeeded.
 """
 
 from __future__ import annotations
@@ -36,8 +37,6 @@ TIMEOUT = timedelta(seconds=300)
 
 
 class RoundStore(Store):
-    """One node's view of a round's store."""
-
     def __init__(self, rendezvous: LighthouseRendezvous, world_size: int) -> None:
         super().__init__()
         self._rendezvous = rendezvous
@@ -77,8 +76,8 @@ class RoundStore(Store):
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
             self._rendezvous.finished(for_good=True)
-            # Return 0, because torch's agent releases the exit barrier if the result equals the number of
-            # nodes. Only the lighthouse may release the barrier.
+            # Always return 0 for the exit barrier's counter. An agent that saw it reach the number of nodes
+            # would release the barrier, which only the lighthouse may do.
             return 0
         try:
             return self._request(StoreOperation.ADD, [key], amount=amount)[1]
@@ -99,7 +98,7 @@ class RoundStore(Store):
         """Wait for all nodes to finish, and raise ``SystemExit`` unless the job succeeded.
 
         An ordinary ``Exception`` would not work, because torch's agent catches it and exits with code 0.
-        torchrun's barrier timeout is ignored, because a slow node can still fail.
+        There is no timeout, because the job's outcome is unknown until the slowest node finishes.
         """
         try:
             if not self._rendezvous.all_finished(inf):

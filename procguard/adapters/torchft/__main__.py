@@ -1,7 +1,7 @@
 """Run an unmodified torchft script: ``torchrun ... -m procguard.adapters.torchft train.py [args]``.
 
-``-m package.module [args]`` also works. torchft's Manager requires torchrun's environment variables and
-store.
+To run a module, replace ``train.py`` with ``-m package.module``. Launch with torchrun, because torchft's
+Manager needs its environment variables and ``TCPStore``.
 """
 
 from __future__ import annotations

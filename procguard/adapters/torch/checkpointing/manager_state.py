@@ -1,6 +1,7 @@
-"""Saves and loads the state that is registered with the Manager, as part of a checkpoint.
+"""Checkpoints the user state that is registered with the Manager, such as schedulers and data loaders.
 
-Each registered state is called a *part*. The checkpoint format fixes the names of the parts.
+Each registered pair of save and load functions is called a *part*. A checkpoint stores the parts by name
+under ``state``, and the step and sample counters under ``progress``.
 """
 
 from __future__ import annotations
@@ -19,21 +20,21 @@ from procguard.client.checkpoint.state_tree import by_path, is_under, transform
 from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 
 NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
-"""Maps the key under which a part is registered to its name in a checkpoint. Other parts use their key."""
+"""Registration keys that the checkpoint format stores under a different name."""
 OPTIONAL = "discovered"
-"""The name of the part with automatically discovered schedulers and scalers. It is not saved if empty."""
+"""Holds the LR schedulers and grad scalers that ProcGuard found automatically. Not saved if empty."""
 
 _log = logging.getLogger(__name__)
 
 
 class ManagerState:
-    """Saves and loads a checkpoint's ``progress`` (the counters) and ``state`` (the parts).
+    """Saves and loads the registered parts and the training progress.
 
     Args:
-        sampler: the schedule that divides the training data, or None if the script loads its own data.
-        replaced: overrides for registered parts, by key. The value None omits a part that ``model`` already
-            saves. The value ``(name, functions)`` saves and loads the part under that name, with those
-            functions.
+        sampler: None if the script loads its own data.
+        overrides: changes how individual parts are saved, by registration key. Map a key to None to skip a
+            part that ``model`` already covers. Map it to ``(name, functions)`` to use a different name and
+            different save and load functions.
     """
 
     _state: TrainState
@@ -46,20 +47,19 @@ class ManagerState:
     ) -> None:
         self.model, self._sampler, self._replaced = model, sampler, replaced
         self._resumed: Resumed | None = None
-        """The resumed checkpoint, kept until the first step ends because parts may still be registered."""
+        """The loaded checkpoint. Kept through the first step, because the script may register more parts."""
         self._unclaimed: set[str] = set()
-        """The names of the parts in the resumed checkpoint that have not been registered yet."""
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
-        """Set the Manager's registered state and this replica's ID.
+        """Bind this object to the Manager's state.
 
-        ``may_differ`` lists the key paths whose values may differ between replicas. When this replica loads
-        a part that another replica saved, it keeps its current values under those paths.
+        ``may_differ`` lists the key paths of replica-local values. These values are not overwritten when
+        loading a checkpoint that another replica wrote.
         """
         self._state, self._replica, self._may_differ = state, replica, may_differ
 
     def read(self) -> dict[str, Any]:
-        """Return references to the current values."""
+        """Return the state to checkpoint, without copying tensors."""
         parts = {name: functions.save() for name, functions in self._parts().items()}
         parts = {name: part for name, part in parts.items() if name != OPTIONAL or part}
         progress = self._state.save_progress() | {"samples": self._samples()}
@@ -69,17 +69,17 @@ class ManagerState:
 
     @property
     def resumed_progress(self) -> dict[str, Any] | None:
-        """The ``progress`` of the checkpoint that was resumed, until the first step ends."""
+        """The counters from the loaded checkpoint. None on a fresh start and after the first step."""
         return None if self._resumed is None else dict(self._resumed.reader.skeleton["progress"])
 
     def reload_model(self) -> None:
-        """Load the model from the resumed checkpoint again. Only valid until the first step ends."""
+        """Reload the model weights from the checkpoint. Only valid until the first step ends."""
         assert self._resumed is not None
         weights = self._resumed.reader.read(("model",), self.model.read()["model"], self.model)
         self.model.load_model({"model": weights})
 
     def read_saved(self, reader: Reader) -> dict[str, Any]:
-        """Read the saved parts that are registered. The other parts are only checked for damage."""
+        """Read the registered parts from a checkpoint. For unregistered parts, only verify checksums."""
         saved, parts = reader.skeleton["state"], self._parts()
         self._unclaimed = saved.keys() - parts.keys()
         reader.verify({name: saved[name] for name in self._unclaimed})
@@ -88,12 +88,11 @@ class ManagerState:
         }
 
     def load(self, resumed: Resumed) -> None:
-        """Load the model, the registered parts, the counters and the optimizer from the resumed state."""
         self._resumed = resumed
         self.model.load_model(resumed.state)
         self._load_parts(resumed)  # loading a part may add parameter groups to the optimizer
         self.model.load_optimizer(resumed.state)
-        # Free the loaded state, as the first step needs the memory.
+        # Drop the loaded state dicts to free memory for the first step.
         for key in resumed.state.keys() - {"rng"}:
             del resumed.state[key]
 
@@ -107,19 +106,18 @@ class ManagerState:
         self._load_progress(resumed.reader.skeleton["progress"])
 
     def load_registered(self, key: str) -> None:
-        """Load a part that was registered after the resume."""
+        """Load a part that the script registered after the checkpoint was loaded."""
         name, parts = self._name(key), self._parts()
         if self._resumed is not None and name in self._unclaimed:
             self._unclaimed.remove(name)
             parts[name].load(self._read_part(self._resumed.reader, name, parts[name]))
 
     def training_begins(self) -> None:
-        """Restore the random number generators only now, so that the script's setup cannot advance them."""
+        """Restore the RNG state. This is deferred until now so that the script's setup cannot advance it."""
         if self._resumed is not None:
             restore_generators(self._resumed.state["rng"], self._resumed.reader.part.step)
 
     def first_step_ended(self) -> None:
-        """Release the checkpoint."""
         resumed, self._resumed = self._resumed, None
         if resumed is not None:
             for name in sorted(self._unclaimed):
@@ -152,7 +150,6 @@ class ManagerState:
         return transform({name: saved}, keep_own)[name]
 
     def _samples(self) -> int | None:
-        """Return the position in the data, in a unit that does not depend on the number of ranks."""
         if (sampler := self._sampler) is None:
             return None
         progress, fixed = self._state.progress, sampler.global_batch
@@ -175,9 +172,9 @@ class ManagerState:
 
 
 def _shares_before(samples: int, sampler: BatchSchedule) -> int:
-    """Convert a number of samples to a number of shares (one replica's samples in one step).
+    """Convert a sample count to a count of per-replica batches.
 
-    Round down, unless the resulting position would be in an epoch that has already finished.
+    Rounds down, but rounds up if training would otherwise re-enter a finished epoch.
     """
     shares, epoch = samples // sampler.order.share_size, sampler.samples_per_epoch
     return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)

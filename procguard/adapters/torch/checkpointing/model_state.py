@@ -1,4 +1,8 @@
-"""A model and its optimizer under the names that ``torch.distributed.checkpoint.state_dict`` gives them."""
+"""Gets and sets model and optimizer state dicts, keyed by canonical fully qualified name (FQN).
+
+As in ``torch.distributed.checkpoint.state_dict``, FQNs omit the prefixes added by DDP, ``torch.compile`` and
+activation checkpointing.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +19,16 @@ from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath, TensorNode
 
 WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
-"""The attributes in which ``torch.compile`` and activation checkpointing keep a module."""
 ADDED = "optimizer_added"
-"""The checkpoint key that lists ``(name, requires_grad)`` for each parameter added by ``add_param_group``."""
+"""The checkpoint entry for parameters added by ``add_param_group``: a list of ``(fqn, requires_grad)``."""
 
 
 class ModelState:
-    """A checkpoint's ``model`` and ``optimizer`` entries, in a form independent of wrappers and sharding.
+    """The ``model`` and ``optimizer`` entries of a checkpoint.
 
     Args:
-        shared_by: the ranks that hold identical copies of the unsharded (non-DTensor) parameters.
-        weights: an object whose ``state_dict`` and ``load_state_dict`` are used instead of the model's.
+        replicated_ranks: the ranks that hold identical copies of the non-DTensor parameters.
+        weights: if given, its ``state_dict`` and ``load_state_dict`` are called instead of the model's.
     """
 
     def __init__(
@@ -39,10 +42,10 @@ class ModelState:
         self._names: dict[str, str] = {}
         self._initial_groups = len(optimizer.param_groups)
         self.parameters: dict[str, torch.Tensor] = {}
-        """The model's parameters by name, as of the last ``read``."""
+        """The model's parameters by FQN, as of the last ``read``."""
 
     def read(self) -> dict[str, Any]:
-        """Return references to the current values."""
+        """Return the state to checkpoint, without copying tensors."""
         weights = {self._name(key): value for key, value in self._weights_now().items()}
         named = self.model.named_parameters(remove_duplicate=False)
         self.parameters = {self._name(key): each for key, each in named}
@@ -54,7 +57,8 @@ class ModelState:
         }
         groups = [group | {"params": own} for group, own in zip(state["param_groups"], names, strict=True)]
         by_name = {by_index.get(index, index): value for index, value in state["state"].items()}
-        kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__  # Accelerate wraps it
+        # Accelerate wraps the optimizer
+        kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__
         added = [name for group in names[self._initial_groups :] for name in group]
         return {
             "model": weights,
@@ -64,7 +68,7 @@ class ModelState:
         }
 
     def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
-        """Given the key path of a weight or of its optimizer state, return the parameter."""
+        """Return the parameter for a key path such as ``("optimizer", "state", fqn, "exp_avg")``."""
         if path[0] == "model":
             return self.parameters.get(str(path[1]))
         if path[:2] == ("optimizer", "state"):
@@ -72,14 +76,17 @@ class ModelState:
         return None
 
     def spans(self, ranks: int) -> bool:
-        """Return whether the model is replicated or sharded over ``ranks`` ranks (not a pipeline stage)."""
+        """Return whether the model is replicated or sharded over that many ranks.
+
+        False for a pipeline stage.
+        """
         meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
         return ranks in (len(self.shared_by), *meshes)
 
     def difference(self, own: dict[str, Any], saved: dict[str, Any]) -> str | None:
-        """Describe a mismatch in keys, shapes or optimizer class between two states, or return None.
+        """Describe how ``saved`` differs in keys, shapes or optimizer class. Returns None if it matches.
 
-        ``own`` is the current state, and ``saved`` is the checkpoint's state without its tensor data.
+        ``saved`` has ``TensorNode`` placeholders instead of tensors.
         """
         ours, theirs = own["model"], saved["model"]
         if name := min(ours.keys() ^ theirs.keys(), default=None):
@@ -93,13 +100,13 @@ class ModelState:
         return None
 
     def load_model(self, state: dict[str, Any]) -> None:
-        values = self._weights_now()  # carries the module versions that load_state_dict consults
+        values = self._weights_now()  # reuse this dict: load_state_dict needs its _metadata
         for key in values:
             values[key] = state["model"][self._name(key)]
         (self._weights or self.model).load_state_dict(values)
 
     def load_optimizer(self, state: dict[str, Any]) -> None:
-        """Load the optimizer's state. Raises ``UsageError`` if it was saved for other parameters."""
+        """Raises ``UsageError`` if the checkpoint's parameter groups do not match the optimizer's."""
         saved = state["optimizer"]
         theirs = [group["params"] for group in saved["param_groups"]]
         self._add_groups(theirs[len(self.optimizer.param_groups) :], dict(state[ADDED] or ()))
@@ -118,7 +125,7 @@ class ModelState:
         self.optimizer.load_state_dict(saved | {"state": by_index, "param_groups": groups})
 
     def _add_groups(self, missing: list[list[str]], added: dict[str, bool]) -> None:
-        """Add the parameter groups that the saved optimizer got from ``add_param_group`` during training."""
+        """Replay the ``add_param_group`` calls that were made before the checkpoint was saved."""
         names = {name for group in missing for name in group}
         if names and names <= added.keys() - {name for group in self._optimized() for name in group}:
             restore_groups(self.optimizer, [[self.parameters[name] for name in group] for group in missing])

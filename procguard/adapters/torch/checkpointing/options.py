@@ -17,7 +17,7 @@ STOP_SIGNALS = ("SIGTERM", "SIGUSR1")
 
 @dataclass(frozen=True)
 class CheckpointOptions:
-    """Validated arguments. Raises ``UsageError``."""
+    """Validated checkpoint arguments. The constructor raises ``UsageError`` for an invalid value."""
 
     checkpoint_dir: Path
     checkpoint_every: int | timedelta = timedelta(minutes=10)
@@ -43,7 +43,7 @@ class CheckpointOptions:
 
     @classmethod
     def take(cls, arguments: dict[str, Any]) -> CheckpointOptions | None:
-        """Remove the options from ``arguments`` and return them. Returns None if no option is set."""
+        """Pop the checkpoint options from a dict of keyword arguments. Returns None if none is set."""
         values = {each.name: arguments.pop(each.name, None) for each in fields(cls)}
         given = {name: value for name, value in values.items() if value is not None}
         if (directory := given.pop("checkpoint_dir", None)) is None:
@@ -59,13 +59,13 @@ class CheckpointOptions:
         return cls(path, **given)
 
     def buffers(self, has_keeper: bool) -> int:
-        """Return how many snapshots (in-memory copies of the training state) to hold.
+        """Return how many buffers to allocate for snapshots (in-memory copies of the training state).
 
-        The default is two, or three if ``snapshot_every`` is set. With three buffers, snapshots can alternate
-        between two of them while a checkpoint is written from the third.
+        Snapshots are double-buffered by default. Setting ``snapshot_every`` adds a third buffer, so that
+        snapshots stay on schedule while one buffer is being written to disk.
 
-        ``has_keeper`` is whether ``procguard-run`` keeps snapshots across restarts. If it does not, a
-        snapshot is only used to write the next checkpoint, so at most one is held.
+        Snapshots survive a restart only under ``procguard-run``. Otherwise, they merely stage data for
+        asynchronous checkpoints, so one buffer is enough.
         """
         default = 2 if self.snapshot_every is None else 3
         wanted = default if self.snapshot_buffers is None else self.snapshot_buffers

@@ -1,4 +1,7 @@
-"""Reads a saved state into this rank's layout, whatever the layout of the ranks that saved it."""
+"""Reads a checkpoint or an in-memory snapshot, and reshards its tensors to this rank's layout.
+
+Tensors are stored as *chunks* (shards). The rank that saved a chunk is its *holder*.
+"""
 
 from __future__ import annotations
 
@@ -35,20 +38,18 @@ from procguard.snapshots.slots import Snapshot
 from procguard.system.files import opened
 
 PIECE_BYTES = 1 << 20
-"""The size of each read. It is small, so that the data is still in the CPU's cache for the checksum."""
+"""Reads are kept small so that the data is still in the CPU cache when it is checksummed."""
 
 
 class Reader:
     """An open snapshot or checkpoint. Reads raise ``Damaged`` or ``OSError``.
 
     Args:
-        descriptor_of: returns the file descriptor of a holder's data. A holder is the rank that saved a chunk
-            of a tensor.
-        verifies: whether to verify the checksums of the tensors.
+        get_fd: maps a rank to the descriptor of the file that contains its chunks.
 
     Attributes:
-        part: the state that this rank saved, or another rank's state if this rank saved none.
-        skeleton: the structure and plain values of ``part``, without the contents of its arrays.
+        part: the state saved by this rank. Falls back to another rank's if the world size has grown.
+        skeleton: the state dict of ``part``, with ``TensorNode`` placeholders instead of tensors.
     """
 
     def __init__(self, parts: list[Part], rank: int, descriptor_of: Callable[[int], int], *, verifies: bool):
@@ -63,9 +64,9 @@ class Reader:
 
     @classmethod
     def of_checkpoint(cls, directory: CheckpointDirectory, step: int, rank: int, files: ExitStack) -> Reader:
-        """Open a checkpoint. Its open files stay readable even if another replica deletes it.
+        """Open a checkpoint. File descriptors are registered with ``files``, which the caller must close.
 
-        The files are closed when ``files`` is closed.
+        A file that is already open stays readable if another replica deletes the checkpoint.
         """
         descriptors: dict[int, int] = {}
 
@@ -81,11 +82,11 @@ class Reader:
         return cls(directory.read(step)[0], rank, descriptor_of, verifies=True)
 
     def read(self, path: KeyPath, example: Any, model: ModelState) -> Any:
-        """Return the value at a path of dictionary keys.
+        """Read the entry at ``path`` in the nested state dict, such as ``("model",)``.
 
         Args:
-            example: the current value, whose DTensors give the layout. The tensors of the model and the
-                optimizer are filled in place.
+            template: the live value of that entry. Loaded DTensors are sharded like their counterparts in it.
+                Parameters and optimizer state are loaded in place.
         """
         node = self.part.state
         for key in path:
@@ -93,7 +94,7 @@ class Reader:
         return self._value(node, path, example, model)
 
     def verify(self, value: Any) -> None:
-        """Verify the checksums of the tensors in ``value``, a subtree of ``skeleton`` that is read later."""
+        """Verify the checksums of the tensors in ``value``, which is a subtree of ``skeleton``."""
         for _, node in leaves(value) if self._verifies else ():
             if isinstance(node, TensorNode):
                 for holder, chunk in self._chunks.get((node.key, node.group), ()):
@@ -169,17 +170,18 @@ def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:
 
 
 def _target(node: TensorNode, example: Any, parameter: Any) -> torch.Tensor:
-    """Return the tensor to read into. Missing optimizer state is created with its parameter's layout."""
+    """Optimizer state that does not exist yet is allocated with its parameter's layout."""
     dtype = _dtype(node.dtype)
     fits = isinstance(example, torch.Tensor) and list(example.shape) == node.shape
     if fits and parameter is not None:
         return example.detach()
     like = example if fits else parameter
     if like is not None and node.shape and list(like.shape) == node.shape:
-        if is_dtensor(like) or parameter is not None:  # also keeps the strides, which fused optimizers need
+        if is_dtensor(like) or parameter is not None:  # fused optimizers need matching strides
             return torch.empty_like(like, dtype=dtype, requires_grad=False)
     elif is_dtensor(like) and node.sharding is not None:
-        from torch.distributed.tensor import Replicate, Shard, empty  # already loaded: a DTensor exists
+        # Cheap: the DTensor module is already loaded
+        from torch.distributed.tensor import Replicate, Shard, empty
 
         mesh = like.device_mesh
         sharding = node.sharding if len(node.sharding) == mesh.ndim else [None] * mesh.ndim
@@ -203,6 +205,6 @@ def _dtype(name: str) -> torch.dtype:
 
 
 def bytes_of(tensor: torch.Tensor) -> memoryview:
-    """Return the memory of a contiguous tensor on the CPU."""
+    """Return a zero-copy byte view of a contiguous CPU tensor."""
     flat = tensor.as_strided((tensor.numel(),), (1,))
     return memoryview(flat.view(torch.uint8).numpy())

@@ -1,4 +1,4 @@
-"""Chooses the snapshot or checkpoint to resume from: the newest one that all ranks can read intact."""
+"""Resumes from the newest in-memory snapshot or on-disk checkpoint that is intact on all ranks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 
 class Candidate(NamedTuple):
-    """A state to resume from. Candidates are tried in descending order of their fields."""
+    """A snapshot or checkpoint. Field order is sort order, and the greatest candidate is tried first."""
 
     is_trusted: bool
     """False if the job has repeatedly resumed from this snapshot without completing a step."""
@@ -29,8 +29,6 @@ class Candidate(NamedTuple):
 
 
 class Resumed(NamedTuple):
-    """The result of a successful resume."""
-
     reader: Reader
     state: dict[str, Any]
     slot: Slot | None
@@ -40,10 +38,10 @@ class Resumed(NamedTuple):
 
 
 class Resumption:
-    """Selects and reads the state to resume. All ranks make the same calls and raise the same errors.
+    """Selects and reads the state to resume from. Collective: an error on one rank is raised on all.
 
     Args:
-        slots: the in-memory snapshot buffers of all ranks on this node.
+        slots: the snapshot buffers of all ranks on this node.
     """
 
     def __init__(self, directory: CheckpointDirectory, ranks: RankGroup, slots: list[Slot]) -> None:
@@ -57,7 +55,7 @@ class Resumption:
 
         Raises:
             CheckpointError: all checkpoints are damaged, or the file system failed.
-            UsageError: from ``read``, or the format is unknown.
+            UsageError: ``read`` rejected the state, or the checkpoint format is unknown.
         """
         damaged: list[int] = []
         problems: list[str | None] = []
@@ -84,7 +82,7 @@ class Resumption:
                 damaged.append(chosen.step)
             else:
                 del self._snapshots[chosen.snapshot]
-        if problems:  # a failed read may have overwritten part of the model
+        if problems:  # cannot train from scratch: a failed read may have overwritten some weights
             raise CheckpointError(
                 f"all checkpoints in {self._directory.path} are damaged ({next(filter(None, problems))}); "
                 "restore one from a backup, or move them away to train from the start"
@@ -94,7 +92,7 @@ class Resumption:
     def _attempt(
         self, step: int, snapshot: Snapshot | None, read: Callable[[Reader], dict[str, Any]], files: ExitStack
     ) -> tuple[Reader, dict[str, Any]] | str:
-        """Return what was read, or a description of the damage."""
+        """Return the reader and the state, or an error message if the data is corrupt."""
         rank = self._ranks.rank
         try:
             if snapshot is None:
@@ -104,7 +102,7 @@ class Resumption:
             return reader, read(reader)
         except Damaged as error:
             return str(error)
-        except OSError as error:  # may be transient, so do not fall back to an older checkpoint
+        except OSError as error:  # I/O errors may be transient, so do not fall back to an older checkpoint
             raise CheckpointError(f"cannot read {self._directory.place(step)}: {error}") from error
 
     def _candidates(self) -> list[Candidate]:
@@ -125,7 +123,10 @@ class Resumption:
         return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
 
     def _spill(self) -> None:
-        """Write snapshots to disk if lost or renumbered nodes prevent resuming directly from memory."""
+        """Write this node's snapshots to disk, where all ranks can read them.
+
+        Needed when some ranks have no snapshot in local memory, because nodes were lost or ranks reassigned.
+        """
         snapshots, self._snapshots = list(self._snapshots.values()), {}
         nodes = self._ranks.gather(snapshots and [snapshots[0].name, min(snapshots[0].held)])
         if not snapshots or nodes.index(nodes[self._ranks.rank]) != self._ranks.rank:

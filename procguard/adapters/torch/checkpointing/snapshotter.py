@@ -1,12 +1,15 @@
-"""``Snapshotter``: one rank's snapshots and checkpoints, from the resume to the final write.
+"""Asynchronous checkpointing for one rank, used by the Manager and ``Checkpointer``.
 
-Every rank of a replica makes these calls in each step::
+A *snapshot* is a copy of the training state in host memory. If ``procguard-run`` (the torchrun replacement)
+launched the process, it keeps snapshots across restarts. A *checkpoint* is a copy on disk.
 
-    forward, backward     the previous snapshot is copied meanwhile
-    wait()                before anything changes the weights
-    vote()                starts a small collective
-    the update
-    step_ended()          acts on the votes
+All ranks of a replica make the same calls. A typical step is::
+
+    forward, backward     # overlaps with copying the previous step's snapshot
+    wait()                # waits for that copy
+    vote()                # starts an async all-reduce of a few flags
+    optimizer.step()
+    step_ended()          # takes a snapshot or checkpoint, depending on the flags
 """
 
 from __future__ import annotations
@@ -49,9 +52,7 @@ from procguard.system.threads import JobThread
 STALL_S = 30.0
 FINAL_STALL_S = 600.0
 OTHER_WRITER_S = 2.0
-"""How long another replica's write of the final checkpoint may stall. After that, this replica writes the
-checkpoint itself.
-"""
+"""Write the final checkpoint ourselves if the replica in charge of it stalls for this long."""
 
 _log = logging.getLogger(__name__)
 
@@ -72,7 +73,7 @@ class CheckpointStatus(NamedTuple):
 
 
 class _Taken(NamedTuple):
-    """A snapshot that was begun."""
+    """A snapshot whose copy may still be in progress."""
 
     step: int
     buffer: Buffer
@@ -89,18 +90,17 @@ class _Taken(NamedTuple):
 
 
 class Snapshotter:
-    """Takes one rank's snapshots and writes its checkpoints. All ranks must create it.
+    """Takes one rank's snapshots and writes its checkpoints. The constructor is a collective call.
 
     Args:
-        read: returns the extra state to save, such as a scheduler's. The model, the optimizer and the random
-            number generators are saved without it.
-        job: identifies the job that this replica belongs to. None if the job has no other replicas.
+        read: returns extra state to save, such as a scheduler's. Model, optimizer and RNG state are always
+            saved.
+        job: identifies a job with several replicas. None for a single-replica job.
         exits_on_restart: exit as soon as ``procguard-run`` announces a restart. Set this if the process
-            handles SIGTERM as a stop request. The SIGTERM that ``procguard-run`` sends for a restart does not
-            terminate such a process.
+            catches SIGTERM, because ``procguard-run`` normally relies on that signal to terminate it.
 
     Attributes:
-        files: holds the files of the resumed checkpoint open.
+        files: the open files of the checkpoint that was loaded.
     """
 
     def __init__(
@@ -122,26 +122,24 @@ class Snapshotter:
         self._copier = JobThread("procguard-snapshot")
         self._resources.callback(self._copier.close, STALL_S)
         self._is_symmetric = all(ranks.gather(model.spans(ranks.size)))
-        """False if the ranks may hold different stages of the model. Resuming then needs as many ranks."""
+        """False with pipeline parallelism, where resuming requires an unchanged world size."""
         self._capturer = Capturer(model, ranks.rank)
         self._layout: tuple[list[Form], tuple[Chunk, ...], int] | None = None
         self._volatile: set[str] = set()
-        """Trained tensors that were seen to change outside the optimizer's step."""
+        """Keys of tensors that were modified outside ``optimizer.step``. They are copied synchronously."""
         self._versions: list[tuple[str, torch.Tensor, int]] = []
         self._taken: _Taken | None = None
         self._newest: _Taken | None = None
         self._resumed_slot: Slot | None = None
         self._write: Write | None = None
         self._is_write_direct = False
-        """Whether the current write reads the live tensors instead of a snapshot."""
         self._votes: Callable[[], list[int]] | None = None
         self._own_vote = Vote()
         self._rounds = 0
-        """The number of ``vote`` calls so far."""
         self._committed_round = 0
-        """The number of ``vote`` calls up to the last commit. All ranks put it in the saved state's name."""
+        """The value of ``_num_votes`` at the last committed step. Used in snapshot IDs."""
         self._cost_s: float | None = None
-        """The time that the last snapshot took from training. None for a buffer's first use."""
+        """How long the last snapshot delayed training. None if that included allocating the buffer."""
         self._disk = DiskStatus(self.directory, STALL_S)
 
     def _connect(self, job: Job | None) -> None:
@@ -163,9 +161,8 @@ class Snapshotter:
         self._session = sessions[0]
         self._job = job or Job("a job with one replica", (nodes[0] or self._session,))
         self._link = link if all(nodes) else None
-        # Each node keeps its own copy of a replicated tensor. If procguard-run does not keep snapshots across
-        # restarts, a snapshot is only used to write a checkpoint. One copy in total is then enough, so treat
-        # all ranks as one node.
+        # A replicated tensor is stored once per node. If snapshots do not survive restarts, that redundancy
+        # is useless, so treat all ranks as one node.
         self._nodes = nodes if self._link else ("",) * ranks.size
         self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
         if self._link is None:
@@ -182,13 +179,13 @@ class Snapshotter:
         if self._exits_on_restart:
             os._exit(STOPPED)
 
-    # --- the start ----------------------------------------------------------------------------------
+    # --- resuming -----------------------------------------------------------------------------------
 
     def resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
         """Load the newest intact state, if there is one, and mark the directory as in use by this job.
 
         Args:
-            read: reads the saved state other than the model, the optimizer and the random number generators.
+            read: reads everything except the model, optimizer and RNG state.
             load: applies the state, including the model and the optimizer.
 
         Raises:
@@ -255,7 +252,7 @@ class Snapshotter:
                 self._disk.newest = step, self.directory.read(step)[1]
 
     def _plan_buffers(self, resumed: Resumed | None) -> None:
-        """Release surplus buffers, and arrange for the buffer with the resumed snapshot to be reused last."""
+        """Free unneeded buffers, and order the rest so that the loaded snapshot is overwritten last."""
         order = sorted(range(len(self._buffers)), key=lambda i: self._buffers[i].slot is self._resumed_slot)
         unused = len(order) - self._options.buffers(self._link is not None)
         for index in order[:unused]:
@@ -273,7 +270,7 @@ class Snapshotter:
     # --- each step ----------------------------------------------------------------------------------
 
     def wait(self) -> None:
-        """Block until the state's tensors can be modified safely."""
+        """Block until background copies have finished, so that the weights can be modified safely."""
         taken, self._taken = self._taken, None
         if taken is not None:
             began = time.perf_counter()
@@ -290,7 +287,7 @@ class Snapshotter:
         self._versions = []
 
     def save_soon(self) -> None:
-        """Write the newest snapshot to disk now, and another checkpoint after the next step. Thread-safe."""
+        """Start writing the newest snapshot to disk, and also checkpoint after the next step. Thread-safe."""
         self._schedule.request_checkpoint()
         with suppress(OSError):  # another thread may have closed the snapshot buffers
             complete = filter(None, (buffer.slot.content() for buffer in self._buffers))
@@ -299,13 +296,12 @@ class Snapshotter:
                 write.start(lambda write: write.write(held.contents.part, held.read))
 
     def vote(self, step: int | None, *, leads: bool = True, stops: bool = False) -> None:
-        """Start the collective in which the ranks decide whether to snapshot, checkpoint or stop.
+        """Start the all-reduce in which the ranks decide whether to snapshot, checkpoint or stop.
 
         Args:
-            step: the step number, or None if the step did not commit. Ranks run the same collective in both
-                cases, so it is safe if only some of them pass None.
-            leads: whether this replica is the one that writes checkpoints.
-            stops: whether this rank votes to stop training.
+            step: the step number, or None if this rank discarded the step. The ranks need not agree on this,
+                because the all-reduce runs either way.
+            is_writer: whether this replica is responsible for writing checkpoints.
         """
         self._rounds += 1
         if step is None:
@@ -394,8 +390,8 @@ class Snapshotter:
                 later.append((view, data))
             else:
                 now.append((view, data))
-        # On a buffer's first use, copy nothing in the background. It may not be known yet which tensors the
-        # forward pass changes.
+        # Copy synchronously on a buffer's first use, because we may not know yet which tensors the forward
+        # pass modifies.
         if blocks or is_new:
             now, later = now + later, []
         Copy(now).run()
@@ -419,15 +415,15 @@ class Snapshotter:
         except (OSError, MemoryError) as error:
             _log.warning("Discarding the snapshot of step %d: %s", index.part.step, error)
             raise CheckpointError(str(error)) from None
-        if self._cost_s is not None and copy.uses_cpu:  # the copy takes CPU time from training
+        if self._cost_s is not None and copy.uses_cpu:  # a background copy competes with training for CPU
             self._cost_s += time.thread_time() - began
 
-    # --- the disk -----------------------------------------------------------------------------------
+    # --- writing to disk ----------------------------------------------------------------------------
 
     def _begin_write(
         self, step: int, taken: _Taken | None, work: Callable[[Write, Part, ReadChunk], None]
     ) -> Write:
-        """Start writing the snapshot ``taken`` to disk. If it is None, write the live tensors instead."""
+        """Start writing a snapshot to disk, or the live tensors if ``taken`` is None."""
 
         def from_snapshot(write: Write) -> None:
             assert taken is not None
@@ -470,7 +466,7 @@ class Snapshotter:
         # Remove the files of earlier checkpoints that stayed incomplete because another rank's write failed.
         self.directory.remove_staged(part.step, self._session)
         write.write(part, read)
-        if not write.is_published:  # ``status`` must report the checkpoint if another rank completes it later
+        if not write.is_published:  # another rank may complete the checkpoint later
             self._disk.expect(part.step)
 
     def _is_writing(self) -> bool:
@@ -485,7 +481,7 @@ class Snapshotter:
         return False
 
     def status(self) -> CheckpointStatus:
-        """Return the newest snapshot and checkpoint. It never touches the disk."""
+        """Never blocks on disk I/O."""
         now, newest, checkpoint = time.time(), self._newest if self._link else None, self._disk.newest
         return CheckpointStatus(
             newest.step if newest else None,
@@ -496,24 +492,24 @@ class Snapshotter:
             self._disk.error,
         )
 
-    # --- the end ------------------------------------------------------------------------------------
+    # --- shutdown -----------------------------------------------------------------------------------
 
     def finish(self, step: int | None, *, has_failed: bool, waits: bool, leads: bool = True) -> None:
-        """Write the final checkpoint. This starts no collective, so it also works in an exit handler.
+        """Write the final checkpoint. Starts no collectives, so it is safe in an exit handler.
 
         Args:
-            step: the step to save. Pass None if the live state may be inconsistent, to write the newest
+            step: the step to save. If the live tensors may be inconsistent, pass None to save the newest
                 snapshot instead.
             has_failed: whether training is ending because of an exception, perhaps on this rank only.
-            waits: return only when the other ranks have written their parts too.
-            leads: False if another replica is expected to write the same step.
+            wait_for_ranks: block until the other ranks have written their shards too.
+            is_writer: False if another replica is expected to write this checkpoint.
 
         Raises:
             CheckpointError: the write failed.
         """
         self.wait()
         if has_failed and self._link is not None:
-            return  # procguard-run keeps the snapshot for a restart, or else writes it to disk
+            return  # procguard-run will resume from the last snapshot or write it to disk
         if has_failed:
             step = None
         elif waits and self._votes is not None:
@@ -556,12 +552,12 @@ class Snapshotter:
             )
 
     def announce_stop(self) -> None:
-        """Notify ``procguard-run`` that the coming exit was requested."""
+        """Tell ``procguard-run`` that this process is exiting on request and must not be restarted."""
         if self._link is not None:
             self._link.announce_stop()
 
     def close(self) -> None:
-        """Release the directory. Snapshots that are not on disk stay with ``procguard-run``."""
+        """Release the checkpoint directory. ``procguard-run`` keeps any snapshots not yet written to disk."""
         self._exits_on_restart = False
         if self._write is not None:
             self._write.cancel("training has ended")

@@ -1,4 +1,4 @@
-"""Writes one rank's checkpoint parts on background threads, which a hung disk may block indefinitely.
+"""Writes checkpoints on background threads, so that a hung disk cannot block training.
 
 Each rank *stages* its part of a checkpoint by writing it to a temporary location. The last rank to finish
 *publishes* the checkpoint, which makes it visible to readers.
@@ -22,12 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 class Write:
-    """A write in progress. ``keep`` is the number of checkpoints to retain in the directory.
-
-    Attributes:
-        is_published: whether the complete checkpoint is known to be on disk.
-        error: why the write failed.
-    """
+    """One rank's write of one checkpoint. ``keep`` is the number of checkpoints to retain on disk."""
 
     def __init__(self, directory: CheckpointDirectory, step: int, keep: int) -> None:
         self._directory, self.step, self._keep = directory, step, keep
@@ -49,7 +44,6 @@ class Write:
 
     @property
     def stalled_s(self) -> float:
-        """The time since the last progress of a running write."""
         return time.monotonic() - self._progress_at if self.is_running else 0.0
 
     def wait(self, stall_s: float) -> None:
@@ -60,7 +54,7 @@ class Write:
                 return
 
     def cancel(self, why: str) -> None:
-        """Cancel the write. An incompletely written part is never staged."""
+        """Cancel the write. A partially written file is never published."""
         self.error = self.error or why
         self._canceled.set()
 
@@ -108,10 +102,7 @@ class Write:
 
 
 class DiskStatus:
-    """Tracks one rank's writes, the newest checkpoint and the last error. Reading it never touches the disk.
-
-    Args:
-        stall_s: the time without progress after which a write is reported as stalled.
+    """Tracks the outcome of one rank's checkpoint writes. Its attributes can be read without disk I/O.
 
     Attributes:
         newest: the step and Unix time of the newest checkpoint that was found or written.
@@ -136,17 +127,15 @@ class DiskStatus:
         return False
 
     def expect(self, step: int) -> None:
-        """Watch in the background for another rank to publish a checkpoint that this rank has staged."""
         threading.Thread(target=self._await_publication, args=(step,), daemon=True).start()
 
     def saved(self, step: int) -> None:
-        """Record that a checkpoint is complete."""
         self.error = None
         if self.newest is None or step > self.newest[0]:
             self.newest = step, time.time()
 
     def report(self, problem: str) -> None:
-        """Record a problem, and log it unless it is a repetition."""
+        """Record an error, and log it unless it repeats the previous one."""
         if problem != self.error:
             _log.warning(
                 "Checkpoints in %s are failing, and training continues: %s", self._directory.path, problem
@@ -154,7 +143,8 @@ class DiskStatus:
         self.error = problem
 
     def _await_publication(self, step: int) -> None:
-        watch = Write(self._directory, step, keep=1)  # only waits; ``keep`` is unused
+        # This Write only polls for publication, so keep is unused
+        watch = Write(self._directory, step, keep=1)
         with suppress(OSError):
             watch.await_others(self._stall_s)
         if watch.is_published:
