@@ -1,9 +1,9 @@
 """Tracks a *standing quorum*: a quorum that its members reuse at every step instead of requesting a new one.
 
-The quorum has a *lease*. Members stop using it if they lose contact with the lighthouse (the quorum server)
-for that long. Until the lease expires, even silent members may still be training, so no other quorum may
-form. The exception is when a member is known to have exited or has requested a new quorum, because the others
-cannot complete a collective without it.
+Members stop using the quorum if they lose contact with the lighthouse (the quorum server) for longer than a
+timeout, the *lease*. Until the lease expires, even silent members may still be training, so no other quorum
+may form. The exception is when a member is known to have exited or has requested a new quorum, because the
+others cannot complete a collective without it.
 
 To change the membership, the lighthouse broadcasts a ``Regroup``, which tells the members at which step to
 request a new quorum. It picks a step far enough ahead that every member is notified in time.
