@@ -1,13 +1,15 @@
-"""The I/O thread of a process group, and its queue of tasks (pending collectives and connection setup).
+"""The background thread that runs the collectives of the TCP ring process group.
 
-The thread owns every socket and does all the work, and callers only wait on futures. Tasks are removed
-from the queue under the quorum's lock, and the thread that removes a task completes its future. The I/O
-thread removes a task that has finished. A thread that ends the quorum (on abort, timeout, peer failure or
-reconfiguration) removes all remaining tasks. As a result:
+A *quorum* is one set of ranks that train together. Each quorum has a queue of *tasks*: connection setup
+first, then the collectives. The I/O thread owns all sockets, and callers only wait on futures.
+
+Any thread may end a quorum (on abort, timeout, peer failure or reconfiguration), which fails its queued
+tasks. That races with the I/O thread finishing a task, so only the thread that dequeues a task may complete
+its future. As a result:
 
 - Each future is completed exactly once.
-- Only a finished task writes to the caller's buffers.
-- ``RingQuorum.end`` never waits for the network or for a copy.
+- An aborted collective never writes to the caller's buffers.
+- Ending a quorum never waits for the network or for a copy.
 
 No lock is held while buffers are copied or a future's callbacks run.
 """
@@ -30,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 
 class RingQuorum(GroupQuorum):
-    """A quorum whose tasks the I/O thread runs one by one."""
+    """The task queue of one quorum."""
 
     place: RingPlace
 
@@ -44,19 +46,18 @@ class RingQuorum(GroupQuorum):
             self._wake()
 
     def head(self) -> Task | None:
-        """The task to work on next."""
         with self._lock:
             return next(iter(self._tasks), None)
 
 
 class IoThread:
-    """The I/O thread: forms the ring of the current quorum and runs its collectives one by one."""
+    """Connects the ring for the current quorum, then runs that quorum's collectives in order."""
 
     def __init__(self, listener: socket.socket, current_quorum: Callable[[], RingQuorum | None]) -> None:
         self._current_quorum = current_quorum
         self._wakeup = Wakeup()
         self._rendezvous = Rendezvous(listener, self._wakeup)
-        self._quorum: RingQuorum | None = None  # the quorum being served; may lag behind the current one
+        self._quorum: RingQuorum | None = None  # may lag behind ``current_quorum()``
         self._ring: Ring | None = None
         self._sequence = 0
         self._is_stopping = False
@@ -65,7 +66,7 @@ class IoThread:
         self._thread.start()
 
     def wake(self) -> None:
-        """Make the thread check the current quorum again. Thread-safe."""
+        """Wake the thread so that it notices a new task or a quorum change. Thread-safe."""
         self._wakeup.wake()
 
     def missing(self) -> str:
@@ -77,7 +78,7 @@ class IoThread:
         """Stop the thread, which closes all sockets."""
         self._is_stopping = True
         self.wake()
-        if self._thread is not threading.current_thread():  # a future's callback may shut the group down
+        if self._thread is not threading.current_thread():  # a future's callback may call stop()
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
@@ -90,7 +91,7 @@ class IoThread:
                     assert quorum is not None
                     quorum.end(error)
                 except Exception as error:  # noqa: BLE001 (reported to the waiting callers)
-                    # A bug or a memory error. Fail the waiters, and keep the thread for the next quorum.
+                    # Fail the pending collectives, but keep the thread alive for the next quorum.
                     _log.exception("the I/O thread of a process group failed")
                     if quorum is not None:
                         quorum.end(CollectiveError(f"I/O thread: {error!r}", quorum.place.quorum_id))
@@ -133,7 +134,7 @@ class IoThread:
             return
         try:
             buffers = payload.deliver()
-        except Exception as error:  # for example, the caller has since made its array read-only
+        except Exception as error:  # for example, an output array has become read-only
             failure = CollectiveError(f"cannot write the result: {error}", quorum.place.quorum_id)
             task.future.set_exception(without_traceback(failure))
             without_frames(error)

@@ -1,8 +1,10 @@
-"""Building blocks of the ring's connections: positions, socket helpers and the handshake.
+"""Socket helpers and the handshake format for the TCP connections (*links*) of a ring all-reduce.
 
-Set up every socket with ``own()`` and close it with ``close_link()``, so that a child process cannot keep a
-dead rank's connection open. The handshake is one fixed-size greeting in each direction: HELLO from the
-connecting side, and WELCOME or REFUSE in reply. ``rendezvous`` does all waiting and makes all decisions.
+In the handshake, each side sends one fixed-size message, its *greeting*. The connecting rank sends HELLO, and
+the accepting rank replies with WELCOME or REFUSE. The ``rendezvous`` module drives this exchange.
+
+Pass every socket to ``prepare_socket()`` and close it with ``close_link()``. Otherwise, a child process could
+keep a dead rank's connection open, and peers would not notice the failure.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ _PROOF_BYTES = 32
 
 
 class RingPlace(Place):
-    """One rank's position in the ring of one quorum."""
+    """One rank's position in the ring."""
 
     @property
     def successor(self) -> int:
@@ -57,17 +59,14 @@ def split_handle(handle: str) -> tuple[str, int]:
 
 
 def own(sock: socket.socket) -> socket.socket:
-    """Make ``sock`` nonblocking, and close it in forked children.
-
-    An inherited copy would hide this process's exit from peers. Python's sockets already close on exec.
-    """
+    """Make ``sock`` nonblocking, and have forked children close their copy of it."""
     sock.setblocking(False)
     return after_fork.own(sock)
 
 
 def close_link(sock: socket.socket) -> None:
-    """Shut down and close a socket, so that the peer sees EOF even if a spawning child holds a copy."""
-    with contextlib.suppress(OSError):  # never connected, or already closed by the peer
+    """Shut down and close a socket, so that the peer sees EOF even if a child process has a copy of it."""
+    with contextlib.suppress(OSError):  # the socket may not be connected
         sock.shutdown(socket.SHUT_RDWR)
     sock.close()
 
@@ -95,14 +94,12 @@ def greet(sock: socket.socket, kind: Kind, place: Place) -> None:
 
 
 class GreetingReader:
-    """Reads one greeting incrementally."""
-
     def __init__(self) -> None:
         self._received = bytearray()
         self._size = _GREETING.size
 
     def proves(self, secret: bytes) -> bool:
-        """Return whether the greeting was signed with ``secret``. Without a secret, every greeting passes."""
+        """Return whether the greeting was signed with ``secret``. Always True if ``secret`` is empty."""
         text, proof = self._received[: _GREETING.size], self._received[_GREETING.size :]
         return not secret or hmac.compare_digest(proof, hmac.digest(secret, text, "sha256"))
 

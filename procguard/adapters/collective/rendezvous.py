@@ -1,16 +1,18 @@
-"""Forms a quorum's ring: each rank connects to its successor and accepts its predecessor.
+"""Connects the ranks of a quorum (the ranks that currently train together) in a TCP ring.
 
-The connecting rank sends a greeting and waits for a reply, which shows whether it reached the right peer. A
-peer that is still in an older quorum holds the connection and replies when it catches up. A peer in a newer
-quorum rejects the connection immediately. An invalid reply shows that an unrelated program has reused the
-port. A connection that closes without a reply is retried.
+Each rank connects to its successor and accepts a connection from its predecessor. The connecting rank sends a
+handshake message (a *greeting*) with its quorum ID. The accepting rank compares that ID with its own:
 
-HTTP clients, port scans and silent connections must not block or break a rendezvous. All sockets are
-therefore nonblocking, greetings have a timeout, and the number of connections is bounded. If the job uses
+- If they match and the sender is the expected predecessor, the connection is accepted.
+- If the sender's quorum is newer, the reply is deferred until the accepting rank has caught up.
+- Otherwise, the connection is rejected.
+
+Stray clients, such as port scanners, must not block or break a rendezvous. All sockets are therefore
+nonblocking, greetings have a timeout, and the number of connections is bounded. If the job uses
 authentication keys, both sides sign their greeting with the quorum's secret.
 
-Everything runs on one I/O thread, which blocks only in ``Rendezvous.poll`` (and in DNS lookups). The caller
-enforces deadlines by calling ``Rendezvous.end``.
+Everything runs on one I/O thread, which blocks only in ``Rendezvous.poll`` (and in DNS lookups). A rendezvous
+has no overall timeout. The caller cancels it with ``Rendezvous.end``.
 """
 
 from __future__ import annotations
@@ -42,13 +44,13 @@ from procguard.errors import CollectiveError, ProtocolError
 from procguard.system.wakeup import Wakeup
 
 ACCEPT_COUNT_MAX = 32  # per poll, so that a connection flood cannot starve other work
-CONNECTION_COUNT_MAX = 64  # a ring needs one per quorum; the rest is for unknown clients
+CONNECTION_COUNT_MAX = 64  # limit on accepted connections that are not part of a ring
 GREETING_TIMEOUT_S = 5.0
-EARLY_TIMEOUT_S = 60.0  # how long to hold a connection from a peer that is already in a later quorum
+EARLY_TIMEOUT_S = 60.0
 ACCEPT_PAUSE_S = 0.1  # retry delay when file descriptors run out
 RETRY_INTERVAL_S = 0.05
-# How long to retry refused connections before concluding that the peer has exited. A running peer would
-# accept them, because it starts listening before it shares its address.
+# A peer that refuses connections for this long is presumed dead. It cannot still be starting, because a rank
+# listens before it publishes its address.
 REFUSED_GRACE_S = 0.5
 
 
@@ -114,7 +116,7 @@ class _OutgoingConnection:
         place = self.place
         if answer.version != VERSION:
             raise self._failed(f"{self._name} speaks ring version {answer.version}, this rank {VERSION}")
-        if answer.kind == Kind.HELLO:  # a TCP self-connection, so nothing listens on that port
+        if answer.kind == Kind.HELLO:  # TCP self-connect: nothing listens on the port
             return self._try_again(ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens"))
         if answer != (VERSION, Kind.WELCOME, place.quorum_id, place.successor, place.world_size):
             raise self._failed(f"{self._name} refused: its quorum has ended or has different ranks")
@@ -124,7 +126,7 @@ class _OutgoingConnection:
         self._selector.modify(sock, selectors.EVENT_READ, self._lost)
 
     def _lost(self) -> None:
-        # The successor sends nothing after its reply, so a readable socket means that it closed.
+        # The successor sends nothing after its reply, so a readable socket means EOF.
         raise self._failed(f"{self._name} left while the ring was being formed")
 
     def _try_again(self, error: OSError) -> None:
@@ -160,20 +162,18 @@ class _Connection:
 
 
 class _Acceptor:
-    """Accepts connections, and finds the predecessor among them."""
-
     def __init__(self, listener: socket.socket, selector: selectors.BaseSelector) -> None:
         self._listener = listener
         self._selector = selector
-        self._connections: list[_Connection] = []  # in order of arrival
-        self._place: RingPlace | None = None  # this rank's place in the latest quorum, even if it has ended
+        self._connections: list[_Connection] = []  # oldest first
+        self._place: RingPlace | None = None  # from the latest quorum; kept after that quorum ends
         self._accept_at = math.inf
         self._is_open = False
         self.predecessor: socket.socket | None = None
         selector.register(listener, selectors.EVENT_READ, self._accept)
 
     def expect(self, place: RingPlace) -> None:
-        """Start expecting the predecessor of ``place``, and check the connections that arrived early."""
+        """Start accepting the predecessor for a new quorum. It may already have connected."""
         self._place = place
         self._is_open = place.world_size > 1
         for connection in [connection for connection in self._connections if connection.greeting is not None]:
@@ -213,7 +213,7 @@ class _Acceptor:
                 sock = own(self._listener.accept()[0])
             except (BlockingIOError, ConnectionAbortedError):
                 return
-            except OSError:  # out of file descriptors or memory; the listener stays readable meanwhile
+            except OSError:  # out of file descriptors or memory; back off to avoid a busy loop
                 self._selector.unregister(self._listener)
                 self._accept_at = time.monotonic() + ACCEPT_PAUSE_S
                 return
@@ -226,9 +226,9 @@ class _Acceptor:
 
     def _read_greeting(self, connection: _Connection) -> None:
         if connection not in self._connections:
-            return  # the connection was dropped earlier in this poll
+            return
         if connection.greeting is not None:
-            return self._drop(connection)  # it closed, or sent data before the reply
+            return self._drop(connection)  # the peer disconnected or violated the handshake
         try:
             connection.greeting = connection.reader.read(connection.sock)
         except (OSError, ProtocolError):
@@ -237,7 +237,7 @@ class _Acceptor:
             self._settle(connection)
 
     def _settle(self, connection: _Connection) -> None:
-        """Hold, accept or reject a peer whose greeting has arrived."""
+        """Accept or reject a connection, or defer the reply if the peer is in a newer quorum."""
         place, greeting = self._place, connection.greeting
         assert greeting is not None
         if place is None or (greeting.version == VERSION and greeting.quorum_id > place.quorum_id):
@@ -259,7 +259,7 @@ class _Acceptor:
         )
 
     def _watch(self, sock: socket.socket, place: RingPlace) -> None:
-        """Handle input from the predecessor before the ring is complete: its first operation, or EOF."""
+        """Raise if the predecessor has disconnected. If it sent data instead, leave that for the ring."""
         try:
             is_alive = bool(sock.recv(1, socket.MSG_PEEK))
         except OSError:
@@ -277,16 +277,16 @@ class _Acceptor:
 
 
 class Rendezvous:
-    """Connects this rank to its neighbors in each quorum, and handles all other incoming connections."""
+    """Connects this rank to its two ring neighbors, once per quorum."""
 
     def __init__(self, listener: socket.socket, wakeup: Wakeup) -> None:
-        self._selector = selectors.PollSelector()  # no file descriptor of its own that a fork could share
+        self._selector = selectors.PollSelector()  # unlike epoll, poll shares no state with forked children
         self._selector.register(wakeup, selectors.EVENT_READ, wakeup.clear)
         self._acceptor = _Acceptor(listener, self._selector)
         self._outgoing: _OutgoingConnection | None = None
 
     def begin(self, place: RingPlace) -> None:
-        """Start forming the ring of ``place``. Call ``poll`` to make progress."""
+        """Start connecting to this rank's neighbors in a new quorum. Call ``poll`` to make progress."""
         self.end()
         self._acceptor.expect(place)
         if place.world_size > 1:
@@ -306,7 +306,7 @@ class Rendezvous:
             respond()
 
     def links(self) -> Links | None:
-        """Hand over both links once they are established, or return None."""
+        """Return both connections, or None until both are established. The caller must close them."""
         successor, predecessor = self._outgoing, self._acceptor.predecessor
         if successor is None or successor.sock is None or not successor.is_answered or predecessor is None:
             return None

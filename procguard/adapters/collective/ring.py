@@ -1,14 +1,14 @@
-"""Ring all-reduce over two TCP links: reduce-scatter, then all-gather (Patarasuk and Yuan, 2009).
+"""Ring all-reduce over TCP: reduce-scatter, then all-gather (Patarasuk and Yuan, 2009).
 
-A buffer is split into one segment per rank. In each of ``2 * (n - 1)`` steps, a rank sends one segment to its
-successor and receives another from its predecessor. Each segment is reduced to its final value on one rank
-and copied from there, so all ranks get bitwise identical results.
+A buffer is split into one segment per rank. In each of ``2 * (world_size - 1)`` ring steps, a rank sends one
+segment to its successor and receives another from its predecessor. Each segment is reduced to its final value
+on one rank and copied from there, so all ranks get bitwise identical results.
 
-A header frame that identifies the operation and the ring step precedes every segment. Ranks that are in sync
-send identical frames, so one comparison detects mismatched collectives and raises an error.
+Every segment is preceded by a header (a *frame*) that identifies the collective and the ring step. A rank
+raises ``CollectiveMismatch`` if the header that it receives differs from the one that it sends.
 
-A ring belongs to one I/O thread and works on ``Payload``'s private copy. Only ``Payload.deliver`` writes to
-the caller's buffers, after the I/O thread has confirmed that the operation was not abandoned.
+A ring is used by a single I/O thread. It reduces a private copy of the caller's buffers, so an aborted
+collective leaves them unchanged.
 """
 
 from __future__ import annotations
@@ -33,12 +33,14 @@ DTYPES = tuple(np.dtype(name) for name in ("float16", "float32", "float64", "int
 OPS = ("sum", "avg", "max", "min")
 _UFUNCS = {"sum": np.add, "avg": np.add, "max": np.maximum, "min": np.minimum}
 _MAGIC = b"PGOP"
-_FRAME = struct.Struct("!4sIQHHBB2xQ")  # magic, digest, sequence, part, step, op, dtype, elements of the part
-_STEP_UNIT = 1 << 32  # the upper half of a frame's sequence is the training step plus one, or 0 if unknown
+# Header: magic, checksum, sequence number, array index, ring step, op, dtype, array length.
+_FRAME = struct.Struct("!4sIQHHBB2xQ")
+# The low 32 bits of a header's sequence number count the collectives. The high 32 bits hold the training step
+# plus one, or 0 if the step is unknown.
+_STEP_UNIT = 1 << 32
 
 
 def new_pool() -> BufferPool[NDArray[Any]]:
-    """Return a buffer pool for one process group's payloads."""
     return BufferPool(_flat_array)
 
 
@@ -48,7 +50,7 @@ def _flat_array(kind: Hashable, size: int) -> NDArray[Any]:
 
 
 class Payload:
-    """One call's buffers, copied into one flat array (a *part*) per dtype. ``step`` is the training step."""
+    """A copy of an all-reduce's buffers, in one flat array per dtype. ``step`` is the training step."""
 
     def __init__(
         self,
@@ -74,7 +76,7 @@ class Payload:
             offsets[buffer.dtype] = end
             self._views.append(flats[buffer.dtype][start:end].reshape(buffer.shape))
             np.copyto(self._views[-1], buffer)
-        # An empty payload still exchanges headers, to detect peers whose payload is not empty.
+        # Even an empty all-reduce exchanges headers, so that a size mismatch between ranks is detected.
         self.parts = [flat for flat in flats.values() if flat.size] or [flats[DTYPES[0]]]
 
     def deliver(self) -> list[NDArray[Any]]:
@@ -88,11 +90,11 @@ class Payload:
 
 
 class Announcement(NamedTuple):
-    """Describes a collective that runs on another backend, such as Gloo.
+    """The metadata of a collective that runs on another backend, such as Gloo.
 
-    To detect mismatched collectives, each rank compares its announcement with its predecessor's only.
-    ``step`` is the training step, ``digest`` is a checksum of the tensors' dtypes and sizes, and ``size`` is
-    their total number of elements.
+    Each rank sends this to its ring successor, which compares it with its own to detect mismatched
+    collectives. ``step`` is the training step, ``digest`` is a checksum of the tensors' dtypes and sizes, and
+    ``size`` is their total number of elements.
     """
 
     step: int
@@ -101,7 +103,7 @@ class Announcement(NamedTuple):
     size: int
 
     def deliver(self) -> None:
-        """An announcement has no result."""
+        """Do nothing, because there is no result to copy."""
 
 
 def _validate(buffers: Sequence[NDArray[Any]], op: str) -> None:
@@ -118,7 +120,7 @@ def _validate(buffers: Sequence[NDArray[Any]], op: str) -> None:
 
 
 class Ring:
-    """The links of one formed ring, and the collective that runs over them."""
+    """Runs all-reduces over the connections to this rank's two neighbors."""
 
     def __init__(
         self, place: RingPlace, links: Links, wakeup: Wakeup, error: Callable[[], CollectiveError | None]
@@ -126,7 +128,7 @@ class Ring:
         self._place = place
         self._predecessor, self._successor = links
         self._wakeup = wakeup
-        self._error = error  # returns the error that ended the quorum, if any; ``wakeup`` signals it
+        self._error = error  # returns an error once the collective must abort
         self._outgoing: list[memoryview] = []
         self._incoming: list[memoryview] = []
         self._frame = b""
@@ -148,7 +150,7 @@ class Ring:
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, 0, 0, code, len(DTYPES), payload.size)
             self._exchange(self._scratch[:0], self._scratch[:0])
             return
-        with np.errstate(all="ignore"):  # non-finite gradients are the caller's concern
+        with np.errstate(all="ignore"):  # do not warn about NaN or inf gradients
             for index, flat in enumerate(payload.parts):
                 self._reduce(payload, sequence, index, flat)
 
@@ -167,7 +169,7 @@ class Ring:
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, part, step, code, dtype, flat.size)
             outgoing = segments[(rank - step) % ranks]
             segment = segments[(rank - step - 1) % ranks]
-            if step >= ranks - 1:  # all-gather: receive final segments in place
+            if step >= ranks - 1:  # all-gather phase
                 self._exchange(outgoing, segment)
                 continue
             received = scratch[: segment.size]
@@ -182,7 +184,7 @@ class Ring:
         self._incoming = [self._received, incoming.view(np.uint8).data]
         while True:
             if (error := self._error()) is not None:
-                raise without_traceback(error)  # a copy, so that the quorum's error gets no traceback
+                raise without_traceback(error)  # copy the error, which other threads share
             has_sent = bool(self._outgoing) and self._push()
             has_received = bool(self._incoming) and self._pull()
             if not self._outgoing and not self._incoming:
@@ -216,13 +218,13 @@ class Ring:
         return True
 
     def _wait(self) -> None:
-        """Block until a link is ready, the quorum ends, or the operation times out."""
+        """Block until a socket is ready, the collective is aborted, or the timeout expires."""
         poller = select.poll()
         poller.register(self._wakeup, select.POLLIN)
         if self._incoming:
             poller.register(self._predecessor, select.POLLIN)
-        # The successor never sends, so a readable socket means that the successor closed the connection. That
-        # is an error unless this rank has already sent the last segment.
+        # The successor never sends, so a readable socket means EOF. EOF is an error unless this rank has
+        # already sent its last segment.
         if self._outgoing:
             poller.register(self._successor, select.POLLIN | select.POLLOUT)
         elif not self._is_last_step:
@@ -255,7 +257,8 @@ class Ring:
         return f"allreduce {self._sequence} of {self._place}"
 
     def _lost_successor(self) -> CollectiveError:
-        # With two ranks, the successor is also the predecessor, and its last data may explain the error.
+        # Read pending input first. With two ranks, the peer may have disconnected because of a header
+        # mismatch, which is the more useful error to report.
         while self._incoming and self._pull():
             pass
         return self._lost(self._place.successor)

@@ -1,17 +1,17 @@
-"""The interface of the adapters that ``communication.adapter_type`` selects.
+"""The adapter interface between a guard (ProcGuard's process supervisor) and its workers.
 
-ProcGuard includes ``MockCommunicationAdapter`` (in memory), ``ZMQCommunicationAdapter`` (over the network)
-and ``LighthouseAdapter`` (for members of a lighthouse). A custom adapter subclasses ``CommunicationAdapter``
-and should pass ``tests/adapters/communication/test_contract.py``, which tests these guarantees:
+An adapter delivers the workers' heartbeats to the guard, and the guard's commands to the workers. The
+``communication.adapter_type`` setting selects one. A custom adapter subclasses ``CommunicationAdapter`` and
+should pass ``tests/adapters/communication/test_contract.py``, which tests these guarantees:
 
-- While an adapter cannot observe heartbeats, it reports heartbeats on behalf of each worker that was last
-  known to be healthy. Otherwise, the guard would kill healthy workers during an adapter outage.
-- A worker's behavior never causes an exception. A failed call returns False, or an answer with ``ok=False``
-  and a reason. ``UsageError`` is reserved for errors that the caller can fix.
+- During its own outage, an adapter keeps reporting heartbeats for the workers that were last known to be
+  healthy. Otherwise, the guard would kill them for missing heartbeats.
+- A misbehaving worker never makes a method raise. A failed call returns False or a ``CommandAnswer`` with
+  ``ok=False``. ``UsageError`` is reserved for errors that the caller can fix.
 - No call blocks for longer than the adapter's timeout, or the timeout passed to it.
 - Callbacks run on an adapter thread or on the thread that calls ``send_heartbeat``. They should return
-  quickly, and their exceptions are logged. They must not call ``request`` or ``send_command``, which wait
-  for that same thread.
+  quickly, and their exceptions are logged. They must not call ``request`` or ``send_command``, which could
+  deadlock.
 - Messages from unregistered workers are ignored.
 - Commands to one worker arrive in order, each at most once.
 - All methods are thread-safe. ``initialize`` and ``close`` may be called repeatedly.
@@ -54,7 +54,7 @@ class WorkerFailure(NamedTuple):
     reason: str
     """A human-readable cause, such as "heartbeat timed out"."""
     pid: int
-    """The PID of the failed process on ``host``, or 0 if unknown. A report for an earlier PID is ignored."""
+    """The PID on ``host``, or 0 if unknown. The guard ignores the report if the worker has a new PID."""
     host: str
 
 
@@ -149,7 +149,7 @@ class CommunicationAdapter(ABC):
         """Set the function to call with failures that the adapter detects."""
 
     def set_replica_ids(self, replica_ids: Mapping[str, str]) -> None:  # noqa: B027  # optional hook
-        """Update the mapping from worker IDs to replica IDs after a configuration reload."""
+        """Receive the replica ID of each worker, keyed by worker ID, after a configuration reload."""
 
     def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
         """Wait until newly started workers are ready. The default returns True immediately."""

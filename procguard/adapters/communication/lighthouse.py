@@ -1,24 +1,19 @@
-"""``adapter_type: lighthouse``: monitors workers that are members of an existing lighthouse.
+"""``adapter_type: lighthouse``: lets a guard (the process supervisor) monitor workers through a lighthouse.
 
-The workers send heartbeats to the lighthouse, not to the guard. The adapter does not become a member. It
-polls the lighthouse for status snapshots, and subscribes to the lighthouse's failure notifications:
+The lighthouse is the server that forms training quorums. The workers join it as *members* and send their
+heartbeats there. The adapter polls the lighthouse for status snapshots and subscribes to its failure
+notifications:
 
-- A heartbeat that the lighthouse received counts as a heartbeat for the guard.
+- Heartbeats that the lighthouse has received are forwarded to the guard.
 - Failures that only the lighthouse can detect (a heartbeat timeout, a suspended or hung trainer, an eviction)
-  go to the failure callback. Process exits are not reported, because the guard is the workers' parent and
-  detects exits first.
-- ``wait_ready`` waits until the workers are in a quorum together.
+  go to the failure callback. Process exits do not, because the guard is the workers' parent and sees them
+  first.
+- Notifications can be lost, so the adapter also reads the recent ones from each snapshot.
 
-The state of a member is unknown while the lighthouse is unreachable, and after a lighthouse restart until the
-member reconnects. In both cases, the adapter reports heartbeats for the workers that were last known to be
-healthy.
+While the lighthouse is unreachable, or has just restarted, the adapter keeps reporting heartbeats for the
+workers that were last known to be healthy. Commands are not supported: ``send_command`` returns False.
 
-A lighthouse does not relay commands, so ``send_command`` returns False. Notifications can be lost, so the
-adapter also reads recent notifications from each status snapshot that it polls. A worker's replica ID is its
-worker ID, unless ``replica_ids`` overrides it.
-
-An *incarnation* identifies one membership of a replica, so a restarted replica has a new one. A member is
-*suspect* if the lighthouse has lost contact with it but has not declared it failed yet.
+A replica's *incarnation* is an ID that changes whenever the replica restarts or rejoins.
 """
 
 from __future__ import annotations
@@ -62,16 +57,15 @@ from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, S
 DEFAULT_JOB = "default"
 POLL_INTERVAL_S = 1.0
 EAGER_INTERVAL_S = 0.05
-"""The polling interval while a ``wait_ready`` call is in progress."""
 CLOSE_TIMEOUT_S = 5.0
 RECONNECT_TIMEOUTS = 2.0
-"""The time that members have to reconnect after a lighthouse starts, as a number of heartbeat timeouts."""
+"""After a lighthouse restart, members get this many heartbeat timeouts to reconnect."""
 
 UNKNOWN = Process("", "", 0, 0)
 PROCESS_EXIT_CAUSES = frozenset(
     {CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED, CauseKind.SUPERSEDED}
 )
-"""Causes that imply a process exit, which the guard learns of from the kernel."""
+"""Failure causes that imply a process exit. The guard detects exits itself, so these are not forwarded."""
 
 _log = logging.getLogger(__name__)
 
@@ -86,9 +80,9 @@ class LighthouseAdapter(CommunicationAdapter):
             retries in the background.
         job_id: The job that the workers belong to.
         keys: A key file or key directory, if the lighthouse requires authentication.
-        replica_ids: A mapping from worker ID to replica ID, for workers whose two IDs differ.
-        is_living: Returns whether a local process is running. A replica whose process exited is never ready.
-        connect: Factory for the connection.
+        replica_ids: Maps worker IDs to replica IDs. By default, a worker's replica ID is its worker ID.
+        is_living: Returns whether a process is still running. Defaults to ``is_process_alive``.
+        connect: Creates the transport to the lighthouse. Defaults to ZeroMQ.
     """
 
     def __init__(
@@ -110,19 +104,17 @@ class LighthouseAdapter(CommunicationAdapter):
         self._connect = connect or self._open_transport
         self._changed = threading.Condition()
         self._registered: dict[str, set[str]] = {}
-        """Worker IDs by replica ID. A replica has several workers if each of its ranks is a worker."""
+        """Maps each replica ID to its worker IDs. A replica may run one worker per rank."""
         self._job: JobView | None = None
         self._answer_count = 0
         self._waiters = 0
         self._joined: dict[str, tuple[Incarnation, QuorumId]] = {}
-        """By replica ID, an incarnation and the quorum that it is known to have joined."""
+        """Maps each replica ID to the last quorum that it joined, and its incarnation at that time."""
         self._heartbeat_at: dict[str, float] = {}
         self._last_ended: dict[str, Incarnation] = {}
-        """By replica ID, the latest incarnation that is known to have ended."""
         self._last_alive: dict[str, tuple[Process, ...]] = {}
-        """By replica ID, the processes of the members that were last known to be alive or suspect."""
+        """Maps the ID of each replica that was last known to be alive to its processes."""
         self._transport_lost = False
-        """The transport has failed permanently."""
         self._has_first_snapshot = False
         self._failure_callback: FailureCallback | None = None
         self._closing = False
@@ -158,7 +150,7 @@ class LighthouseAdapter(CommunicationAdapter):
         with self._changed:
             replica_id = self.replica_id(worker_id)
             self._registered.setdefault(replica_id, set()).add(worker_id)
-            self._last_alive.pop(replica_id, None)  # that entry describes the previous process
+            self._last_alive.pop(replica_id, None)  # stale: the worker is starting a new process
 
     def unregister_worker(self, worker_id: str) -> None:
         with self._changed:
@@ -172,7 +164,6 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._registered.setdefault(self.replica_id(worker_id), set()).add(worker_id)
 
     def replica_id(self, worker_id: str) -> str:
-        """Return the replica ID of a worker."""
         return self._replica_ids.get(worker_id, worker_id)
 
     def request(
@@ -207,7 +198,7 @@ class LighthouseAdapter(CommunicationAdapter):
         host = f"[{self._host}]" if ":" in self._host else self._host
         return {
             "PROCGUARD_LIGHTHOUSE": f"{host}:{self._port}",
-            # Set even for the default job, so that the worker does not inherit the guard's value.
+            # Always set the job ID, or the worker could inherit a different one from the guard's environment.
             "PROCGUARD_JOB_ID": self._job_id,
             "REPLICA_ID": self.replica_id(worker_id),
         }
@@ -227,7 +218,7 @@ class LighthouseAdapter(CommunicationAdapter):
             seen = self._answer_count
             self._wake()
             try:
-                while True:  # ignore snapshots that were received before this call
+                while True:  # wait for a fresh snapshot
                     left_s = until - time.monotonic()
                     if self._closing or left_s <= 0:
                         return False
@@ -310,7 +301,7 @@ class LighthouseAdapter(CommunicationAdapter):
             self._report_heartbeats(*self._assumed_healthy())
 
     def _wake(self) -> None:
-        """Wake the polling thread. Requires the lock."""
+        """Wake the polling thread. The caller must hold ``_changed``."""
         if self._wakeup is not None:
             self._wakeup.wake()
 
@@ -337,7 +328,6 @@ class LighthouseAdapter(CommunicationAdapter):
         self._has_first_snapshot = True
 
     def _note_joined(self, job: JobView | None) -> None:
-        """Record the quorum members that have not restarted since the quorum formed."""
         if job is None or job.quorum is None:
             return
         for member in job.members:
@@ -356,11 +346,6 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._last_alive[name] = tuple(rank.process for rank in member.ranks)
 
     def _assumed_healthy(self, *, absent: bool = False) -> list[str]:
-        """Return the workers that were last known to be healthy.
-
-        Args:
-            absent: return only the workers that are missing from the last snapshot.
-        """
         with self._changed:
             listed = self._members() if absent else {}
             return [
@@ -371,14 +356,13 @@ class LighthouseAdapter(CommunicationAdapter):
             ]
 
     def _workers_with_new_heartbeats(self, now: float) -> list[str]:
-        """Return the workers whose members have sent a heartbeat since the last poll."""
         heartbeats = []
         for replica_id, member in self._members().items():
             worker_ids = self._workers_of(replica_id)
             if not worker_ids or member.state is not MemberState.ALIVE or not member.ranks:
                 continue
-            at = now - max(rank.beat_age_s for rank in member.ranks)  # the oldest heartbeat
-            if at > self._heartbeat_at.get(replica_id, -inf) + 1e-3:  # ages are rounded in transit
+            at = now - max(rank.beat_age_s for rank in member.ranks)
+            if at > self._heartbeat_at.get(replica_id, -inf) + 1e-3:  # heartbeat ages are rounded
                 self._heartbeat_at[replica_id] = at
                 heartbeats += worker_ids
         return heartbeats
@@ -414,7 +398,6 @@ class LighthouseAdapter(CommunicationAdapter):
                 _log.exception("The failure callback failed for %s", [at.worker_id for at in failures])
 
     def _process_of(self, notice: Notice) -> Process:
-        """Return the process that a notification refers to, according to the last snapshot."""
         member = self._members().get(notice.replica_id)
         if member is None or member.incarnation != notice.incarnation or not member.ranks:
             return UNKNOWN
@@ -423,12 +406,11 @@ class LighthouseAdapter(CommunicationAdapter):
 
 
 def _is_in_this_pid_namespace(process: Process) -> bool:
-    """Return whether the process is in this PID namespace. Otherwise, its PID is meaningless here."""
     return process.pid_namespace in (0, proc.pid_namespace())
 
 
 def is_process_alive(process: Process) -> bool:
-    """Return whether a process is alive. Assume so if it is in another host, boot or PID namespace."""
+    """Return whether a process is alive. Return True if that cannot be checked, as for a remote process."""
     boot = proc.boot_id()
     if not boot or not process.start_time or (process.host, process.boot_id) != (socket.gethostname(), boot):
         return True

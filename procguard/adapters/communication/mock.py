@@ -1,9 +1,8 @@
-"""``adapter_type: mock``, the default: an in-process adapter for tests and for plain process supervision.
+"""``adapter_type: mock``, the default: an in-memory adapter for tests and for plain process supervision.
 
-Nothing is sent. A worker is represented by the callback passed to ``set_command_callback``, and its
-heartbeats come from ``send_heartbeat``. Commands to a worker without a callback succeed and do nothing.
-``sent`` records the commands. The adapter meets the same contract as the others, but runs everything on the
-caller's thread.
+The adapter opens no connections and runs everything on the caller's thread. To simulate a worker, call
+``send_heartbeat`` for it and handle its commands with ``set_command_callback``. Commands to a worker without
+a callback succeed and do nothing.
 """
 
 from __future__ import annotations
@@ -26,8 +25,6 @@ SENT_KEPT_MAX = 1000
 
 
 class Sent(NamedTuple):
-    """A recorded command."""
-
     worker_id: str
     command: str
     arguments: Mapping[str, Any]
@@ -42,7 +39,7 @@ class MockCommunicationAdapter(CommunicationAdapter):
 
     def __init__(self, host: str = "", port_base: int = 0, timeout: int = 0) -> None:
         self.sent: deque[Sent] = deque(maxlen=SENT_KEPT_MAX)
-        """The last commands, oldest first."""
+        """The most recently sent commands, oldest first."""
         self._lock = threading.Lock()
         self._open = False
         self._registered: set[str] = set()

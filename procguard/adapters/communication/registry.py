@@ -1,8 +1,8 @@
-"""Creates the adapter that ``communication.adapter_type`` names: a built-in one or a custom class.
+"""Creates the communication adapter that a guard (the process supervisor) uses to reach its workers.
 
-``package.module:Class`` is imported from ``sys.path`` or the working directory. It must be a
-``CommunicationAdapter``, and it receives ``adapter_config`` as keyword arguments. Errors from custom code are
-reported as configuration errors.
+The ``communication.adapter_type`` setting names a built-in adapter, or a custom ``CommunicationAdapter``
+subclass as ``package.module:Class``. A custom class is imported from ``sys.path`` or the working directory,
+and receives ``adapter_config`` as keyword arguments.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ BUILT_IN = {
 
 
 def make_adapter(config: GuardConfig) -> CommunicationAdapter:
-    """Create the configured adapter, uninitialized and without workers.
+    """Create the configured adapter. The caller must initialize it and register the workers.
 
     Raises:
         ConfigError: the class cannot be found or instantiated.
@@ -47,7 +47,7 @@ def make_adapter(config: GuardConfig) -> CommunicationAdapter:
 
 
 def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapter]:
-    """Return the configured class, after checking that it accepts its arguments.
+    """Import and validate the configured adapter class.
 
     Raises:
         ConfigError: the class is missing, is not an adapter, or does not accept ``adapter_config``.
@@ -85,10 +85,7 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
 
 
 def _shared_settings(config: GuardConfig) -> dict[str, Any]:
-    """Return the adapter arguments that come from outside the ``communication`` section.
-
-    Each built-in adapter receives only the arguments that its constructor accepts.
-    """
+    """Return the settings from other configuration sections that built-in adapters may need."""
     return {
         "heartbeat_interval_s": config.monitoring.interval,
         "heartbeat_timeout_s": config.monitoring.heartbeat_timeout,
@@ -122,7 +119,7 @@ def _import_module(module_name: str, setting: str) -> Any:
 
 
 def _arguments(communication: CommunicationConfig) -> dict[str, Any]:
-    """Return the constructor arguments. A custom class gets only what the configuration file sets."""
+    """Return ``adapter_config`` as keyword arguments, omitting options that the user did not set."""
     config = communication.adapter_config
     given = config.model_dump(exclude_unset=True)
     known = ADAPTER_KEYS.get(communication.adapter_type)

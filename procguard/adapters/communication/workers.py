@@ -1,8 +1,10 @@
-"""Tracks which connected process represents which worker, without I/O.
+"""Tracks the workers that are connected to a guard (the process supervisor) over ZeroMQ. Does no I/O.
 
-Several processes, such as a worker's children, may send heartbeats for one worker, and a heartbeat from any
-of them counts for that worker. Commands go to the process that sent ``Hello`` last. There is no
-authentication: any client that reaches the port is trusted.
+A process connects by sending a ``Hello`` message with its worker ID and a *token*, which is unique to the
+process. Several processes, such as a worker and its children, may use the same worker ID. A heartbeat from
+any of them counts for the worker, and commands go to the one that sent ``Hello`` most recently.
+
+There is no authentication: any client that reaches the port is trusted.
 """
 
 from __future__ import annotations
@@ -24,11 +26,11 @@ from procguard.wire.messages import (
 )
 
 PROCESSES_PER_WORKER_MAX = 256
-"""The most processes tracked per worker. On overflow, the oldest is dropped and must resend ``Hello``."""
+"""Above this limit, a worker's oldest connection is dropped, and that process must resend ``Hello``."""
 
 
 class Connection(NamedTuple):
-    """The connection of a process that represents a worker."""
+    """A connected process. ``peer`` is its ZeroMQ routing ID, and ``incarnation`` its guard-assigned ID."""
 
     worker_id: str
     peer: bytes
@@ -36,12 +38,12 @@ class Connection(NamedTuple):
 
 
 class WorkerConnections:
-    """The registered workers and their processes' connections.
+    """The registered workers and their connected processes.
 
     Args:
-        epoch: a number that identifies this run of the guard. It must be greater than in all earlier runs.
-        notice_port: the port on which notifications are published.
-        settings: the settings to send to workers.
+        epoch: identifies this run of the guard. It must increase with each restart of the guard.
+        notice_port: the port on which the guard publishes notifications.
+        settings: the settings to send to each process that connects.
     """
 
     def __init__(self, epoch: int, notice_port: int, settings: Settings) -> None:
@@ -49,9 +51,8 @@ class WorkerConnections:
         self._notice_port = notice_port
         self._settings = settings
         self._numbers = count(1)
-        """Generates the incarnation number of each new process."""
         self._workers: dict[str, OrderedDict[bytes, None]] = {}
-        """The tokens (unique IDs) of each worker's processes. The latest sender of ``Hello`` is last."""
+        """Maps each worker ID to the tokens of its processes, ordered by their most recent ``Hello``."""
         self._by_token: dict[bytes, Connection] = {}
 
     def register(self, worker_id: str) -> None:
@@ -69,7 +70,7 @@ class WorkerConnections:
         return sorted(worker_id for worker_id, tokens in self._workers.items() if tokens)
 
     def peer_of(self, worker_id: str) -> bytes | None:
-        """Return the connection that receives the worker's commands, or None."""
+        """Return the routing ID to send the worker's commands to, or None if it is not connected."""
         tokens = self._workers.get(worker_id)
         return self._by_token[next(reversed(tokens))].peer if tokens else None
 
@@ -98,10 +99,10 @@ class WorkerConnections:
         return Welcome(self._epoch, incarnation, self._notice_port, 0, self._settings)
 
     def heartbeat(self, peer: bytes, beat: Heartbeat) -> str | HelloWanted:
-        """Return the sender's worker ID, or the reply for an unknown sender."""
+        """Return the sender's worker ID. If the sender is unknown, return a request to resend ``Hello``."""
         connection = self._by_token.get(beat.token)
         if connection is None:
             return HelloWanted(self._epoch)
-        if connection.peer != peer:  # it has reconnected
+        if connection.peer != peer:  # the process has reconnected with a new routing ID
             self._by_token[beat.token] = connection._replace(peer=peer)
         return connection.worker_id
