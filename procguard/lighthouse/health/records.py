@@ -1,4 +1,8 @@
-"""The lighthouse's health records for each job and member."""
+"""The state that the lighthouse (the quorum server) keeps to detect stalled jobs and faulty replicas.
+
+A *member* is a replica that has joined a job. A member that keeps making steps fail is *quarantined*, that
+is, excluded from quorums. To *heal* is to load the training state from a peer.
+"""
 
 from __future__ import annotations
 
@@ -53,25 +57,23 @@ class HealthIncident:
 
 @dataclass(eq=False)
 class Quarantine:
-    """One period in which a member is kept out of quorums.
+    """One quarantine of a member.
 
-    The member meanwhile runs *trial steps*, alone and without committing. Its readmission depends on these
-    steps and on a *probe*, which tests its connections to its peers. See the ``quarantine`` module.
+    While in quarantine, the member runs *trial steps*: it trains alone and commits nothing. It is readmitted
+    when it passes a *probe*, which checks the trial steps and the member's connectivity to its peers.
+    Entering quarantine and failing a probe each count as one *strike*.
     """
 
     blame: Blame
     incident: HealthIncident
     backoff_s: float
-    """The wait before the first probe. It doubles with each strike (a quarantine or a failed probe)."""
+    """The initial delay between probes. The delay doubles with each strike."""
     probe_at: float
     clean_steps: int = 0
-    """Consecutive trial steps without a fault."""
+    """The number of consecutive successful trial steps."""
     has_passed_trial: bool = False
-    """Whether at least one trial step ran without a fault."""
     strikes: int = 0
-    """The member's strikes during this period."""
     trial_failed: bool = False
-    """Whether the most recent trial step showed a fault."""
     is_probing: bool = False
     is_final: bool = False
     """Whether the member has failed too many probes and must exit."""
@@ -84,40 +86,40 @@ class MemberHealth:
     request: Participant | None = None
     """The member's most recent quorum request."""
     report: StepReport | None = None
-    """The report in ``request``. A replica of an earlier release sends none, and is never quarantined."""
+    """The step report in ``request``. Older ProcGuard releases send none, and are never quarantined."""
     asked_at: float = 0.0
     """When the lighthouse received ``request``."""
     is_current: bool = False
-    """Whether the member holds the job's newest state.
+    """Whether the member has the job's newest training state.
 
-    Also True if it is one step behind because only some of its peers committed the last step.
+    This stays True if the member falls one step behind, which happens when only some replicas commit a step.
     """
     score: float = 0.0
-    """The member's blame score, which leads to a quarantine when it reaches ``quarantine_after``.
+    """The blame score. The member is quarantined when this reaches ``quarantine_after``.
 
-    The score rises when the member causes a step to fail without reporting an error. It falls with each
-    commit.
+    It rises when the member is blamed for a failed step, and decays with each commit. Errors that the member
+    reports itself are counted in ``errors`` instead.
     """
     errors: int = 0
     """The number of errors that the member has reported since its last commit."""
     extra_errors: int = 0
-    """How many errors above ``quarantine_after`` are tolerated, because the member has recovered before."""
+    """Extra errors tolerated beyond ``quarantine_after``, because the member has recovered before."""
     is_at_fault: bool = False
     """Whether the member itself, rather than its training data, is known to cause its errors."""
     missed: tuple[int, StepReport] | None = None
-    """Set if a peer timed out in a step, and this member had not yet requested the next quorum.
+    """Set if a peer timed out in a step and the next quorum formed without this member.
 
-    Holds the ID of that step's quorum (``QuorumId.packed``) and the peer's report.
+    Holds the ID of the quorum in which the timeout occurred, and the peer's step report.
     """
     strikes: int = 0
     has_error_strikes: bool = False
-    """Whether the member's last quarantine was for reported errors. If so, a commit resets ``strikes``."""
+    """Whether the last quarantine was due to ``errors``. If so, the next commit resets ``strikes``."""
     has_healed_for_errors: bool = False
-    """Whether the member was readmitted in order to heal, and has not committed a step since."""
+    """Whether a heal was already tried to fix the member's errors. Reset when the member commits a step."""
     must_heal: bool = False
-    """Whether the next quorum forces the member to load a peer's state.
+    """Whether the member must heal in the next quorum.
 
-    A forced heal is used instead of a quarantine if the job cannot continue without the member.
+    This replaces a quarantine if the job cannot continue without the member.
     """
     forced_heal_at: float = -inf
     readmitted_at: float = -inf
@@ -126,14 +128,11 @@ class MemberHealth:
     straggler_since: tuple[float, int] = (0.0, 0)
     """The time and the job's commit count when the member became a straggler."""
     eviction: Blame | None = None
-    """Why the member will be quarantined when the next quorum forms."""
+    """If set, the member will be quarantined for this reason when the next quorum forms."""
     first_commit: float = -inf
-    """The job's commit count when the member entered its first quorum.
-
-    It stays ``-inf`` if an earlier lighthouse formed that quorum.
-    """
+    """The job's commit count when the member joined its first quorum, or ``-inf`` if unknown."""
     first_steps_s: float = FIRST_STEPS_S
-    """How long the member may take for each of its first steps before it is evicted as hung.
+    """The minimum hang timeout for the member's warm-up steps. It doubles if the member exceeds it.
 
     The value is kept when the member rejoins without a restart.
     """
@@ -143,15 +142,14 @@ class MemberHealth:
 class Stall:
     incident: HealthIncident
     observed_s: float
-    """How long the job had run, counted from its first quorum, when the stall began."""
+    """The job's total running time when the stall began."""
     seconds_lost: float
-    """The time that the job had lost to failures and departures when the stall was detected.
+    """The job's total time lost to failures and departures when the stall was detected.
 
-    It includes only losses whose amount was already final.
+    This excludes any recovery that was still in progress.
     """
     stack: str = ""
     stack_of: str = ""
-    """The ID of the replica whose stack trace is in ``stack``."""
 
 
 @dataclass(eq=False)
@@ -159,7 +157,7 @@ class JobHealth:
     progress: Progress = field(default_factory=Progress)
     history: History = field(default_factory=History)
     batches: Batches = field(default_factory=Batches)
-    """The training batches of the current step that have failed."""
+    """Tracks which batches have failed in the current step."""
     state: HealthState = HealthState.STARTING
     state_since: float | None = None
     checked_at: float | None = None
@@ -167,28 +165,26 @@ class JobHealth:
     """The last quorum that this lighthouse formed."""
     formed_at: float = 0.0
     is_reviewed: bool = True
-    """Whether the reports about the last step of ``quorum`` have been evaluated."""
+    """Whether the members' step reports for ``quorum`` have been checked for failures."""
     is_aborted: bool = False
     """Whether the members of ``quorum`` were told to abort because one of them failed the step."""
     reviewed_commits: int = 0
-    """The job's commit count when the members' step reports were last evaluated."""
+    """The job's commit count when step reports were last checked."""
     form_at: float = -inf
-    """The earliest time for the next quorum. Used to back off if steps keep failing but no member is
-    quarantined.
-    """
+    """No quorum forms before this time. Used to back off while steps keep failing."""
     failure: str = ""
-    """Why the last failed step failed."""
+    """The cause of the most recent failed step."""
     failed_links: frozenset[Link] = frozenset()
     probed_commits: int = 0
     """The job's commit count when ``failed_links`` was measured."""
     stall: Stall | None = None
     stalled_s: float = 0.0
     stall_cost_s: float = 0.0
-    """The part of ``stalled_s`` that is not already charged to a failure or departure."""
+    """The part of ``stalled_s`` that is not already counted as time lost to a failure or departure."""
     incidents: deque[HealthIncident] = field(default_factory=lambda: deque(maxlen=INCIDENTS_MAX))
     quarantines: int = 0
     in_quarantine: int = 0
-    """An upper bound for the number of members in quarantine."""
+    """An upper bound on the number of quarantined members, used to skip a scan when there are none."""
 
     def add_incident(
         self, kind: HealthIncidentKind, replica_id: str, reason: str, at: float
@@ -200,5 +196,5 @@ class JobHealth:
 
     @property
     def cut(self) -> frozenset[Link]:
-        """The connections between members that have failed a probe since the last commit."""
+        """``failed_links``, or an empty set if the job has committed a step since they were probed."""
         return self.failed_links if self.probed_commits == self.progress.commits else frozenset()

@@ -1,9 +1,12 @@
-"""Reviews the previous quorum just before the next one forms, and decides which replicas to exclude.
+"""Decides which replicas to quarantine (exclude from quorums) because they keep making steps fail.
 
-At that point every member's request has arrived, with its report about the last step. Each replica has a
-score. A failed step adds one point for every replica that ``attribution`` blames, and a commit subtracts a
-fraction of a point. Errors that a replica reports itself have a separate count. Each commit resets that
-count, because a training loop may report errors to skip batches.
+The lighthouse runs this review just before it forms a quorum, when it has each member's report on the
+previous step. Either of two counters can trigger a quarantine:
+
+- The *blame score* rises by 1 for each failed step that is attributed to the replica, for example because it
+  made its peers time out. Each commit lowers the score by ``CREDIT_PER_COMMIT``.
+- The *error count* covers errors that the replica reports itself. A commit resets it to 0, because a training
+  loop may report errors just to skip batches.
 """
 
 from __future__ import annotations
@@ -24,10 +27,7 @@ EXTRA_ERRORS_MAX = 100
 BACKOFF_AFTER = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LAST_S = 1.0
-"""The longest delay of the next quorum while steps keep failing.
-
-It is shorter than the two seconds of silence after which a client reconnects.
-"""
+"""Must stay below 2 seconds, because a client reconnects if it gets no reply for that long."""
 _NO_STEP = StepReport()
 
 
@@ -46,20 +46,18 @@ def nonfinite_blames(streaks: Mapping[str, int], limit: int) -> dict[str, Blame]
 
 
 class Review:
-    """Turns step reports into quarantines."""
-
     def __init__(self, options: HealthOptions, quarantines: Quarantines, outbox: Outbox) -> None:
         self._limit = options.quarantine_after
         self._quarantines = quarantines
         self._outbox = outbox
 
     def run(self, job: Job, members: list[Member], now: float) -> None:
-        """Quarantine members that keep failing. Call once per quorum, with the next quorum's ``members``."""
+        """Quarantine members that keep failing. Call this once before each quorum, with its ``members``."""
         health, last = job.health, job.health.quorum
         assert last is not None
         returned = [member for member in members if member.answer is last]
         self._credit_commits(job, returned)
-        reports = {  # a member that reports on an earlier quorum ran no step in the last quorum
+        reports = {  # ignore stale reports from earlier quorums
             member.replica_id: report if report.quorum == last.quorum_id.packed else _NO_STEP
             for member in returned
             if (report := member.health.report) is not None
@@ -94,17 +92,16 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - CREDIT_PER_COMMIT * commits)
-            # A member can reach first_step just by healing. Only a higher step proves that it has committed.
+            # Healing from a peer advances a member to first_step, so only a later step proves a commit.
             has_committed = record.request is not None and record.request.step > first_step
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._reset_errors(record)
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
 
     def _reset_errors(self, record: MemberHealth) -> None:
-        """Reset a member's error count after a commit.
+        """Reset a member's error count after a commit, and raise its error limit if it has recovered.
 
-        A member that recovered after N errors may from then on exceed the usual error limit by 2 * N, but by
-        no more than ``EXTRA_ERRORS_MAX``.
+        For example, a member that commits after 2 errors is allowed 4 extra errors from then on.
         """
         if record.has_error_strikes:
             record.errors += self._limit + record.extra_errors
@@ -113,7 +110,7 @@ class Review:
         record.errors, record.has_healed_for_errors = 0, False
 
     def _late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
-        """Raise the score of members that were so late that the next quorum formed without them."""
+        """Blame members that missed a quorum because they were slow, and return those to quarantine."""
         over_limit = {}
         for member in members:
             record = member.health
@@ -129,23 +126,23 @@ class Review:
     def _failed_step(
         self, job: Job, returned: Sequence[Member], reports: Mapping[str, StepReport], now: float
     ) -> dict[str, Blame]:
-        """Score one failed step, and return the members that have reached the limit for quarantine.
+        """Assign blame for a failed step, and return the members to quarantine.
 
-        ``returned`` lists the members of the last quorum that are also in the next quorum.
+        ``survivors`` are the members of the previous quorum that are also in the next one.
         """
         last = job.health.quorum
         assert last is not None
         excused = self._review_batches(job, reports, can_rotate=len(reports) == len(returned), now=now)
         blamed = explain(job, returned, reports)
-        # If a member is missing, its absence explains the failure. Blame only members that had a local error.
+        # If a member dropped out, its peers are bound to fail, so blame them only for local errors.
         if len(returned) < len(last.participants):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed = last.quorum_id.packed, waiter
-        # If one member has healed, do not blame the members that failed to heal. The peer that sends the
-        # state may only have been busy.
+        # If any member healed (loaded a peer's state), the source of that state works. Other heals may have
+        # failed only because the source was busy, so do not blame those members.
         if _any_member_has_healed(job, returned):
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._describe(job, reports, blamed, now)
@@ -167,9 +164,10 @@ class Review:
     def _review_batches(
         self, job: Job, reports: Mapping[str, StepReport], *, can_rotate: bool, now: float
     ) -> set[str]:
-        """Return the replicas whose errors are explained by a bad batch.
+        """Return the replicas whose errors are explained by bad training data.
 
-        ``can_rotate`` is whether a failed batch can be retried on another replica, to test the data.
+        If ``can_rotate``, a failed batch is retried on another replica to find out whether the data is at
+        fault.
         """
         findings = job.health.batches.review(reports, can_rotate=can_rotate)
         for name in findings.at_fault & job.members.keys():
@@ -188,7 +186,6 @@ class Review:
     def _describe(
         self, job: Job, reports: Mapping[str, StepReport], blamed: Mapping[str, Blame], now: float
     ) -> None:
-        """Record why the step failed in ``job.health.failure``."""
         health = job.health
         worst = max(reports.values(), key=lambda report: report.failure, default=None)
         is_shared = bool(reports) and all(report.failure is Failure.LOCAL for report in reports.values())
@@ -206,7 +203,6 @@ class Review:
 
 
 def _any_member_has_healed(job: Job, returned: Sequence[Member]) -> bool:
-    """Return whether a member that was behind in the last quorum has caught up."""
     last = job.health.quorum
     assert last is not None
     start = max([participant.step for participant in last.participants])

@@ -1,4 +1,4 @@
-"""Finds replicas that compute for longer than the median, and decides whether evicting one would help."""
+"""Finds stragglers (unusually slow replicas), and decides whether evicting them would speed up the job."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from procguard.wire.snapshot_messages import StragglerView
 FACTOR_MIN = 1.25
 FACTOR_TO_RECOVER = 1.15
 EXCESS_S_MIN = 0.002
-"""The minimum time by which a straggler exceeds the median. Smaller differences are scheduling noise."""
+"""A straggler must be at least this much slower than the median. Smaller differences are noise."""
 COST_MIN = 0.02
-"""The minimum time by which a straggler exceeds the median, as a fraction of the step time."""
+"""A straggler must also cost the job at least this fraction of each step's time."""
 SPEEDUP_MIN = 1.1
 
 
 def find_stragglers(
     compute_s: Mapping[str, float], step_s: float, known: Collection[str] = ()
 ) -> dict[str, StragglerView]:
-    """Return the stragglers, given each replica's compute time.
+    """Return the stragglers, given each replica's compute time per step.
 
-    A replica becomes a straggler at ``FACTOR_MIN`` times the median compute time. For the existing stragglers
-    in ``known``, the lower threshold ``FACTOR_TO_RECOVER`` applies.
+    A replica becomes a straggler at ``SLOWDOWN_MIN`` times the median compute time. To avoid flapping, it
+    remains one until it drops below ``SLOWDOWN_TO_RECOVER`` times the median.
     """
     if len(compute_s) < 2:
         return {}
@@ -40,10 +40,7 @@ def find_stragglers(
 def worth_evicting(
     compute_s: Mapping[str, float], stragglers: Collection[str], step_s: float, evictable: int
 ) -> list[str]:
-    """Return the stragglers to evict so that the job processes the most batches per second.
-
-    At most ``evictable`` are returned, and none unless the job gets noticeably faster.
-    """
+    """Return the stragglers to evict to maximize throughput, or none if the gain is below ``SPEEDUP_MIN``."""
     slowest_first = sorted(compute_s, key=compute_s.__getitem__, reverse=True)
     longest_s = compute_s[slowest_first[0]]
     overhead_s = max(0.0, step_s - longest_s)

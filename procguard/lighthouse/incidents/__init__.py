@@ -1,7 +1,6 @@
-"""Records how failures and departures affect a job, and how much training they cost.
+"""Records each replica failure or departure in a job (an *incident*), and how much training it cost.
 
-The inputs are notifications, steps, quorum requests and quorums. The outputs are the incidents and the cost
-in a ``Snapshot``. Start with ``log``, which defines what counts as lost.
+The lighthouse (the quorum server) reports this in its status. ``log`` defines how the cost is measured.
 """
 
 from __future__ import annotations

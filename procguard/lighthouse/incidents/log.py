@@ -1,28 +1,22 @@
-"""A job's incidents: the effect of each failure and departure on the other replicas, and the total cost.
+"""Tracks a job's *incidents* (replica failures and departures) and how much training they cost.
 
-The lighthouse cannot observe training directly. It sees quorums, and the number of committed steps in each
-heartbeat and quorum request. A request also reports whether the sender discarded its last step. From these
-and its own clock, the lighthouse derives:
+The lighthouse (the quorum server) cannot observe training directly. From the step counts in its members'
+heartbeats and quorum requests, it estimates:
 
-- **Lost steps.** A step is lost when an up-to-date replica requests another quorum without having committed
-  it. It counts once, regardless of how many replicas discarded it. When the job resumes from an earlier step,
-  such as a checkpoint, all steps in between are lost.
-- **Seconds lost.** This is the time spent on lost steps plus the time until the next quorum. If no step was
-  lost, it is the time that the other replicas' quorum requests waited for the member that failed or left.
-- The **effective training time ratio**, which is the fraction of time since the first quorum that was not
-  lost.
+- **Lost steps**: steps that an up-to-date replica discarded, or that must be repeated after a rollback to a
+  checkpoint. A step counts once, even if several replicas discarded it.
+- **Lost time**: the time spent on lost steps and on waiting for a new quorum. Slower steps while a replica is
+  absent or healing (loading a peer's state) do not count.
+- **Effective training time ratio**: ``1 - lost time / observed time``.
 
-An incident is *open* until the job commits a step without the member that failed or left. Lost steps and
-seconds are charged to every open incident, but count only once in the job's total. No loss is charged for a
-member that was not in the last quorum. Steps that are slower because a replica is healing or missing do not
-count as a loss.
+*Observed time* is the total duration of the job's runs. A *run* starts with a quorum, and ends when the last
+replica leaves gracefully. If the last replica fails instead, the downtime counts as lost once the job
+resumes.
 
-The *observed time* is the denominator of that ratio. It does not advance while the job has no members. When
-the next quorum forms, the time without members is added as lost time. If the last member left gracefully,
-however, the job had ended, so nothing is added and a new run begins.
+An incident is *open* until a new quorum commits a step. If several incidents are open, each is charged the
+full loss, but the job's total counts it only once.
 
-While a quorum is reused across steps, only heartbeats report steps, so times are accurate to one heartbeat
-interval. Nothing is persisted, so the counts start over when the lighthouse restarts.
+Times are accurate to one heartbeat interval. The log is not persisted across lighthouse restarts.
 """
 
 from __future__ import annotations
@@ -35,11 +29,11 @@ from procguard.wire.messages import Incarnation, Notice, Participant, Quorum, Qu
 from procguard.wire.snapshot_messages import CostView, IncidentView
 
 INCIDENTS_MAX = 200
-"""The number of incidents kept per job. The total cost also includes dropped incidents."""
+"""The number of incidents kept per job. Older incidents still count toward the job's totals."""
 KEPT_S = 86400.0
-"""How long a job without members is kept after its last failure."""
+"""How long the lighthouse remembers a job that has no members, measured from its last failure."""
 TEXT_MAX = 500
-"""The maximum length of a cause's text, because the lighthouse's status snapshot contains all incidents."""
+"""Failure messages are truncated to this length, because every status reply includes all incidents."""
 
 
 @dataclass(eq=False)
@@ -53,12 +47,11 @@ class Incident:
     silent_s: float
     """The time from the member's last heartbeat to the notification."""
     told_count: int
-    """The number of ranks that were notified."""
     costs: bool
-    """Whether losses are charged to this incident, which requires that the member was in the last quorum."""
+    """Whether the member was in the last quorum. If not, no loss is charged to this incident."""
     quorum_at: float | None = None
     done_before: int = 0
-    """The number of steps that the job had executed when the next quorum formed."""
+    """The job's count of executed steps when the first quorum after this incident formed."""
     step_at: float | None = None
     """When the job first committed a step in a quorum that formed after the incident."""
     next_step: int | None = None
@@ -66,7 +59,7 @@ class Incident:
     seconds_lost: float = 0.0
     healed_at: float | None = None
     healed_steps: int | None = None
-    """The number of steps that the job executed after the incident until the replica committed one again."""
+    """How many steps the job ran until the replica was back, including the replica's first committed step."""
 
     def view(self, now: float, pending_s: float) -> IncidentView:
         """Return the incident's status. ``pending_s`` is the time lost so far waiting for a new quorum."""
@@ -97,47 +90,38 @@ class Incident:
 class IncidentLog:
     """The incidents of one job since the lighthouse started.
 
-    It must receive failures, departures, steps, requests and quorums in order. The ``answer`` argument of
-    ``stepped`` and ``requested`` is the last quorum that the reporting member received. Both methods ignore
-    the report unless that quorum is the job's last one.
+    Call the ``record_*`` methods in the order in which the events occur. ``sender_quorum`` is the last quorum
+    that the sender of a heartbeat or request received. If that quorum is stale, the message is ignored.
     """
 
     def __init__(self) -> None:
         self._incidents: deque[Incident] = deque()
         self._open: list[Incident] = []
-        """Incidents after which no step has been committed yet."""
         self._unhealed: dict[str, list[Incident]] = {}
-        """Incidents whose replica has not healed yet, by replica ID."""
+        """Maps each replica ID to the incidents from which that replica has not recovered yet."""
         self._failures = self._departures = self._steps_lost = 0
         self._seconds_lost = 0.0
 
         self._quorum: Quorum | None = None
         """The last quorum that this lighthouse formed."""
         self._claim: QuorumClaim | None = None
-        """The quorum whose members are cached in ``_members``."""
         self._members: frozenset[tuple[str, Incarnation]] = frozenset()
         self._first_step = 0
-        """Steps that had been committed when the last quorum formed."""
         self._steps = 0
-        """Steps that have been committed by now."""
         self._done = self._first_done = 0
-        """``_done`` is the number of steps executed so far, including steps repeated after a rollback.
-
-        ``_first_done`` is what that number was when the last quorum formed.
-        """
+        """Steps executed so far. Unlike ``_committed_step``, this count does not decrease on a rollback."""
         self._progress_at = 0.0
         """When the last step was reported or the last quorum formed."""
         self._asked_at: float | None = None
-        """When a member last requested the next quorum after committing a step in the current one."""
+        """When a member last requested a new quorum after a successful step."""
         self._discarded_step: int | None = None
-        """The highest step that a member of the last quorum discarded before requesting a new quorum."""
+        """The highest step that was discarded in the last quorum, if any."""
 
         self._since: float | None = None
-        """When the run's first quorum formed, or None if the job has not started or has ended."""
+        """When the current run started, or None between runs."""
         self._empty_since: float | None = None
         """When the job lost its last member."""
         self._observed_s = 0.0
-        """The observed time of earlier runs."""
         self._times = StepTimes()
 
     # --- events
@@ -152,7 +136,7 @@ class IncidentLog:
         told_count: int = 0,
         hosts: tuple[str, ...] = (),
     ) -> None:
-        """Open an incident for a just published failure or departure. ``last`` is the job's last quorum."""
+        """Open an incident for the failure or departure that ``notice`` announces."""
         was_in = self._was_in(notice, last)
         if notice.left:
             self._departures += 1
@@ -170,7 +154,7 @@ class IncidentLog:
             self._drop(self._incidents.popleft())
 
     def all_ended(self, gracefully: bool, now: float) -> None:
-        """Record that no member is left. If the last one left gracefully, the job has ended."""
+        """Record that the last member is gone. If it left gracefully, this ends the run."""
         if self._empty_since is None:
             self._empty_since = now
         if gracefully and self._since is not None:
@@ -181,16 +165,14 @@ class IncidentLog:
             self._unhealed.clear()
 
     def stepped(self, replica_id: str, step: int, answer: Quorum | None, now: float) -> None:
-        """Record the number of committed steps in a member's heartbeat."""
         if (step > self._steps or self._unhealed) and answer is self._quorum:
             self._stepped(replica_id, step, now)
 
     def requested(self, participant: Participant, answer: Quorum | None, now: float) -> None:
-        """Record a member's quorum request."""
         if answer is not self._quorum:
             return
         if participant.gave_up_step:
-            if participant.step >= self._first_step:  # otherwise it was healing and had no step to lose
+            if participant.step >= self._first_step:  # a member that was still healing loses no step
                 self._discarded_step = max(participant.step, self._discarded_step or 0)
         elif participant.step > self._first_step:
             self._stepped(participant.replica_id, participant.step, now)
@@ -220,9 +202,8 @@ class IncidentLog:
         return (notice.replica_id, notice.incarnation) in self._members
 
     def _stepped(self, replica_id: str, step: int, now: float) -> None:
-        """Record the number of steps that a member of the last quorum has committed."""
         if step > self._steps:
-            # The first steps after a lighthouse restart come from a quorum that formed before it.
+            # After a lighthouse restart, a run starts with reported steps instead of a quorum.
             if self._since is None and self._steps:
                 self._since = now
             self._done += step - self._steps
@@ -241,17 +222,14 @@ class IncidentLog:
     # --- cost accounting
 
     def _charge(self, step: int, now: float) -> None:
-        """Charge the losses since the last quorum to the open incidents.
-
-        The new quorum starts at ``step``.
-        """
+        """Charge recent losses to the open incidents when a new quorum starts at ``step``."""
         charged = [incident for incident in self._open if incident.costs]
         if not charged:
             return
         steps = max(int(self._discarded_step is not None), self._steps - step)
         if step < self._steps:
             seconds = self._productive_s(now) - self._times.seconds_at(step)
-        # The step was discarded, and no other replica has committed it.
+        # All replicas discarded the step.
         elif self._discarded_step == step:
             seconds = now - self._progress_at
         else:
@@ -277,7 +255,6 @@ class IncidentLog:
         return self._observed(now) - self._seconds_lost
 
     def _drop(self, incident: Incident) -> None:
-        """Remove an incident from ``_open`` and ``_unhealed``, because the log exceeds ``INCIDENTS_MAX``."""
         if incident in self._open:
             self._open.remove(incident)
         unhealed = self._unhealed.get(incident.notice.replica_id, [])
@@ -289,11 +266,11 @@ class IncidentLog:
     # --- queries
 
     def observed_s(self, at: float) -> float:
-        """Return the job's total observed time up to ``at``, which is a moment in the current run."""
+        """Return the job's observed time as of ``at``, which must be within the current run."""
         return self._observed_s + (0.0 if self._since is None else min(at, self._clock(at)) - self._since)
 
     def is_worth_keeping(self, now: float) -> bool:
-        """Return whether the job is worth keeping, because it has trained and had a recent failure."""
+        """Return whether the job has trained and had a recent failure, so that its log should be kept."""
         failed_at = [incident.notified_at for incident in self._incidents if not incident.notice.left]
         return self._observed_s > 0 and bool(failed_at) and now - failed_at[-1] < KEPT_S
 
@@ -304,7 +281,7 @@ class IncidentLog:
         )
 
     def _pending_s(self, incident: Incident, now: float) -> float:
-        """Return the time that an incident has cost so far, or 0 once the next quorum has formed."""
+        """Return how long the job has waited for a quorum since ``incident``, or 0 once one has formed."""
         waits = incident.costs and incident.quorum_at is None and incident in self._open
         return self._idle_s(now) if waits else 0.0
 

@@ -1,11 +1,8 @@
-"""``StepTimes``: the cumulative time that a job has spent on its steps.
+"""Tracks a job's cumulative training time per step, to estimate how much time a rollback loses.
 
-This module does no I/O, and its memory use has a fixed limit, however long the job runs.
-
-When a job rolls back to a checkpoint, this gives the time spent on the lost steps. A *mark* stores the
-cumulative time at one step, and initially every step gets one. When there are more than ``MARKS_MAX``, every
-second mark is dropped, and the distance between marks doubles. The marks therefore cover the whole run, and
-the interpolation error is a small fraction of the run's length.
+Memory use is bounded by downsampling. At first, every step is sampled. Whenever there are more than
+``SAMPLES_MAX`` samples, every other one is dropped and the sampling stride doubles. Times between samples are
+interpolated.
 """
 
 from __future__ import annotations
@@ -16,13 +13,12 @@ MARKS_MAX = 1_000
 
 
 class StepTimes:
-    """Cumulative seconds by step. Both only increase, except in ``roll_back``."""
+    """Maps a step number to the total training time up to that step."""
 
     def __init__(self) -> None:
         self._steps: list[int] = []
         self._seconds: list[float] = []
         self._stride = 1
-        """The minimum number of steps between two marks."""
         self._last = (0, 0.0)
 
     def note(self, step: int, seconds: float) -> None:
@@ -37,7 +33,6 @@ class StepTimes:
             self._stride *= 2
 
     def seconds_at(self, step: int) -> float:
-        """Return the cumulative time up to ``step``, interpolating between marks."""
         if not self._steps or step <= self._steps[0]:
             return self._seconds[0] if self._seconds else 0.0
         index = bisect_right(self._steps, step)

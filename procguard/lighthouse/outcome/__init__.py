@@ -1,8 +1,11 @@
-"""The authoritative record of a job's progress and outcome.
+"""Tracks how far a job has trained, and whether it finished, was stopped or failed.
 
-A *launch* is one run of a job. ``record`` derives the outcome from the replicas' departures. ``launch`` holds
-one launch's record and tracks which replicas have the newest training state. ``launches`` assigns members and
-quorums to launches. ``launchers`` answers the queries of ``procguard-run --replicas``.
+A *launch* is one run of a job, including all restarts of its replicas.
+
+- ``record`` derives a launch's outcome from the reasons why its replicas left.
+- ``launch`` tracks which replicas have the newest training state.
+- ``launches`` decides which launch a replica belongs to.
+- ``launchers`` reports the outcome to the ``procguard-run --replicas`` process on each node.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Tracks the progress of one launch of a job, and which replicas hold its newest state. Does no I/O.
+"""The lighthouse's view of one *launch*: one run of a job, including all replica restarts. Does no I/O.
 
-A *launch* is one run of a job, including all replica restarts. A *launcher* is the ``procguard-run
---replicas`` process that starts and restarts the replica groups of one node.
+A *member* is a replica group that has joined the lighthouse (the quorum server). A *launcher* is the
+``procguard-run --replicas`` process that starts and restarts the replica groups of one node.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from procguard.wire.outcome_messages import OutcomeView
 from procguard.wire.snapshot_messages import MemberState
 
 LAUNCHER_SILENCE_S = 15.0
-"""How long a launcher may be silent before its replica groups no longer count as running."""
+"""If a launcher sends no report for this long, its replica groups no longer count as running."""
 SUSPICION_S = 600.0
-"""How long an evicted replica still counts as running if it may hold the job's newest state."""
+"""How long to wait for an unresponsive replica or launcher, which may only be paused or disconnected."""
 
 
 class Node(NamedTuple):
@@ -30,25 +30,22 @@ class Node(NamedTuple):
 
 
 class Launch:
-    """One launch of a job. It is kept after the members have failed or left.
+    """The progress of one launch, and which replicas have its newest training state.
 
     Attributes:
-        record: the launch's newest committed step and the departures of its replicas.
-        members: the latest member of each replica group.
-        holders: the members of the last quorum, which hold the training state, by replica ID. If one of them
-            rejoins without a restart, its new ``Member`` replaces the old one.
-        synced: the holders that once had the newest state and have been in every quorum since then.
-        synced_at_finish: the value of ``synced`` when a replica finished. These holders may still repeat the
-            finished replica's last steps.
+        members: the most recent member for each replica group name.
+        holders: the members of the last quorum, which hold the training state, by replica ID.
+        synced: the members that caught up with the job and have not missed a quorum since.
+        synced_at_finish: the value of ``synced`` when a replica finished training. These members may still
+            run their remaining steps, although the job counts as finished.
         nodes: the last report of each launcher, by node rank.
-        informed: the (node rank, group) pairs whose launcher was notified of the job's end before exiting.
+        notified_groups: the (node rank, group name) pairs whose launcher was told that the job has ended.
         has_trained: whether this lighthouse has formed a quorum for the launch.
         previous_step: the step at which the previous launch finished. Reset to 0 when this launch forms a
             quorum.
-        previous_phase: the record of the previous launch, if both launches ran in the same processes. This
-            happens when a script trains in several phases.
-        waiting_since: when the lighthouse began to delay a quorum, or its answer to a late launcher, in
-            order to wait for other replicas. ``inf`` if there is no such wait.
+        previous_phase: the record of the previous training phase. A script may train in several phases, such
+            as pretraining and fine-tuning, and each phase is a separate launch.
+        waiting_since: when the lighthouse began to wait for absent replicas, or ``inf`` if it is not waiting.
     """
 
     def __init__(self, previous: Launch | None = None) -> None:
@@ -72,14 +69,14 @@ class Launch:
                 self.record.step = last.step
 
     def current_record(self) -> JobRecord:
-        """Return the record, updated with the steps that heartbeats have reported."""
+        """Return ``record``, after updating its step from the latest heartbeats."""
         self.record.step = max([self.record.step, *[holder.step for holder in self.holders.values()]])
         return self.record
 
     def has_finished_previous_phase(self, group: str, attempt: str) -> bool:
-        """Return whether ``group`` finished the script's previous training phase and has not restarted.
+        """Return whether ``group`` finished the previous training phase and has not restarted since.
 
-        ``attempt`` identifies the group's current start, and changes with each restart.
+        ``attempt`` is an ID that changes each time the group restarts.
         """
         last = self.previous_phase.departures.get(group) if self.previous_phase else None
         return last is not None and last.reason is LeaveReason.FINISHED and last.attempt == attempt
@@ -89,37 +86,35 @@ class Launch:
         return self.holders.get(member.replica_id) is member and not member.has_exited
 
     def peer_step(self, member: Member) -> int:
-        """Return the newest step that another replica is known to hold."""
+        """Return the newest step that a healthy peer of ``member`` has reached."""
         return max(
             [peer.step for peer in self.holders.values() if peer is not member and _is_safe(peer)], default=0
         )
 
     def replaceable_below(self, member: Member) -> int:
-        """Return a step limit: a peer can restore ``member``'s state if ``member`` is at a lower step.
+        """Return an exclusive upper bound on the steps that ``member`` could recover from a healthy peer.
 
-        A peer at the same step as ``member`` can restore the state only if all of the peer's ranks are
-        requesting a quorum. Otherwise, the peer may be blocked too.
+        For example, if a peer is at step 10 and waiting for a quorum, the bound is 11. If that peer is not
+        waiting, the bound is 10, because it may be stuck in the same step as ``member``.
         """
         peers = [peer for peer in self.holders.values() if peer is not member and _is_safe(peer)]
         return max([peer.step + (peer.request is not None) for peer in peers], default=0)
 
     def depends_on(self, member: Member) -> bool:
-        """Return whether ending this replica's processes could destroy the only up-to-date state.
+        """Return whether killing ``member`` could destroy the only copy of the newest training state.
 
-        The members of a quorum take each step together, so a peer whose heartbeat is one step behind counts
-        as up to date. The result can also be True for a replica outside the last quorum, because the members
-        of that quorum may have failed since.
+        A peer that reports being one step behind counts as up to date, because replicas train in lockstep.
+        Even a member outside the last quorum can have the only copy, if that quorum has since failed.
         """
         if member.has_exited or member.is_restarting or self.current_record().is_final:
             return False
-        step = max([member.step, *[slot.step for slot in member.slots.values()]])  # rank 0 may be missing
+        step = max([member.step, *[slot.step for slot in member.slots.values()]])
         return self.peer_step(member) < max(step - 1, min(step, 1))
 
     def awaits_finisher(self, now: float, apart_from: int) -> bool:
-        """Return whether a node other than ``apart_from`` has yet to report the exit of a finished group.
+        """Return whether a group on another node has finished training but has not reported its exit code.
 
-        The job's result depends on that exit. A launcher that has stopped reporting is awaited for up to
-        ``SUSPICION_S``, because it may only be paused or disconnected.
+        The job's result depends on that exit code.
         """
         return any(
             rank != apart_from
@@ -129,12 +124,15 @@ class Launch:
         )
 
     def is_running(self, now: float, apart_from: int | None = None) -> bool:
-        """Return whether any replica runs or will restart. Ignore the launcher of node ``apart_from``."""
+        """Return whether any replica is running or will be restarted.
+
+        The report from the launcher of ``exclude_node`` is ignored.
+        """
         for rank, node in self.nodes.items():
             if node.running and rank != apart_from and now - node.reported_at < LAUNCHER_SILENCE_S:
                 return True
         if self.nodes and self.record.is_final:
-            # After the job has ended, only the launchers know whether a replica still has work to do.
+            # After training ends, only the launchers know whether a replica's script is still running.
             return False
         return any(member.live for member in self.members.values()) or any(
             self.is_holder(each) and now - each.state_since < SUSPICION_S for each in self.holders.values()
@@ -145,7 +143,6 @@ class Launch:
 
 
 def _is_safe(member: Member) -> bool:
-    """Return whether this replica is alive, has all of its ranks, and is neither stopped nor restarting."""
     if member.state is not MemberState.ALIVE or member.is_restarting or not member.complete:
         return False
     return not any(slot.stopped for slot in member.slots.values())

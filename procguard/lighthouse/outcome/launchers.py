@@ -1,8 +1,8 @@
-"""Reports a job's progress and outcome to its launchers, and names the replica groups they can stop. No I/O.
+"""Tells launchers whether their job has ended, and which replica groups they can stop. Does no I/O.
 
-A *launcher* starts and restarts the replica groups of one node. A *launch* is one start of the job, including
-all replica restarts. The launch's *record* holds the newest committed step and each group's last departure.
-A *departure* describes how a group left the job.
+A *launcher* is the process that starts and restarts the replica groups of one node. It reports their status
+periodically to the lighthouse (the quorum server), which replies using this module. A *launch* is one run of
+the job, including all replica restarts.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchRepor
 
 
 class Launchers:
-    """Handles the reports that launchers send about their replica groups."""
-
     def __init__(self, join_timeout_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
         self._join_timeout_s = join_timeout_s
         self._members = members
@@ -29,7 +27,7 @@ class Launchers:
         self._outbox = outbox
 
     def report(self, peer: bytes, report: LaunchReport, now: float) -> None:
-        """Update the record with a launcher's report, and answer it."""
+        """Apply a launcher's report, and send a reply over the connection ``peer``."""
         if report.node_rank >= GROUPS_KEPT_MAX:
             return
         launch = self._launch_of(report, now)
@@ -41,8 +39,8 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            # A script may train in phases, and leave the job after each one. Ignore the departure of a group
-            # that is still running, because it may date from the previous phase.
+            # A script with several training phases leaves the job after each one. If a group is still
+            # running, ignore its report of having left, which may be from the previous phase.
             is_outdated = launch.previous_phase and group.exit_code is None
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
@@ -66,10 +64,10 @@ class Launchers:
         )
 
     def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
-        """Return the launch that a launcher belongs to.
+        """Return the launch that a launcher belongs to, or None if that cannot be decided yet.
 
-        Return None while it is unclear whether the launcher started late and belongs to a launch that has
-        ended, or is the first launcher of a new launch.
+        A launcher that first reports after the job has finished is ambiguous. Its node may have started late,
+        or the user may be running the job again.
         """
         launches, latest = self._launches, self._launches.latest.get(report.job_id)
         named = launches.find(report.job_id, report.launch_id)
@@ -83,31 +81,31 @@ class Launchers:
                 return None
             latest.waiting_since = inf
             launches.name(report.job_id, report.launch_id, latest)
-        elif report.known is not None and is_unknown and latest is not None:  # the lighthouse has restarted
+        # A restarted lighthouse has forgotten the launch IDs.
+        elif report.known is not None and is_unknown and latest is not None:
             launches.name(report.job_id, report.launch_id, latest)
         return launches.open(report.job_id, report.launch_id)
 
     def _is_obsolete(self, launch: Launch, view: OutcomeView, group: GroupReport, now: float) -> bool:
-        """Return whether a group can neither train nor save anything that the job still needs."""
+        """Return whether a group can be stopped, because the job has ended and needs nothing more from it."""
         if not is_concluded(view) or _has_left(launch.record, group):
             return False
         if not launch.record.has_members:
             return is_idle_restart(view, group)
         member = launch.members.get(group.group)
-        # A group that has not joined may still be starting. It gets ``JobFinished`` when it joins.
+        # A group that has not joined may still be starting. When it joins, it learns that the job is over.
         if member is None:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        # A replica outside the last quorum is obsolete. The exception is a live replica that resumed at the
-        # job's last step, if this launch has not formed a quorum yet.
+        # A replica outside the last quorum is obsolete. The exception is one that has resumed from the job's
+        # final step and is waiting for the launch's first quorum.
         if not launch.is_holder(member):
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > SUSPICION_S:
-            return True  # the replica was evicted at the last step, and has had time to save its state
+            return True  # an evicted replica has had enough time to save its state
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.synced_at_finish
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            # Another replica was evicted, and the last quorum rolled back to an earlier step. The evicted
-            # replica then finished training, so the job no longer needs this group.
+            # An evicted replica finished the job, while this group rolled back to an earlier step.
             return True
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 
@@ -115,8 +113,7 @@ class Launchers:
 def is_concluded(view: OutcomeView) -> bool:
     """Return whether the job has ended and no replica needs a restart.
 
-    A restart is needed if every replica that finished training then failed in the code after its training
-    loop.
+    A restart is needed if every replica that finished training then failed, such as while saving the model.
     """
     if view.outcome is not JobOutcome.FINISHED:
         return view.is_final
@@ -124,7 +121,7 @@ def is_concluded(view: OutcomeView) -> bool:
 
 
 def is_idle_restart(view: OutcomeView, group: GroupReport) -> bool:
-    """Return whether the job has ended successfully, and this group has restarted but reported no step."""
+    """Return whether the job has succeeded, and ``group`` was restarted but has not trained since."""
     has_succeeded = any(each.exit_code == DONE for each in view.departures)
     return view.is_final and has_succeeded and group.is_restart and group.step is None
 
@@ -138,19 +135,18 @@ def _has_left(record: JobRecord, group: GroupReport) -> bool:
 
 
 def _exits_informed(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
-    """Return whether a launcher is about to exit and knows that the job has ended.
+    """Return whether a launcher is about to exit because the job has ended.
 
-    If so, the next launcher on its node may start a new launch. If not, the next launcher is assumed to
-    have started late and to belong to the old launch.
+    If so, the next launcher on the same node may begin a new launch.
     """
     is_settled = not others_run or any(each.exit_code == DONE for each in view.departures)
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)
 
 
 def _is_requeued(launch: Launch, now: float) -> bool:
-    """Return whether a new launcher with this launch's ID resumes the job after a stop.
+    """Return whether a new launcher that reuses the ID of ``launch`` is resuming a stopped job.
 
-    A scheduler that requeues a job keeps its launch ID.
+    The launch ID stays the same when a scheduler requeues a job.
     """
     is_stopped = launch.current_record().outcome(is_running=True) is JobOutcome.STOPPED
     return is_stopped and not launch.is_running(now)

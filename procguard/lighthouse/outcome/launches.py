@@ -1,15 +1,15 @@
-"""Assigns members and quorums to launches, and detects when a job rolls back. Does no I/O.
+"""Decides which launch each replica and quorum belongs to, and detects rollbacks. Does no I/O.
 
-A *launch* is one run of a job, including its restarts. Its *record* holds the step reached and the outcome.
+A *launch* is one run of a job, including all replica restarts. A *member* is a replica that has joined the
+lighthouse (the quorum server). Replicas that a *launcher* (``procguard-run``) started send a launch ID.
 
-A member with an unknown launch ID is assigned to the job's latest launch, unless that launch has ended. The
-nodes of one launch therefore need not agree on an ID. A job that is started again after a failure also keeps
-its record, so that lost steps are detected.
+An unknown launch ID becomes an alias for the job's latest launch, unless that launch has finished or was
+stopped. Nodes therefore need not agree on an ID, and a job that is resubmitted after a failure keeps its
+progress record.
 
-Without launch IDs, there is one ambiguous case. Suppose that a job has finished, and trainers that did not
-take part in its last steps request a quorum. They could be late trainers of the finished run, or the first
-trainers of a second run. The lighthouse waits for the remaining replicas of a second run. If none arrive, it
-rejects the trainers as late.
+Without a launch ID, a replica that arrives after the job has finished is ambiguous. It may have started late,
+or the user may be running the job again. The lighthouse waits for more replicas, which would indicate a new
+run. If none arrive, it rejects the replica.
 """
 
 from __future__ import annotations
@@ -39,20 +39,21 @@ from procguard.wire.outcome_messages import Departure, JobOutcome
 JOBS_KEPT_MAX = 2_000
 IDS_KEPT_MAX = 20_000
 RECONNECT_S = 12.0
-"""How long a disconnected member may take to return. Its monitor process retries at least every 10 s."""
+"""How long a disconnected member may take to reconnect. Members retry at least every 10 seconds."""
 _UNKNOWN = Provenance()
 _UNSTATED = (LeaveReason.FINISHED, LeaveReason.STOPPED, LeaveReason.JOB_STOPPED)
-"""The default ``LeaveReason`` for each ``StopScope``, used if a replica leaves without giving a reason."""
+"""The reason to assume if a replica leaves without giving one, indexed by ``StopScope``."""
 
 
 class Start(NamedTuple):
-    """How a quorum relates to the job's earlier progress.
+    """Tells a new quorum's members whether the job has rolled back or has already ended.
+
+    The default values mean that training continues normally.
 
     Attributes:
-        lost_step: the step that the job had reached, if ``is_late`` or if the quorum starts at an earlier
-            step. Otherwise 0.
-        is_late: whether the replicas are rejected because the job has already ended.
-        loss: a description of what happened, for messages.
+        reached_step: the step that the job had reached before it rolled back or ended.
+        is_late: whether the job has already ended, so that the members must not train.
+        description: what happened, for logs and error messages.
     """
 
     lost_step: int = 0
@@ -61,7 +62,7 @@ class Start(NamedTuple):
 
 
 class Launches:
-    """The launches of all jobs. They are kept after the lighthouse has forgotten a job's members."""
+    """The launches of all jobs. A launch outlives its members."""
 
     def __init__(self, join_timeout_s: float, outbox: Outbox) -> None:
         self._join_timeout_s = join_timeout_s
@@ -74,18 +75,12 @@ class Launches:
         return self._by_id.get((job_id, launch_id))
 
     def name(self, job_id: str, launch_id: str, launch: Launch) -> None:
-        """Let ``launch_id`` refer to a launch."""
         _keep(self._by_id, (job_id, launch_id), launch, IDS_KEPT_MAX)
 
     def forget(self, job_id: str, launch_id: str) -> None:
-        """Make ``launch_id`` unknown again."""
         del self._by_id[job_id, launch_id]
 
     def open(self, job_id: str, launch_id: str) -> Launch:
-        """Return the launch with this ID.
-
-        An unknown ID is assigned to the latest launch if that launch is running, and otherwise to a new one.
-        """
         launch = self.find(job_id, launch_id)
         if launch is None:
             launch = self.latest.get(job_id)
@@ -103,7 +98,7 @@ class Launches:
     # --- members
 
     def joined(self, job: Job, member: Member, hello: Hello, earlier: Member | None) -> None:
-        """Assign a new member to a launch. If its process is rejoining, ``earlier`` is its old entry."""
+        """Assign a member to a launch. If its process is rejoining, ``earlier`` is its old ``Member``."""
         is_new = earlier is None and hello.claim is None and not hello.rounds
         launch = (earlier and earlier.launch) or self._launch_of(job.job_id, member, is_new=is_new)
         last = launch.members.get(member.group)
@@ -115,8 +110,7 @@ class Launches:
                 member.step, member.is_restarting = last.step, last.is_restarting
         if is_new:
             origin, departure = member.provenance or _UNKNOWN, launch.record.departures.get(member.group)
-            # Only a trainer started by a launcher knows whether its previous attempt crashed or exited
-            # deliberately.
+            # Only a launcher can tell a crash from a deliberate exit. Without one, assume a deliberate exit.
             has_crashed = origin.launch_id and departure and origin.exited_attempt != departure.attempt
             launch.current_record().returned(member.group, retracts=not has_crashed)
         self._assign(member, launch)
@@ -127,7 +121,8 @@ class Launches:
         launch = self.latest.get(job_id)
         if origin.launch_id:
             if launch is not None and not is_new and self.find(job_id, origin.launch_id) is None:
-                self.name(job_id, origin.launch_id, launch)  # the lighthouse has restarted
+                # A restarted lighthouse has forgotten the launch IDs.
+                self.name(job_id, origin.launch_id, launch)
             launch = self.open(job_id, origin.launch_id)
         if launch is None:
             return self._begin(job_id, None)
@@ -145,7 +140,7 @@ class Launches:
         _keep(launch.members, member.group, member, GROUPS_KEPT_MAX)
 
     def departed(self, member: Member, reason: LeaveReason) -> None:
-        """Record that a rank has left or exited. The first rank to do so determines the replica's reason."""
+        """Record that a rank has left or exited. The first rank's ``reason`` applies to the whole replica."""
         launch = member.launch
         if launch is None or member.has_exited:
             return
@@ -156,8 +151,7 @@ class Launches:
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
             if not record.is_final and all(each.has_exited for each in ahead):
-                # A peer committed one more step and then exited. No other replica has that step, so the
-                # job's recorded step is lowered to this member's step.
+                # Every replica that committed the job's newest step has exited, so roll back by one step.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
@@ -168,13 +162,13 @@ class Launches:
     # --- quorums
 
     def review(self, job: Job, participants: Sequence[Participant], now: float) -> Start | Waiting:
-        """Decide whether a quorum may form now. If the result is a ``Start``, it is recorded as formed."""
+        """Decide whether a quorum may form now. Unless the result is ``Waiting``, the caller must form it."""
         members = [job.members[each.replica_id] for each in participants]
         launch = self._launch_for(job, members)
         step, reached = max([each.step for each in participants]), launch.current_record().step
         if launch.has_trained and launch is job.launch:
-            # If the script loaded an earlier state, heartbeats no longer show the highest step that the job
-            # reached.
+            # Heartbeats show only the current step, which decreases when a script reloads a checkpoint. Also
+            # check the step that the health monitor recorded.
             reached = max(reached, job.health.progress.step)
         is_retry = step == reached - 1 and any(map(launch.is_holder, members))
         if launch.record.is_final and step < reached:
@@ -183,7 +177,7 @@ class Launches:
         if not continues and launch.record.is_final:
             if any(member.provenance or member.health.report for member in members):
                 return self._reject_late(job, launch, members, now)
-            # Replicas of earlier releases would ignore a rejection and train, so begin a new launch.
+            # Begin a new launch for replicas of older ProcGuard releases, which ignore rejections.
             launch, reached = self._begin(job.job_id, launch), 0
         lost = 0 if is_retry else max(0, reached - step)
         if lost and (waiting := self._await_holders(job, launch, members, step, now)):
@@ -226,10 +220,9 @@ class Launches:
     def _await_holders(
         self, job: Job, launch: Launch, members: Sequence[Member], step: int, now: float
     ) -> Waiting | None:
-        """Return what to wait for if absent replicas may hold a newer state, or None to form the quorum now.
+        """Delay the quorum if an absent replica may return with a newer state. Return None to form it now.
 
-        The wait lasts about as long as repeating the missing steps would, or ``join_timeout`` if that is
-        longer.
+        The delay is limited to the estimated time to redo the missing steps, or ``join_timeout`` if longer.
         """
         absent = [each for each in launch.holders.values() if each.step > step and _may_return(each, now)]
         repeat_s = (launch.record.step - step) * (job.health.progress.step_s or 0.0)
@@ -263,7 +256,7 @@ class Launches:
 
 
 def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
-    """Return whether a new trainer was started deliberately after this launch had ended."""
+    """Return whether a newly started replica begins a new launch instead of joining ``launch``."""
     record = launch.current_record()
     outcome = record.outcome(is_running=True)
     if outcome is not JobOutcome.FINISHED:
@@ -271,18 +264,18 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
     last = record.departures.get(group)
     has_finished = last is not None and last.reason is LeaveReason.FINISHED and not last.has_returned
     if last is not None and has_finished and last.attempt == origin.attempt:
-        # The same processes join again, so their script starts another training phase.
+        # The same process is rejoining after it finished, so its script is starting another training phase.
         return not _is_phase_behind(launch, last)
     is_unknown = last is None and group not in launch.members
     return not (origin.launch_id or origin.is_restart) and (has_finished or is_unknown)
 
 
 def _is_phase_behind(launch: Launch, last: Departure) -> bool:
-    """Return whether a restarted script is behind its peers by a training phase.
+    """Return whether a restarted script is entering a training phase that the job has already finished.
 
-    A script with several training phases restarts in its first phase, but may heal from peers that are in a
-    later phase. When the restarted script enters its own next phase, the job has already finished that phase,
-    so a new launch would be wrong. Only a replica that also finished the previous phase may begin a launch.
+    Suppose that a script trains in two phases, and a replica crashes in phase 2. It restarts in phase 1, but
+    loads its peers' state and finishes phase 2 with them. When its own code then reaches phase 2, it must not
+    begin a new launch.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [
@@ -305,9 +298,9 @@ def _may_begin_a_run(member: Member) -> bool:
 
 
 def _may_return(member: Member, now: float) -> bool:
-    """Return whether a member may rejoin with its state.
+    """Return whether a member may still rejoin with its training state.
 
-    A connection that is closed and not replaced soon almost always means that the processes are gone.
+    If its connection closed and it did not reconnect soon, its processes have almost certainly exited.
     """
     is_closed = member.cause is not None and member.cause.kind is CauseKind.CONNECTION_LOST
     is_gone = is_closed and now - member.state_since > RECONNECT_S
@@ -315,9 +308,9 @@ def _may_return(member: Member, now: float) -> bool:
 
 
 def _may_wait(launch: Launch, members: Sequence[Member], limit_s: float, now: float) -> bool:
-    """Return whether these members may keep waiting for other replicas.
+    """Return whether to keep delaying a quorum for absent replicas.
 
-    The wait ends after ``limit_s``, or halfway to the earliest timeout of their quorum requests if sooner.
+    The delay is limited to ``limit_s``, and to about half the timeout of the members' quorum requests.
     """
     asked_at = min([member.health.asked_at for member in members])
     launch.waiting_since = max(asked_at, min(launch.waiting_since, now))
@@ -334,7 +327,7 @@ def _why_lost(launch: Launch, members: Sequence[Member], step: int) -> str:
 
 
 def _keep(table: dict[Any, Any], key: Any, value: Any, count_max: int) -> None:
-    """Set the newest entry of a bounded table."""
+    """Insert an entry, and evict the oldest one if the table is full."""
     table.pop(key, None)
     table[key] = value
     if len(table) > count_max:

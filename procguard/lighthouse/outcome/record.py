@@ -1,10 +1,11 @@
-"""Derives a job's outcome from the reasons for which its replicas left. This module does no I/O.
+"""Derives a job's outcome (running, finished, stopped or failed) from why its replicas left. Does no I/O.
 
-A departure affects the outcome only until the job commits a later step. If a replica finishes early, the job
-therefore counts as finished only until its peers commit their next step.
+A *departure* records why a replica group left the job, and at which step. It stops affecting the outcome once
+the job commits a later step. For example, if one replica finishes at step 90 but its peers commit step 91,
+the job is still running.
 
-The lighthouse keeps this record. A launcher, the process that starts and restarts replicas, evaluates a copy
-of the record if it cannot reach the lighthouse.
+The lighthouse (the quorum server) keeps the authoritative record. Each *launcher*, the process that starts
+and restarts a node's replicas, falls back to its own copy while the lighthouse is unreachable.
 """
 
 from __future__ import annotations
@@ -20,12 +21,13 @@ GRACEFUL = STOPS | {LeaveReason.FINISHED}
 
 
 class JobRecord:
-    """The progress and the departures of one launch: a start of the job, including all replica restarts.
+    """The progress and outcome of one run of a job, including all replica restarts.
 
     Attributes:
         step: the newest committed step.
         replicas: the number of replica groups, or 0 if no launcher has reported it.
-        has_members: whether trainers have joined the lighthouse. If not, only launchers know the steps.
+        has_members: whether any replica has joined the lighthouse. If not, ``step`` comes from launchers.
+        last_loss: a description of the most recent rollback.
         departures: the last departure of each replica group.
     """
 
@@ -37,21 +39,21 @@ class JobRecord:
         self.last_loss = ""
         self.departures: dict[str, Departure] = {}
         self._stopped_at = -1
-        """The step at which the whole job stopped, or -1. Draining a single replica does not set it."""
+        """The step at which the whole job was stopped, or -1."""
 
     # --- events
 
     def depart(self, departure: Departure) -> None:
         """Record a departure.
 
-        Once the job has ended, a later departure of a restarted group cannot undo that outcome.
+        Once the job has ended, a restarted group's failure cannot change the outcome.
         """
         last = self.departures.get(departure.group)
         completes = departure.reason is LeaveReason.FINISHED and departure.step >= self.step
         if last and last.has_returned and self._is_decisive(last) and not completes and self.is_final:
             return
         if last and not last.has_returned and last.exit_code == DONE != departure.exit_code:
-            return  # a delayed report from the trainer's monitor process or from a replaced node
+            return  # a stale report must not override a successful exit
         self.departures[departure.group] = departure
         if len(self.departures) > GROUPS_KEPT_MAX:
             del self.departures[next(iter(self.departures))]
@@ -61,11 +63,11 @@ class JobRecord:
             self._stopped_at = self.step
 
     def returned(self, group: str, *, retracts: bool = False) -> None:
-        """Record that a group has restarted. If its last exit code is unknown, that exit counts as failed.
+        """Record that a group has restarted. If its previous exit code is unknown, assume that it failed.
 
         Args:
-            retracts: change a ``FINISHED`` departure to ``FAILED``, because the script deliberately exited
-                with an error.
+            revoke_finish: change a ``FINISHED`` departure to ``FAILED``. This is for a script that left the
+                job normally, but then deliberately exited with an error.
         """
         if (last := self.departures.get(group)) is not None:
             if retracts and last.reason is LeaveReason.FINISHED:
@@ -74,7 +76,7 @@ class JobRecord:
             self.departures[group] = last._replace(exit_code=exit_code, has_returned=True)
 
     def report(self, report: GroupReport) -> None:
-        """Record what a launcher knows about a group. Repeating a report changes nothing."""
+        """Apply a launcher's report about a group. Idempotent."""
         if not self.has_members:
             self.step = max(self.step, report.step or 0)
         last, stated = self.departures.get(report.group), report.departure
@@ -91,7 +93,8 @@ class JobRecord:
         elif stated is not None and last.reason is not LeaveReason.FINISHED:
             last = stated
         elif stated is None and last.reason is LeaveReason.FINISHED and report.exit_code == STOPPED:
-            last = last._replace(reason=LeaveReason.STOPPED)  # a signal handler exited without shutdown()
+            # The script exited from a signal handler, so it was stopped before it finished.
+            last = last._replace(reason=LeaveReason.STOPPED)
         reason = (
             LeaveReason.FINISHED if report.exit_code == DONE and last.reason not in STOPS else last.reason
         )
@@ -100,10 +103,10 @@ class JobRecord:
         )
 
     def resumed(self, step: int, lost: int = 0, why: str = "") -> None:
-        """Record a quorum that trains from ``step`` and has to repeat ``lost`` committed steps."""
+        """Record that a quorum starts at ``step``, and has to repeat ``lost`` committed steps."""
         if self.is_final and step < self.step and not lost:
-            return  # the quorum repeats the last step, which only the finished replica had committed
-        # After a rollback, departures at or beyond the new step must not finish or stop the job.
+            return  # lagging replicas are catching up with one that has finished
+        # A rollback invalidates any finish or stop at or after the step that training resumes from.
         if step < self.step:
             self._stopped_at = -1
             self.departures = {
@@ -116,11 +119,11 @@ class JobRecord:
             self.last_loss = clipped(f"went back from step {step + lost} to step {step}: {why}")
 
     def restore(self, known: OutcomeView, *, has_trained: bool = False) -> None:
-        """Merge an earlier copy of the record.
+        """Merge a launcher's copy of the record, such as after a lighthouse restart.
 
         Args:
-            has_trained: whether this lighthouse has formed a quorum for the launch. If so, ``self.step``
-                stays unchanged.
+            has_trained: whether this lighthouse has formed a quorum for the run. If so, ``self.step`` is
+                authoritative and stays unchanged.
         """
         if not has_trained:
             self.step = max(self.step, known.step)
@@ -131,11 +134,11 @@ class JobRecord:
         for departure in known.departures:
             self.departures.setdefault(departure.group, departure)
 
-    # --- conclusions
+    # --- outcome
 
     @property
     def finishers(self) -> list[Departure]:
-        """The departures that finish the job. A departure at step 0 counts only if its exit code is 0."""
+        """The departures of the groups that completed training. Empty unless the job counts as finished."""
         finished = [each for each in self.departures.values() if each.reason is LeaveReason.FINISHED]
         if 0 < self.replicas <= sum(each.exit_code == DONE for each in finished):
             return finished
@@ -147,17 +150,17 @@ class JobRecord:
     def is_final(self) -> bool:
         """Whether the job has ended permanently, so that restarted replicas must not train.
 
-        A stop is final only if a launcher runs the job. Without one, a scheduler resumes a stopped job by
-        restarting its replicas.
+        A stop is permanent only if the job has a launcher. Otherwise, restarting the replicas is how a
+        scheduler resumes a stopped job.
         """
         if self.finishers:
             return self.step > 0
         return self.replicas > 0 and self._is_stopped
 
     def awaits_exit_of(self, group: str) -> bool:
-        """Return whether this group finished the job but has not exited yet.
+        """Return whether the job's result depends on the exit code of ``group``, which is not known yet.
 
-        Returns False once any group that finished the job has exited with 0.
+        This is the case if ``group`` completed training, and no such group has exited successfully so far.
         """
         exit_codes = {each.group: each.exit_code for each in self.finishers}
         return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()
@@ -200,5 +203,5 @@ class JobRecord:
 
 
 def _successful_first(departure: Departure) -> tuple[bool, bool]:
-    """Sort successful exits first, then groups that are still running."""
+    """Sort key: successful exits, then groups that are still running, then failed exits."""
     return departure.exit_code != DONE, departure.exit_code is not None

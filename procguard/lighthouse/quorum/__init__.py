@@ -1,8 +1,8 @@
-"""Quorum formation: decides which replicas train together.
+"""Forms *quorums*, the sets of replicas that train together.
 
-The inputs are quorum requests and member states. The output is a quorum, or the reason why none forms yet.
-Start with ``rules``, which is stateless. ``requests`` tracks and answers requests, and ``standing`` decides
-how long a quorum can be reused without a request.
+- ``rules`` is the place to start. It decides whether a quorum can form, and with which replicas.
+- ``requests`` tracks and answers the replicas' quorum requests.
+- ``standing`` decides how long replicas may reuse a quorum without sending a new request.
 """
 
 from __future__ import annotations

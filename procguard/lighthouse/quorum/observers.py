@@ -1,9 +1,9 @@
-"""Lets a starting replica fetch the job's state without becoming a member of a quorum.
+"""Lets a starting replica fetch the job's training state without joining a quorum. Does no I/O.
 
-Such a replica is an *observer*. The quorum rules never see its request, so no quorum waits for an observer or
-counts it. When the replicas that are ahead reach a step boundary, they and the observers get a *transfer
-quorum*, which only transfers state and runs no step. The replicas that served their state then request their
-regular quorum again. This module does no I/O.
+Such a replica is an *observer*. It does not count toward a quorum, and no quorum waits for it. At the next
+step boundary, the lighthouse (the quorum server) sends a special *transfer quorum* to the observer and to the
+up-to-date replicas, its *sources*. The sources send their state to the observer, and then request a regular
+quorum to continue training.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ class _Request(NamedTuple):
 class _Record:
     waiting: dict[Member, _Request] = field(default_factory=dict)
     answers: dict[Member, tuple[int, Quorum]] = field(default_factory=dict)
-    """Each member's last (request number, transfer quorum), kept to resend the quorum if it gets lost."""
+    """Each member's last request number and the reply to it, in case the reply must be resent."""
 
 
 class Observers:
     """The observers of all jobs.
 
     Args:
-        wait_s: how long an observer waits for a step boundary. The wait is extended by ``WAIT_STEP_TIMES``
-            times the usual step time, and by any pauses in training that the replicas have announced.
+        wait_s: the base timeout for an observer's wait for a step boundary. ``EXTRA_WAIT_STEPS`` typical step
+            times are added to it, as are any pauses that the replicas have announced.
     """
 
     def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
@@ -60,10 +60,10 @@ class Observers:
         self._records: WeakKeyDictionary[Job, _Record] = WeakKeyDictionary()
 
     def take(self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float) -> bool:
-        """Handle an observer's request, or a repeat of a request that a transfer quorum has answered.
+        """Handle a quorum request if it is part of a state transfer to an observer.
 
-        Return False for any other request, which the caller must handle. ``peer`` identifies the connection
-        that receives the reply.
+        Return False for a regular request, which the caller must handle. ``peer`` is the connection to reply
+        on.
         """
         participant = request.participant
         observes = participant.report is not None and participant.report.observes
@@ -82,28 +82,27 @@ class Observers:
             record.waiting[member] = _Request(
                 participant, earlier.asked_at if earlier else now, now + request.ttl_s
             )
-            self._members.changed(job.job_id)  # repeated requests also trigger the timeout check
+            self._members.changed(job.job_id)  # schedule a check of the observer's timeout
             if earlier is not None:
                 self._outbox.send(peer, QuorumWaiting(Reason.QUORUM_STANDS, 0, 1, ()))
         return observes
 
     def repeat(self, member: Member, peer: bytes, round: int) -> None:
-        """Resend the transfer quorum that answered the member's request number ``round``, if any."""
+        """Resend the reply to the member's request number ``round``, if that reply was a transfer quorum."""
         record = self._records.get(self._members.jobs[member.job_id])
         if record is not None and member in record.answers and record.answers[member][0] == round:
             self._outbox.send(peer, QuorumFormed(self._ids.epoch, record.answers[member][1]))
 
     def are_waiting(self, job: Job) -> bool:
-        """Return whether an observer needs the job to stop at a step boundary."""
+        """Return whether an observer is waiting for the job to reach a step boundary."""
         record = self._records.get(job)
         return record is not None and any(_ahead_of(job, *each) for each in record.waiting.items())
 
     def answer(self, job: Job, now: float, *, could_form: bool) -> list[Member]:
-        """Send a transfer quorum to the observers that can be served, and return the members that serve them.
+        """Send a transfer quorum to the observers whose sources are ready, and return those sources.
 
         Args:
-            could_form: a regular quorum could form now, so do not wait for the members that have not
-                requested one.
+            can_form_quorum: whether a regular quorum could form now. If so, do not wait for more sources.
         """
         record = self._records.get(job)
         if record is None or not record.waiting:
@@ -120,8 +119,8 @@ class Observers:
                 served.append(member)
                 sources |= ready
             elif not ahead or job.shrink_only or self._has_waited(job, request, now):
-                # The observer gets no state. Its quorum lists the replicas that are ahead, but omits their
-                # ranks' addresses, so the observer only learns their step.
+                # No source is available. List the up-to-date replicas without their addresses, so that the
+                # observer learns the job's step but does not try to fetch their state.
                 busy = [each.health.request._replace(ranks=()) for each in ahead if each.health.request]
                 self._send(job, record, [member], {}, busy)
         newest = max([(each.step, each.committed_in) for each in sources.values()], default=None)
@@ -143,10 +142,6 @@ class Observers:
         sources: dict[Member, Participant],
         busy: list[Participant],
     ) -> None:
-        """Send a transfer quorum to ``observers`` and to the ``sources`` that serve their state.
-
-        The replicas in ``busy`` are listed in the quorum, but do not receive it.
-        """
         requesting = sources | {member: record.waiting.pop(member).participant for member in observers}
         participants = [
             each._replace(
@@ -162,7 +157,6 @@ class Observers:
 
 
 def _ahead_of(job: Job, observer: Member, request: _Request) -> list[Member]:
-    """Return the members that train at a later step, and can serve their state."""
     if job.previous is None:
         return []
     return [
