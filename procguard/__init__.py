@@ -19,7 +19,7 @@ __all__ = ["ProcGuard"]
 
 
 class _AliasFinder:
-    """Resolves the module paths of earlier releases. Python consults it only if no such file exists."""
+    """Resolves the import paths of earlier releases. Real modules take precedence."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if not name.startswith("procguard.") or name == "procguard.aliases":

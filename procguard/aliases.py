@@ -1,6 +1,6 @@
-"""Import paths of earlier releases, and where their contents are now.
+"""Keeps the import paths of earlier releases working.
 
-An alias is created when it is first imported. It holds the same objects as the current modules, so
+An alias module is created on first import. It re-exports the objects of the current modules, so
 ``isinstance`` checks and subclasses work across both paths.
 """
 
@@ -28,7 +28,7 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "supervisor.monitor": _MONITOR,
     "supervisor.recovery": _RECOVERY,
     "supervisor.state": _STATE,
-    # Release 25e89d7. Console scripts installed by that release import ctrl_c.
+    # Release 25e89d7, whose installed console scripts import ``procguard.ctrl_c``
     "ctrl_c": ("entrypoints", "system.ctrl_c"),
     # ProcGuard 0.x
     "adapters.base": ("adapters.communication.base", "transport.base"),
@@ -42,9 +42,9 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "utils": (),
     "utils.logger": ("system.logs",),
 }
-"""Maps each old module path to current modules, all relative to ``procguard``.
+"""Maps each old module path to the modules that it re-exports. Paths are relative to ``procguard``.
 
-If several of the current modules define a name, the first one provides it.
+If several of these modules define the same name, the first one wins.
 """
 
 MOVED = {
@@ -90,7 +90,7 @@ def find_alias(name: str) -> ModuleSpec | None:
 
 
 def _find_simulator(name: str) -> ModuleSpec | None:
-    """The simulator is not installed with the package, so its old path works in a source checkout only."""
+    """Resolve ``procguard.sim`` to the top-level ``sim`` package, which exists only in a source checkout."""
     source = Path(__file__).parent.parent / "sim" / "__init__.py"
     found = find_spec("sim")
     return spec_from_file_location(name, source) if found and found.origin == str(source) else None

@@ -1,4 +1,4 @@
-"""The guard's components: process management, health monitoring, recovery, and persistent state."""
+"""Re-exports the components of the guard, ProcGuard's process supervisor."""
 
 from __future__ import annotations
 
@@ -9,4 +9,4 @@ from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.manager import ProcessManager
 
 __all__ = ["FailureHandler", "HealthStatus", "ProcessManager", "ProcessMonitor", "StateManager"]
-__path__: list[str] = []  # Allows the submodules listed in procguard.aliases, such as core.monitor.
+__path__: list[str] = []  # makes this module a package, so that aliases like core.monitor can be imported

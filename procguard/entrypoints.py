@@ -1,4 +1,7 @@
-"""The console scripts. Each one handles Ctrl-C before it imports its command."""
+"""The entry points of the console scripts.
+
+Each installs a SIGINT handler before its imports, so that Ctrl-C during startup exits without a traceback.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,6 @@ from procguard.system.ctrl_c import quiet_start
 
 
 def procguard() -> None:
-    """``procguard``."""
     quiet_start()
     from procguard.main import main
 
@@ -14,7 +16,6 @@ def procguard() -> None:
 
 
 def lighthouse() -> None:
-    """``procguard-lighthouse``."""
     quiet_start()
     from procguard.lighthouse.cli import main
 
@@ -22,7 +23,6 @@ def lighthouse() -> None:
 
 
 def worker() -> None:
-    """``procguard-worker``."""
     quiet_start()
     from procguard.launcher.cli import main
 
@@ -30,7 +30,6 @@ def worker() -> None:
 
 
 def run() -> None:
-    """``procguard-run``."""
     quiet_start()
     from procguard.agent.command_line.cli import main
 

@@ -1,12 +1,8 @@
 """Declares and parses ProcGuard's ``PROCGUARD_*`` and ``TORCHFT_*`` environment variables.
 
-The fields of ``TrainerSettings`` and ``WorkerSettings`` map each variable to a setting and a parser. For
-every variable, whitespace is stripped, an empty value counts as unset, and ``TORCHFT_X`` is the fallback for
-``PROCGUARD_X``. Invalid values raise one ``ConfigError`` that lists each variable, its value, and the
-accepted form.
-
-An unset variable gives None. Callers decide the defaults, and whether an argument takes precedence. The
-``parse_*`` functions are public so that arguments can follow the same rules.
+Whitespace is stripped, an empty value counts as unset, and ``TORCHFT_X`` is the fallback for ``PROCGUARD_X``.
+An unset variable reads as None, because defaults are up to the caller. The ``parse_*`` functions are public
+so that function arguments can be validated by the same rules.
 
 Trainers import this module at startup, so it may import only ``procguard.errors`` and the standard library.
 """
@@ -32,8 +28,8 @@ SERVICE_PREFIX = "tcp://"  # Kubernetes sets values such as PROCGUARD_MANAGER_PO
 HOST_CHARS_MAX = 253  # RFC 1035
 NAME_BYTES_MAX = 255
 SHOWN_CHARS_MAX = 80
-TIMEOUT_S_MIN = 0.001  # the resolution of poll()
-TIMEOUT_S_MAX = 1_000_000_000  # thirty years, and well inside a timedelta
+TIMEOUT_S_MIN = 0.001  # poll() has millisecond resolution
+TIMEOUT_S_MAX = 1_000_000_000  # about 30 years, which still fits in a timedelta
 
 ADDRESS_FORMS = (
     "host:29510, tcp://host:29510, http://host:29510, [v6-address]:29510, or a host name (default port 29510)"
@@ -70,7 +66,6 @@ class Address:
 
 
 def _shown(text: str) -> str:
-    """Format a value for an error message, on one line and truncated."""
     return repr(text if len(text) <= SHOWN_CHARS_MAX else text[:SHOWN_CHARS_MAX] + "...")
 
 
@@ -84,7 +79,7 @@ def parse_address(text: str) -> Address:
 
 
 def _is_host(host: str) -> bool:
-    """Validate a host. Digits and dots must form an IPv4 address, which rejects a bare port number."""
+    """Return whether ``host`` is a host name or an IP address. A bare number, such as a port, is neither."""
     if ":" not in host and host.strip("0123456789."):
         return len(host) <= HOST_CHARS_MAX
     try:
@@ -105,7 +100,7 @@ def parse_flag(text: str) -> bool:
 
 
 def parse_name(text: str) -> str:
-    """Validate a job or replica ID. NUL is rejected because it ends the job ID in a notification frame."""
+    """Validate a job or replica ID. NUL is rejected because the wire protocol uses it as a delimiter."""
     try:
         bytes_count = len(text.encode())
     except UnicodeEncodeError:
@@ -171,19 +166,18 @@ def integer_parser(minimum: int, maximum: int | None = None) -> Callable[[str], 
 
 
 def parse_port(text: str) -> int | None:
-    """Parse a TCP port. Return None for a ``tcp://`` URL, which Kubernetes sets in ``<SERVICE>_PORT``."""
+    """Parse a TCP port. Return None for the ``tcp://`` URL that Kubernetes puts in ``<SERVICE>_PORT``."""
     return None if text.startswith(SERVICE_PREFIX) else integer_parser(0, PORT_MAX)(text)
 
 
 class Found(NamedTuple):
-    """An environment variable that is set: the name that it was found under, and its value."""
+    """The name and value of an environment variable that is set."""
 
     name: str
     text: str
 
 
 def _find(name: str, environ: Mapping[str, str] = os.environ) -> Found | None:
-    """Look up ``name``, falling back to the ``TORCHFT_`` equivalent of a ``PROCGUARD_`` name."""
     for candidate in (name, name.replace("PROCGUARD_", "TORCHFT_", 1)):
         if text := environ.get(candidate, "").strip():
             return Found(candidate, text)
@@ -214,23 +208,23 @@ class Variable:
 
 
 def _variable(name: str, parse: Callable[[str], T]) -> T | None:
-    """Declare a field that is read from an environment variable, typed so that mypy checks ``parse``."""
+    """Declare a dataclass field that is read from the environment variable ``name``."""
     return cast("T | None", field(default=None, metadata={"variable": Variable(name, parse)}))
 
 
 GUARD_SOCKET = Variable("PROCGUARD_GUARD_SOCKET", parse_path)
-"""The socket at which ``procguard`` subcommands connect to the guard (the process supervisor)."""
+"""The socket through which ``procguard`` subcommands reach the guard (the process supervisor)."""
 HEAL_IFNAME = Variable("PROCGUARD_HEAL_IFNAME", str)
-"""The network interfaces over which replicas heal, in the syntax of ``NCCL_SOCKET_IFNAME``."""
+"""The network interfaces for state transfer between replicas, in ``NCCL_SOCKET_IFNAME`` syntax."""
 RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
-"""If set, the only directory in which running guards register and are looked up."""
+"""Overrides the directory in which running guards register themselves."""
 
 
 def guard_folders(environ: Mapping[str, str] = os.environ, uid: int | None = None) -> tuple[Path, ...]:
-    """Return the directories that list this user's running guards. A guard uses the first usable one.
+    """Return the directories in which this user's running guards register, in order of preference.
 
-    Clients search all of these directories, because a guard that runs as a system service has no
-    ``XDG_RUNTIME_DIR`` but its clients often do.
+    A guard registers in the first usable directory. Clients must search all of them, because a guard that
+    runs as a system service has no ``XDG_RUNTIME_DIR``, while its clients often do.
     """
     named = RUNTIME_DIR.read(environ)
     if isinstance(named, Path):
@@ -279,24 +273,24 @@ class TrainerSettings:
 
     on_nonfinite: OnNonfinite | None = _variable("PROCGUARD_ON_NONFINITE", parse_on_nonfinite)
     launch_id: str | None = _variable("PROCGUARD_LAUNCH_ID", parse_name)
-    """Identifies one deliberate start of the job, including all restarts of its replicas."""
+    """Identifies one run of the job. It stays the same when replicas restart after a failure."""
     departure_file: Path | None = _variable("PROCGUARD_DEPARTURE_FILE", parse_path)
-    """The file in which the trainer records, for its launcher, why it left the job."""
+    """The file through which the trainer tells its launcher why it left the job."""
 
     @property
     def group(self) -> str:
-        """The launcher's name for this replica group, or an empty string."""
+        """``REPLICA_ID`` if it is set, otherwise ``REPLICA_GROUP_ID``, otherwise an empty string."""
         return self.replica_id or ("" if self.replica_group_id is None else str(self.replica_group_id))
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> TrainerSettings:
         """Read the settings. Raises one ``ConfigError`` with a line per invalid value."""
-        return cls(**_read_fields(cls, environ))  # each field's parser returns a value of that field's type
+        return cls(**_read_fields(cls, environ))
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """The settings that a guard passes to its workers. They are None without a guard."""
+    """The settings that a guard passes to its workers. All are None if no guard started this process."""
 
     guard: Address | None = _variable("PROCGUARD_GUARD", parse_address)
     worker_id: str | None = _variable("PROCGUARD_WORKER_ID", parse_name)
@@ -324,10 +318,10 @@ def _read_fields(settings: type, environ: Mapping[str, str]) -> dict[str, Any]:
 def find_lighthouse_variables(
     keys: Iterable[str], environ: Mapping[str, str] = os.environ
 ) -> dict[str, Found]:
-    """Return the ``PROCGUARD_LIGHTHOUSE_<KEY>`` environment variables that are set, by key.
+    """Return ``PROCGUARD_LIGHTHOUSE_<KEY>`` for each of ``keys`` whose variable is set.
 
-    For a service named procguard-lighthouse, Kubernetes sets variables with this prefix, such as
-    ``PROCGUARD_LIGHTHOUSE_PORT=tcp://10.0.0.1:29510``. Such URLs and unknown names are therefore ignored.
+    Values that start with ``tcp://`` are ignored, because Kubernetes injects them for a service named
+    procguard-lighthouse, as in ``PROCGUARD_LIGHTHOUSE_PORT=tcp://10.0.0.1:29510``.
     """
     found = {key: _find(f"PROCGUARD_LIGHTHOUSE_{key.upper()}", environ) for key in keys}
     return {key: entry for key, entry in found.items() if entry and not entry.text.startswith(SERVICE_PREFIX)}

@@ -1,6 +1,7 @@
 """The exceptions that ProcGuard raises. All derive from ``ProcGuardError``.
 
-Invalid input from the caller raises ``UsageError``. Invalid data from a peer raises ``ProtocolError``.
+The *lighthouse* is the server that decides which replicas train together (the *quorum*). The *guard* is the
+process supervisor, and the *elastic agent* is the ``torchrun`` replacement.
 """
 
 from __future__ import annotations
@@ -49,10 +50,10 @@ class QuorumTimeout(LighthouseError, TimeoutError):
 
 
 class QuorumForgone(LighthouseError):
-    """The replica was asked to stop training, so it canceled its wait for a quorum.
+    """The wait for a quorum was canceled because this replica was asked to stop training.
 
     Attributes:
-        stops: What was asked to stop, as a ``StopScope`` value: this replica or the whole job.
+        stops: The scope of the stop request (a ``StopScope`` value): this replica or the whole job.
         reason: The operator's reason for the stop, if any.
         all_wait: Whether all other live replicas were also waiting for the quorum.
     """
@@ -65,11 +66,11 @@ class QuorumForgone(LighthouseError):
 
 
 class ReplicaQuarantined(LighthouseError):
-    """This replica kept failing in quarantine and will not be readmitted. Its node should be replaced."""
+    """This replica failed repeatedly, and the lighthouse will not readmit it. Replace its node."""
 
 
 class JobFinished(LighthouseError):
-    """The job finished while this replica was down, so continuing would mean training alone from step 0."""
+    """The job finished while this replica was down. The replica must not start over from step 0."""
 
 
 class RendezvousTimeout(LighthouseError, TimeoutError):
@@ -143,7 +144,7 @@ class CollectiveError(ProcGuardError):
     """A collective operation failed.
 
     Attributes:
-        quorum_id: The ID of the quorum in which the operation ran, packed into one integer.
+        quorum_id: The ID of the quorum in which the operation ran.
     """
 
     def __init__(self, message: str, quorum_id: int) -> None:
@@ -156,7 +157,7 @@ class CollectiveAborted(CollectiveError):
 
 
 class CollectiveMismatch(CollectiveError):
-    """Replicas called different collectives, or collectives of different steps."""
+    """Replicas called different collectives, or called a collective at different training steps."""
 
 
 class DeviceConflict(CollectiveError):
@@ -176,7 +177,7 @@ class UnsupportedState(CheckpointError, TypeError):
 
 
 class ReplicasDiverged(ProcGuardError):
-    """Replicas have different weights even after healing. The message lists the keys that differ."""
+    """Replicas have different weights even after resynchronizing. The message lists the keys that differ."""
 
 
 class ReplicaGroupLost(ProcGuardError):
@@ -184,7 +185,7 @@ class ReplicaGroupLost(ProcGuardError):
 
 
 class Origin(Exception):
-    """The text of another exception's traceback. ``without_frames`` attaches it as the ``__cause__``."""
+    """Holds an exception's original traceback as text. ``without_frames`` sets it as the ``__cause__``."""
 
     def __str__(self) -> str:
         return f"\n{self.args[0]}"
@@ -193,9 +194,9 @@ class Origin(Exception):
 def without_frames(error: E) -> E:
     """Replace the traceback of ``error`` with text and return the error.
 
-    A stored traceback would keep local variables, such as gradients, alive in a reference cycle.
+    A stored traceback would keep local variables, such as gradients, alive in a reference cycle. For a
+    ``ProcGuardError`` without a cause, the message is enough, so the traceback is simply dropped.
     """
-    # A ProcGuard error without a cause is explained by its message, so it needs no traceback text.
     is_plain = isinstance(error, ProcGuardError) and error.__cause__ is None
     if error.__traceback__ is not None and not is_plain:
         error.__cause__ = Origin("".join(traceback.format_exception(type(error), error, error.__traceback__)))

@@ -1,8 +1,8 @@
-"""The exit codes of ProcGuard programs, for users, schedulers, and manifests.
+"""The exit codes of ProcGuard programs.
 
 As with Kubeflow's ``restartPolicy: ExitCode``, codes below 128 are permanent failures, and codes of 128 or
-higher are retryable. As in a shell, 128 + N means signal N, so 143 is a SIGTERM such as a preemption. Linux
-has 64 signals, which leaves the codes above 192 for other retryable failures.
+higher are retryable. As in a shell, 128 + N means termination by signal N. Linux has 64 signals, which leaves
+the codes above 192 for other retryable failures.
 """
 
 from __future__ import annotations
@@ -27,13 +27,12 @@ USAGE = 2
 DO_NOT_RETRY = 93
 """The worker would fail again on any node."""
 UNFIT_NODE = 94
-"""A worker or a node check found this node unfit. Another node may work."""
+"""A worker or a health check reported that this node is faulty. A retry on another node may succeed."""
 SIGNAL_BASE = 128
-"""128 + N means termination by signal N."""
 STOPPED = SIGNAL_BASE + 15
 """The job stopped on request before it finished. A process terminated by SIGTERM has the same code."""
 LOST_PEERS = 200
-"""The lighthouse, another node, or another rank of the replica group failed or was unreachable. Retryable."""
+"""The lighthouse (quorum server), another node, or another rank died or was unreachable. Retryable."""
 
 _PEERS_LOST = (LighthouseUnreachable, QuorumTimeout, RendezvousTimeout, ReplicaGroupLost)
 

@@ -24,8 +24,6 @@ from procguard.exit_codes import USAGE
 
 
 class Subcommand(NamedTuple):
-    """A subcommand's location and help summary."""
-
     module: str
     command: str
     summary: str
@@ -73,8 +71,6 @@ class _UsageException(click.ClickException):
 
 
 class _LazyGroup(click.Group):
-    """A group that imports its subcommands lazily."""
-
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(SUBCOMMANDS)
 
@@ -130,16 +126,15 @@ def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
 
 
 def _hold_standard_streams() -> None:
-    """Open /dev/null on any closed standard descriptor.
+    """Open /dev/null in place of stdin, stdout or stderr if it is closed.
 
-    Otherwise, after ``2>&-``, the next file opened would become stderr, and log output could corrupt that
-    file.
+    Otherwise, after ``2>&-``, the next file opened would become stderr and be corrupted by log output.
     """
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # reuses the closed descriptor's number
+            os.open(os.devnull, os.O_RDWR)  # open() returns the lowest free descriptor
 
 
 if __name__ == "__main__":

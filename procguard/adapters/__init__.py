@@ -1,7 +1,6 @@
-"""Adapters for training frameworks, and for communication between a guard and its workers.
+"""Adapters for training frameworks, and for communication between the process supervisor and its workers.
 
-This module exports the communication classes. They are imported on first use, so that trainers do not load
-the guard's dependencies.
+The communication classes are exported lazily, so that trainers do not import the supervisor's dependencies.
 """
 
 from __future__ import annotations

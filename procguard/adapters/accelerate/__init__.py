@@ -1,6 +1,6 @@
 """ProcGuard for Accelerate: import ``Accelerator`` and ``set_seed`` from here instead of ``accelerate``.
 
-This package uses only Accelerate's public names.
+This package uses only Accelerate's public API.
 """
 
 from __future__ import annotations

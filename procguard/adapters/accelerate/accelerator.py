@@ -1,4 +1,8 @@
-"""``Accelerator``: runs Accelerate's training loop on top of ProcGuard's ``prepare`` function."""
+"""A fault-tolerant ``Accelerator``, built on ProcGuard's ``prepare`` function.
+
+A job consists of data-parallel replicas that fail and restart independently. A step *commits* (updates the
+weights) only if no failure interrupted it. A replica that is behind *heals* by loading a peer's state.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +50,9 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader. With
-            ``replicas > 1``, each ``scheduler.step()`` is repeated once for each replica that contributed to
-            the step (see ``replicas_in_step``). This applies only to schedulers that are prepared before the
-            replica joins the job.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader. If it is
+            above 1, each ``scheduler.step()`` is repeated ``replicas_in_step`` times, provided that the
+            scheduler was prepared before the replica joined the job.
         global_batch_size: Samples per step over all replicas, regardless of how many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -62,7 +65,7 @@ class Accelerator(accelerate.Accelerator):
         **kwargs: Passed to ``accelerate.Accelerator``.
 
     Attributes:
-        step_failed: Whether the last ``optimizer.step()`` did not commit. The loader repeats that step.
+        step_failed: Whether the last ``optimizer.step()`` failed to commit. A failed step is retried.
 
     Raises:
         UsageError: The configuration is not supported.
@@ -91,7 +94,7 @@ class Accelerator(accelerate.Accelerator):
         self._own_schedulers: list[Any] = []
         self._objects: list[Any] = []
         self._resumed: dict[str, list[Any]] | None = {}
-        """The checkpoint's states for objects that are not prepared yet. None once the first step begins."""
+        """Checkpointed state dicts of objects that are not prepared yet. None once training has begun."""
         self._data: TrainLoader | None = None
         self._gradients = KeptGradients()
         self._manager: TrainingManager | None = None
@@ -109,7 +112,6 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def manager(self) -> TrainingManager:
-        """The ``Manager`` of this rank."""
         if self._manager is None:
             raise UsageError(
                 "this replica has not joined the job; pass a model, optimizer and DataLoader to prepare()"
@@ -118,14 +120,14 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether this replica's loop is still in an epoch that the job as a whole has already completed."""
+        """Whether the training loop is skipping an epoch that the job has already completed."""
         return self._data is not None and self._data.is_catching_up
 
     @property
     def replicas_in_step(self) -> int:
         """The number of replicas that contributed batches to the last step.
 
-        With a fixed global batch, this is always the ``replicas`` argument.
+        If ``global_batch_size`` is set, this is always the ``replicas`` argument.
         """
         is_fixed = self._options["global_batch_size"] is not None
         return self._replicas if is_fixed else max(1, self.manager.num_participants())
@@ -134,8 +136,6 @@ class Accelerator(accelerate.Accelerator):
     def _loader(self) -> TrainLoader:
         assert self.manager is not None and self._data is not None
         return self._data
-
-    # --- preparation --------------------------------------------------------------------------------
 
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         result = super().prepare(*args, **kwargs)
@@ -189,7 +189,7 @@ class Accelerator(accelerate.Accelerator):
         self._resume_prepared()
 
     def _adopt(self, wrapper: Any, kind: type, known: list[Any]) -> Any:
-        """Change the class of ``wrapper`` to ``kind`` in place, because Accelerate already references it."""
+        """Change the class of ``wrapper`` in place, because Accelerate already holds a reference to it."""
         if wrapper not in known:
             wrapper.__class__, wrapper.accelerator = kind, self
             known.append(wrapper)
@@ -220,18 +220,16 @@ class Accelerator(accelerate.Accelerator):
         self._manager = manager
         self._data.connect(elastic)
         loop_of(manager).has_scaler = self.scaler is not None
-        # Registering ``_resume`` loads the checkpoint, if there is one. ``_heal`` then replaces ``_resume``
-        # as the function that loads state.
+        # The first registration loads the checkpoint, if any, through ``_resume``. The second replaces
+        # ``_resume`` with ``_heal``, which loads state from peers.
         manager.register_state_dict_fn("accelerator", self._resume, self._healing_state)
         manager.register_state_dict_fn("accelerator", self._heal, self._healing_state)
         manager.exclude_from_state_check([f"accelerator.{OBJECTS}"])
-        # An unsharded model is saved by rank 0 alone, so save_state also works under is_main_process.
+        # Rank 0 saves an unsharded model on its own, so a script may call save_state on that rank only.
         all_ranks = self.num_processes > 1 and any(map(is_sharded, self._modules))
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._set_writer_rank, all_ranks=all_ranks
         )
-
-    # --- the step -----------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
         """Start a step unless one is in progress. The training loader calls this."""
@@ -270,8 +268,8 @@ class Accelerator(accelerate.Accelerator):
             self._gradients = KeptGradients(self._parameters())
 
     def commit_step(self) -> bool:
-        """Commit the step in progress, and return whether the last step committed. Optimizers call this."""
-        if not self.manager.is_in_step():  # another optimizer has already ended this step
+        """Try to commit the step, and return whether it committed. Called by ``optimizer.step()``."""
+        if not self.manager.is_in_step():  # the commit was already decided for another optimizer
             return not self.step_failed
         self._check_step()
         self._writer.flush()
@@ -283,7 +281,7 @@ class Accelerator(accelerate.Accelerator):
         for optimizer in self._own_optimizers:
             optimizer.zero_grad()
         if self.scaler is not None and self.scaler.is_enabled():
-            # Reset the scaler's record of unscale_() without changing its scale or counting the step.
+            # Reset the GradScaler without changing its scale, so that unscale_() can be called again.
             self.scaler.update(self.scaler.get_scale())
         self.sync_gradients = False
         return False
@@ -291,21 +289,21 @@ class Accelerator(accelerate.Accelerator):
     def check_trigger(self) -> bool:
         """Return whether any rank of any replica has called ``set_trigger``. All ranks must call this.
 
-        If a failure interrupts the exchange between replicas, the trigger stays set for the next call.
+        If a failure interrupts the all-gather across replicas, the trigger stays set for the next call.
         """
         is_set, manager = bool(super().check_trigger()), self._manager
         if manager is None or self._has_ended or manager.should_stop() or not manager.steps_begun():
             return is_set
-        if self.is_catching_up:  # the other replicas are past this epoch
+        if self.is_catching_up:  # no peer is left in this epoch to join the all-gather
             return False
         sampler = self._loader.elastic.sampler
-        # With a fixed global batch, replicas take different numbers of batches in a step, so they can
-        # exchange the trigger only after the step's last batch.
+        # With ``global_batch_size``, the number of batches per step differs between replicas, so the trigger
+        # is gathered only after a step's last batch.
         is_aligned = sampler.global_batch is None or not manager.is_in_step() or sampler.has_all_batches
         rows = manager.gather_between_steps([is_set]) if is_aligned else None
         if any(flag for (flag,) in rows or ()):
             self.set_trigger()
-        if super().check_trigger():  # the exchange may have succeeded on some ranks only
+        if super().check_trigger():  # this replica's ranks must agree, even if the all-gather failed
             return True
         if is_set:
             self.set_trigger()
@@ -332,9 +330,9 @@ class Accelerator(accelerate.Accelerator):
             )
 
     def _stateful(self) -> dict[str, list[Any]]:
-        """Return the objects whose state a replica loads from a peer when it is behind (healing).
+        """Return the objects to restore when healing or resuming.
 
-        The model and the first optimizer are left out, because ProcGuard's ``prepare`` registers them.
+        The model and the first optimizer are omitted, because ProcGuard's ``prepare`` registers them.
         """
         return {
             "optimizers": [each.optimizer for each in self._own_optimizers[1:]],
@@ -353,9 +351,9 @@ class Accelerator(accelerate.Accelerator):
         self._resume_prepared()
 
     def _resume_prepared(self) -> None:
-        """Load the checkpoint's states into the objects that have been prepared or registered so far.
+        """Load checkpointed state into the objects that have been prepared or registered so far.
 
-        A script may prepare its scheduler and register its objects after the checkpoint was loaded.
+        This runs repeatedly, because a script may add objects after the checkpoint is read.
         """
         for name, states in (self._resumed or {}).items():
             for index, part in enumerate(self._stateful()[name][: len(states)]):
@@ -381,10 +379,8 @@ class Accelerator(accelerate.Accelerator):
         self.project_configuration.iteration = state["checkpoints"]
         self._writer.healed()
 
-    # --- the main process ---------------------------------------------------------------------------
-
     def _set_writer_rank(self, replicas_ahead: int) -> None:
-        """Make this replica the writer of checkpoints and logs if no replica precedes it in the election."""
+        """Record this replica's index among the live replicas. Index 0 writes checkpoints and logs."""
         self._writes = replicas_ahead == 0
 
     @property
@@ -395,9 +391,9 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def is_main_process(self) -> bool:
-        """True on rank 0 of the live replica that is elected to write checkpoints and logs.
+        """True on rank 0 of the replica that is elected to write checkpoints and logs.
 
-        The election starts with a replica's first batch. Until then, this is True on rank 0 of every replica.
+        Before the first batch, no replica is elected yet, so this is True on rank 0 of every replica.
         """
         return bool(super().is_main_process) and self._is_main_replica
 
@@ -426,8 +422,6 @@ class Accelerator(accelerate.Accelerator):
             self._manager.shutdown()
         super().end_training()
 
-    # --- checkpoints --------------------------------------------------------------------------------
-
     def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **kwargs: Any) -> Path:
         """Save a checkpoint. One replica writes it, and its directory appears only when it is complete."""
         config, manager = self.project_configuration, self.manager
@@ -436,8 +430,8 @@ class Accelerator(accelerate.Accelerator):
         elif output_dir is None:
             raise UsageError("save_state() requires output_dir unless automatic_checkpoint_naming is enabled")
         place = Path(output_dir).absolute()
-        # Do not save in an epoch that the job has already completed. Right after a resume, however, write the
-        # checkpoint if it is missing: the previous run may have exited before it could save.
+        # Saving is a no-op while the loop skips completed epochs. The exception is a missing checkpoint for
+        # the last completed epoch, because the previous run may have exited before writing it.
         data = self._data
         if data is not None and data.is_catching_up and (place.exists() or not data.has_just_resumed):
             return place
@@ -498,7 +492,7 @@ class Accelerator(accelerate.Accelerator):
         return Path(self.project_dir, "checkpoints")
 
     def _sharded_by_hand(self) -> tuple[list[Any], list[Any]] | None:
-        """Return the models and optimizers if they have DTensors that Accelerate does not know about."""
+        """Return the models and optimizers if the script sharded a model without Accelerate's FSDP plugin."""
         if self.distributed_type == DistributedType.FSDP or not any(map(is_sharded, self._modules)):
             return None
         return self._modules, [each.optimizer for each in self._own_optimizers]

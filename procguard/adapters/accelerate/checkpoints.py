@@ -1,4 +1,4 @@
-"""The numbered checkpoints of Accelerate's ``automatic_checkpoint_naming``."""
+"""Finds and prunes the ``checkpoint_N`` directories of Accelerate's ``automatic_checkpoint_naming``."""
 
 from __future__ import annotations
 
@@ -16,14 +16,13 @@ def number_of(checkpoint: Path) -> int | None:
 
 
 def latest(directory: Path) -> Path:
-    """Return the checkpoint with the highest number."""
     if found := _numbered(directory):
         return found[-1]
     raise UsageError(f"{directory} contains no checkpoint; skip load_state() in the first run")
 
 
 def keep_latest(directory: Path, limit: int | None) -> None:
-    """Delete all but ``limit`` checkpoints. The newest is always kept."""
+    """Delete all but the newest ``limit`` checkpoints. At least one is always kept."""
     if limit is not None:
         for checkpoint in _numbered(directory)[: -max(1, limit)]:
             shutil.rmtree(checkpoint, ignore_errors=True)  # another replica may be deleting it too

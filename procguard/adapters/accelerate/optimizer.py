@@ -1,4 +1,7 @@
-"""Accelerate's optimizer and scheduler wrappers, restricted to steps that commit."""
+"""Variants of Accelerate's optimizer and scheduler wrappers that skip failed steps.
+
+A training step *commits* if no failure interrupted it. Otherwise it is discarded and retried.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from procguard.errors import UsageError
 
 
 class CommittingOptimizer(AcceleratedOptimizer):
-    """Commits the step before it updates the weights."""
+    """An optimizer that updates the weights only if the step commits."""
 
     accelerator: Any
 
@@ -27,14 +30,14 @@ class CommittingOptimizer(AcceleratedOptimizer):
 
 
 class CommittingScheduler(AcceleratedScheduler):
-    """A scheduler that does not advance after a failed step, or while the loop skips completed epochs."""
+    """A scheduler that does not advance on failed steps, or while the loop skips completed epochs."""
 
     accelerator: Any
     counts_replicas = False
-    """Whether each step advances the scheduler once for every process in the participating replicas.
+    """Whether to repeat ``step()`` once for each data-parallel replica that took part in the training step.
 
-    If False, only the processes of this replica count. True is for a scheduler that was sized for the whole
-    dataset, before the data was divided among the replicas.
+    Accelerate steps a scheduler once per process, but it sees only the processes of this replica. A schedule
+    that was sized for the whole dataset must count the other replicas too.
     """
 
     def step(self, *args: Any, **kwargs: Any) -> None:

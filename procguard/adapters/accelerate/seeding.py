@@ -1,4 +1,4 @@
-"""``set_seed``, whose device-specific seeds also differ between replicas."""
+"""A replacement for Accelerate's ``set_seed`` whose device-specific seeds also differ between replicas."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ last_seed = Seed()
 
 
 def set_seed(seed: int, device_specific: bool = False, deterministic: bool = False) -> None:
-    """Seed Python, NumPy and PyTorch, and the order of the training data that is prepared afterward.
+    """Seed Python, NumPy and PyTorch, and the shuffling of a training loader that is prepared afterward.
 
     Args:
-        seed: the same value on all replicas.
+        seed: must be the same on all replicas.
         device_specific: give each rank of each replica its own random numbers, for example for dropout.
         deterministic: use deterministic algorithms.
     """
@@ -39,7 +39,7 @@ def set_seed(seed: int, device_specific: bool = False, deterministic: bool = Fal
 def separate_generators(step: int) -> None:
     """Reseed this rank if ``set_seed`` was called with ``device_specific=True``.
 
-    Call this after all replicas have loaded the same random number generator states.
+    Call this after loading a checkpoint, which leaves all replicas with the same RNG states.
     """
     if last_seed.is_device_specific:
         accelerate.utils.set_seed(_own_seed(step))

@@ -1,4 +1,7 @@
-"""The training data loader that ``Accelerator.prepare`` returns."""
+"""The training data loader that ``Accelerator.prepare`` returns.
+
+A replica that is behind *heals* by loading a peer's state, which can move it to a later epoch.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,17 @@ from procguard.errors import UsageError
 
 
 class TrainLoader:
-    """A loader whose n-th pass (one ``for batch in loader`` loop) yields the batches of the job's n-th epoch.
+    """A loader that keeps the script's epoch loop in sync with the other replicas.
 
-    A restarted replica runs its ``for epoch in range(...)`` loop from the beginning. The passes for epochs
-    that the job has completed are empty, so the loop catches up and ends together with the other replicas.
+    A restarted replica runs its ``for epoch in range(...)`` loop from the beginning. The loader yields
+    nothing for the epochs that the job has already completed, so the loop catches up with the other replicas.
 
     Args:
         replicas: the expected number of replicas, from which ``len()`` is computed.
-        moves_batches: whether to move each batch to the accelerator's device.
 
     Attributes:
-        source: the ``DataLoader`` that was prepared.
-        is_catching_up: whether the last pass was for an epoch that the job had completed.
+        source: the user's ``DataLoader``.
+        is_catching_up: whether the script's loop is in an epoch that the job has already completed.
     """
 
     def __init__(self, accelerator: Any, source: Any, replicas: int, moves_batches: bool) -> None:
@@ -33,10 +35,9 @@ class TrainLoader:
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
         self._loop_calls_epochs = False
-        """Whether the training loop calls ``epochs()``. Such a loop expects batches in every pass."""
+        """Whether the script iterates over ``epochs()``, and so does not expect empty epochs."""
 
     def connect(self, elastic: ElasticLoader) -> None:
-        """Use ``elastic`` as the source of batches."""
         self._elastic = elastic
 
     @property
@@ -51,7 +52,6 @@ class TrainLoader:
 
     @property
     def dataset(self) -> Any:
-        """The whole dataset."""
         return self.source.dataset
 
     @property
@@ -67,13 +67,13 @@ class TrainLoader:
 
     @property
     def has_just_resumed(self) -> bool:
-        """Whether the loop has skipped all of the job's completed epochs, and has not begun a step yet."""
+        """Whether the script has skipped all completed epochs but has not started training yet."""
         return self._next_epoch >= self.epoch and not self._accelerator.manager.steps_begun()
 
     def __len__(self) -> int:
         """Return the number of batches per epoch, assuming the expected number of replicas.
 
-        With a fixed global batch, return the number of steps per epoch instead.
+        If ``global_batch_size`` is set, return the number of steps per epoch instead.
         """
         sampler = self.elastic.sampler
         if self.elastic.is_streaming:
@@ -83,11 +83,10 @@ class TrainLoader:
         return -(-order.dataset_size // (order.share_size * shares)) * order.batches_per_step
 
     def set_epoch(self, epoch: int) -> None:
-        """Set the epoch of the next pass."""
         self._next_epoch = epoch
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Like ``range(count)``, but skips completed epochs and ends after a graceful stop."""
+        """Like ``range(count)``, but skips completed epochs and ends early if training is asked to stop."""
         self._loop_calls_epochs = True
         while self.epoch < count and not self._has_stopped():
             self.set_epoch(self.epoch)
@@ -103,7 +102,7 @@ class TrainLoader:
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
         while self._has_batches_left or (elastic.epoch == epoch and not self._has_stopped()):
-            accelerator.begin_step()  # may load a peer's state, which can change the epoch
+            accelerator.begin_step()  # may heal, which can change the epoch
             if elastic.epoch != epoch:
                 if not self._loop_calls_epochs:
                     self.is_catching_up = True
@@ -114,15 +113,15 @@ class TrainLoader:
             if self._moves_batches:
                 batch = send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
             yield batch
-            # If the epoch changed although the step did not commit, this replica healed into a later epoch.
+            # A failed step changes the epoch only if this replica healed.
             self.is_catching_up = accelerator.step_failed and elastic.epoch != epoch
 
     @property
     def _has_batches_left(self) -> bool:
-        """Whether the loop uses ``epochs`` and the current step has more batches.
+        """Whether a script that iterates over ``epochs()`` is in the middle of a step.
 
-        A step in which the replica healed into another epoch does not commit, but its remaining batches are
-        still yielded so that the loop reaches ``optimizer.step()``.
+        If healing changes the epoch, the current step is discarded. The loader still yields the step's
+        remaining batches, so that the script reaches ``optimizer.step()``.
         """
         sampler = self.elastic.sampler
         return self._loop_calls_epochs and sampler.is_serving_step() and not sampler.has_all_batches

@@ -1,9 +1,9 @@
-"""``FencedGroup``: the base of the built-in process groups. It isolates each quorum's operations.
+"""``FencedGroup``: the base class of ProcGuard's abortable process groups (NumPy over TCP, Gloo, NCCL).
 
-Each quorum is configured once, and quorum IDs increase. ``abort(quorum_id)`` fails all current and future
-operations of that quorum, and does not affect other quorums. A thread that waits for an operation wakes when
-the result arrives or the quorum ends. An abandoned operation never writes to the caller's buffers. Subclasses
-(NumPy over TCP, Gloo, NCCL) define how ranks connect and reduce. This module opens no sockets.
+A *quorum* is the set of replicas that currently train together. The group is reconfigured for each new
+quorum, and quorum IDs only increase. The ID acts as a fencing token: ``abort(quorum_id)`` fails all pending
+and future operations of that quorum, and of no other. An aborted operation wakes its waiters and never writes
+to the caller's buffers.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from procguard.client.step.process_group import ProcessGroup
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from procguard.wire.messages import QuorumId
 
-ABORTED_COUNT_MAX = 256  # the number of remembered quorum IDs that were aborted before ``configure``
-TASK_COUNT_MAX = 65_536  # each task copies its buffers; more tasks suggest a loop that never waits
-IDLE_COUNT_MAX = 1_000  # pooled memory that goes unused for this many collectives is freed
+ABORTED_COUNT_MAX = 256  # how many aborts to remember for quorums that are not configured yet
+TASK_COUNT_MAX = 65_536  # bounds memory use if the caller never waits, since each task copies its buffers
+IDLE_COUNT_MAX = 1_000  # BufferPool frees arrays that go unused for this many ``take`` calls
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
 
 @dataclass(frozen=True)
 class Place:
-    """One rank's position in one quorum."""
+    """The arguments of ``configure``: a quorum, its members, and this process's rank among them."""
 
     quorum_id: int
     rank: int
@@ -50,7 +50,7 @@ class Place:
 
 
 class Task:
-    """A pending collective. A task without a payload represents the quorum's connection setup."""
+    """A pending collective or, if ``payload`` is None, the pending connection setup of a quorum."""
 
     def __init__(self, payload: Any = None) -> None:
         self.payload = payload
@@ -59,18 +59,16 @@ class Task:
 
 
 class GroupQuorum:
-    """One configured quorum: its unfinished tasks in call order, and the error that ended it.
+    """The state of one quorum: its pending tasks in call order and, once it has ended, its error.
 
-    The thread that removes a task from the quorum must set the result or exception of the task's future.
-    ``timeout_s`` limits each collective.
+    A thread that removes a task must complete the task's future. ``timeout_s`` is the timeout per collective.
     """
 
     def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
         self.place = place
         self.timeout_s = timeout_s
         self.forming = Task()
-        """The task that connects the ranks."""
-        self.error: CollectiveError | None = None  # once it is set, there are no tasks
+        self.error: CollectiveError | None = None
         self._on_end = on_end
         self._tasks: OrderedDict[Task, None] = OrderedDict({self.forming: None})
         self._lock = threading.Lock()
@@ -86,12 +84,12 @@ class GroupQuorum:
         return False
 
     def claim(self, task: Task) -> bool:
-        """Remove a task so that the caller can complete its future. Returns False if already removed."""
+        """Remove ``task`` and return True, or return False if another thread has already removed it."""
         with self._lock:
             return self._tasks.pop(task, False) is None
 
     def end(self, error: CollectiveError) -> None:
-        """Fail all current and future tasks, without blocking. The first error is kept."""
+        """Fail all pending and future tasks with ``error``. Idempotent and non-blocking."""
         with self._lock:
             if self.error is not None:
                 return
@@ -115,7 +113,7 @@ class GroupWork(Generic[Q]):
     def __init__(self, group: FencedGroup[Q], quorum: Q, future: Future[Any]) -> None:
         self._group = group
         self._quorum = quorum
-        self._future = future  # holding the task instead would keep its buffer copy alive
+        self._future = future  # not the whole Task, which would keep its copy of the buffers alive
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the result is in the buffers and return True, or raise the collective's error.
@@ -130,18 +128,17 @@ class GroupWork(Generic[Q]):
     def get_future(self) -> Future[list[Any]]:
         """Return a future of the reduced buffers, which may fail with a ``CollectiveError``.
 
-        Callbacks must not block. They run on a group thread, a waiting thread, or the thread that ended the
-        quorum.
+        Callbacks must not block. They may run on any thread that completes, awaits or aborts the operation.
         """
         return self._future
 
 
 class FencedGroup(ProcessGroup, Generic[Q]):
-    """Tracks the current quorum and the aborted quorum IDs.
+    """A process group that can be aborted and reconfigured. It cannot be used in a forked child.
 
-    ``timeout`` limits each collective. It defaults to the timeout that the Manager passes to ``configure``.
-    ``host`` is the address at which peers reach this machine (see ``advertise``). A forked child cannot use
-    the group.
+    Args:
+        timeout: the timeout per collective. Defaults to the timeout that is passed to ``configure``.
+        host: the address at which peers reach this machine.
     """
 
     accepts_probes = True
@@ -154,7 +151,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._quorum: Q | None = None
-        self._aborted: set[int] = set()  # only IDs above the current quorum's
+        self._aborted: set[int] = set()  # aborted quorums that are not configured yet
         self._aborted_up_to = _INT64_MIN - 1
         self._is_shut_down = False
 
@@ -166,8 +163,6 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         """
         return "step" in inspect.signature(self.allreduce).parameters
 
-    # --- subclass hooks
-
     @abstractmethod
     def _new_quorum(self, place: Place, timeout_s: float) -> Q: ...
 
@@ -176,10 +171,8 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         """Release all resources. The current quorum has already ended."""
 
     def _missing(self) -> str:
-        """Describe what the group is waiting for, if known, for timeout messages."""
+        """Describe what the group is blocked on, for timeout messages. Empty if unknown."""
         return ""
-
-    # --- the process group interface
 
     def advertise(self, host: str) -> None:
         """Set the host that ``handle()`` returns. The default, 127.0.0.1, is only reachable locally."""
@@ -188,7 +181,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         self._host = host.removeprefix("[").removesuffix("]")
 
     def abort(self, quorum_id: int) -> None:
-        """Abort all current and future operations of one quorum. Thread-safe."""
+        """Abort all pending and future operations of one quorum. Thread-safe."""
         if self._is_inherited():
             return
         with self._lock:
@@ -196,7 +189,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
             if quorum is None or quorum_id > quorum.place.quorum_id:
                 self._aborted.add(quorum_id)
                 if len(self._aborted) > ABORTED_COUNT_MAX:
-                    self._aborted_up_to = min(self._aborted)  # treat all older IDs as aborted too
+                    self._aborted_up_to = min(self._aborted)  # quorum IDs up to this one count as aborted
                     self._aborted.remove(self._aborted_up_to)
         if quorum is not None and quorum_id == quorum.place.quorum_id:
             quorum.end(CollectiveAborted(f"{quorum.place} was aborted", quorum_id))
@@ -207,7 +200,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         return None if quorum is None else quorum.error
 
     def shutdown(self) -> None:
-        """Abort pending operations and release all resources. Safe to call repeatedly."""
+        """Abort pending operations and release all resources. Idempotent."""
         if self._is_inherited():
             return
         with self._lock:
@@ -218,10 +211,7 @@ class FencedGroup(ProcessGroup, Generic[Q]):
             quorum.end(CollectiveAborted(reason, quorum.place.quorum_id))
         self._close()
 
-    # --- internals
-
     def _install(self, place: Place, timeout_s: float) -> Q:
-        """Create the new current quorum, and end the previous one."""
         self._check_not_inherited()
         quorum_id = place.quorum_id
         with self._lock:
@@ -242,20 +232,21 @@ class FencedGroup(ProcessGroup, Generic[Q]):
         return quorum
 
     def _await(self, future: Future[Any], quorum: Q, what: str, timeout_s: float) -> None:
-        """Wait for ``future``, and end the quorum on timeout."""
+        """Wait for ``future``, and end the quorum on timeout.
+
+        Errors are raised as copies, so that the future does not keep the caller's frames alive.
+        """
         try:
             future.exception(timeout_s)
-        except (TimeoutError, concurrent.futures.TimeoutError):  # two classes in Python 3.10
+        except (TimeoutError, concurrent.futures.TimeoutError):  # distinct classes before Python 3.11
             if not future.done():
                 reason = f"{what} of {quorum.place} took longer than {timeout_s:g} s"
                 if missing := self._missing():
                     reason += f": waiting for {missing}"
                 quorum.end(CollectiveTimeout(reason, quorum.place.quorum_id))
-        error = future.exception()  # None if the result arrived just before the timeout took effect
+        error = future.exception()  # None if the result won the race against the timeout
         if isinstance(error, CollectiveError):
-            raise without_traceback(
-                error
-            )  # a copy, so that the future's error does not keep these frames alive
+            raise without_traceback(error)
 
     def _is_inherited(self) -> bool:
         return os.getpid() != self._pid
@@ -271,7 +262,6 @@ def without_traceback(error: CollectiveError) -> CollectiveError:
 
 
 def check_capacity(tasks_count: int) -> None:
-    """Raise ``UsageError`` if no more tasks may be in flight."""
     if tasks_count >= TASK_COUNT_MAX:
         raise UsageError(f"{TASK_COUNT_MAX} collectives are in flight; wait for some of them")
 
@@ -279,9 +269,9 @@ def check_capacity(tasks_count: int) -> None:
 def check_place(
     handles: Sequence[str], rank: int, quorum_id: int, read_handle: Callable[[str], object]
 ) -> None:
-    """Validate the arguments of ``configure``. Raises ``UsageError``.
+    """Validate the arguments of ``configure``.
 
-    ``read_handle`` must raise ``UsageError`` for an invalid handle.
+    ``parse_handle`` must raise ``UsageError`` for a bad handle.
     """
     if not 0 <= rank < len(handles):
         raise UsageError(f"rank {rank} is not one of {len(handles)} handles; ranks count from 0")
@@ -298,7 +288,6 @@ def seconds(timeout: timedelta) -> float:
 
 
 def _not_later(previous: GroupQuorum, place: Place) -> Exception:
-    """Return the error for configuring an ID that is not greater than the current one."""
     if place.quorum_id < previous.place.quorum_id:
         return CollectiveAborted(f"{place} has ended: {previous.place} replaced it", place.quorum_id)
     if previous.error is not None:
@@ -307,12 +296,12 @@ def _not_later(previous: GroupQuorum, place: Place) -> Exception:
 
 
 class BufferPool(Generic[M]):
-    """A thread-safe pool of flat arrays for operand copies, so that steps do not allocate memory.
+    """A thread-safe pool of flat arrays, so that collectives can copy their inputs without allocating.
 
-    An abandoned collective's arrays never return to the pool, because the backend may still write to them.
+    The arrays of an aborted collective never return to the pool, because the backend may still write to them.
 
     Args:
-        make: returns a new array, given its kind (dtype, device) and its number of elements.
+        allocate: creates an array, given its ``kind`` (dtype and device) and its number of elements.
     """
 
     def __init__(self, make: Callable[[Hashable, int], M]) -> None:
@@ -320,7 +309,6 @@ class BufferPool(Generic[M]):
         self._lock = threading.Lock()
         self._free: dict[tuple[Hashable, int], list[M]] = {}
         self._last_taken_at: dict[tuple[Hashable, int], int] = {}
-        """For each kind and size, the number of the ``take`` call that last requested it."""
         self._count = 0
 
     def take(self, kind: Hashable, size: int) -> M:

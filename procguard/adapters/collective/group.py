@@ -1,10 +1,8 @@
 """``RingProcessGroup``: all-reduce of NumPy arrays over TCP, for the demo, tests and CPU jobs.
 
-It is designed for abortability rather than speed: ``abort`` immediately unblocks ``configure`` and
-``RingWork.wait``, and an abandoned operation never writes to the caller's buffers.
-
-``io_thread`` implements both guarantees, ``rendezvous`` forms the ring, ``ring`` reduces, and ``links`` has
-the socket helpers. Only the I/O thread may use the sockets.
+The ring is rebuilt for each *quorum*, the set of replicas that currently train together. The design favors
+abortability over speed: ``abort`` immediately unblocks ``configure`` and ``RingWork.wait``, and an aborted
+operation never writes to the caller's buffers. Only the I/O thread may use the sockets.
 """
 
 from __future__ import annotations
@@ -40,10 +38,9 @@ from procguard.errors import CollectiveAborted, UsageError
 from procguard.system.peer_ports import bind_address, listen
 
 BACKLOG = 128
-SHUTDOWN_TIMEOUT_S = 5.0  # the I/O thread exits within a millisecond unless DNS blocks it
+SHUTDOWN_TIMEOUT_S = 5.0  # the I/O thread exits within a millisecond unless it is in a DNS lookup
 
 RingWork = GroupWork[RingQuorum]
-"""An all-reduce in flight."""
 
 
 class RingProcessGroup(FencedGroup[RingQuorum]):
@@ -79,7 +76,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
             self._listen(bind_address(host))
 
     def authenticate(self, secret: bytes) -> None:
-        """Require peers to prove that they know ``secret`` in the next ``configure``."""
+        """Require peers to prove that they know ``secret``, starting with the next ``configure``."""
         self._secret = secret
 
     def handle(self) -> str:
@@ -125,11 +122,14 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
     def announce(
         self, announcement: Announcement, quorum_id: int, checked: Callable[[Future[Any]], None]
     ) -> None:
-        """Send ``announcement`` to the next rank in the ring, and compare it with the previous rank's.
+        """Check that this rank and its predecessor in the ring are about to run the same collective.
 
-        An announcement identifies a collective that another backend performs. When the comparison ends,
-        ``checked`` is called with a future that holds the outcome. For comparisons that succeed, the I/O
-        thread calls ``checked`` in the order of the ``announce`` calls.
+        The collective itself runs on another backend, such as NCCL.
+
+        Args:
+            announcement: describes the collective.
+            checked: a callback that receives the result of the check as a completed future. For checks that
+                pass, it runs on the I/O thread, in the order of the ``announce`` calls.
         """
         task = Task(announcement)
         task.future.add_done_callback(checked)
