@@ -1,8 +1,7 @@
-"""The lighthouse's timers: each rank's lease (its heartbeat timeout), and all other timeouts.
+"""The timers of the lighthouse, the server that forms quorums.
 
-Every heartbeat renews a lease, so leases are stored separately, where renewal is cheap.
-
-A *member* is a replica group that has joined a job. A *slot* is one rank of a member.
+A *member* is a replica group that has joined a job, and a *slot* is one of its ranks. A *lease* is a slot's
+heartbeat timeout. Leases are stored apart from the other timers, so that renewing one is cheap.
 """
 
 from __future__ import annotations
@@ -17,47 +16,46 @@ from procguard.system.deadlines import Timeouts
 from procguard.wire.messages import Settings
 
 RETURN_TIMEOUTS = 2
-"""After a lighthouse restart, members have this many heartbeat timeouts to reconnect."""
+"""The reconnect timeout after a lighthouse restart, as a multiple of the heartbeat timeout."""
 RETURNS_S_MAX = 60.0
-"""The longest time that a restarted lighthouse waits for members, counted from the first reconnect."""
+"""The reconnect timeout is not extended once this much time has passed since the first reconnect."""
 
 
 def return_timeout_s(settings: Settings) -> float:
-    """Return how long a restarted lighthouse waits for further members to reconnect."""
     return RETURN_TIMEOUTS * settings.heartbeat_timeout_s
 
 
 class Timer(IntEnum):
-    """The kind of a timer. An ``IntEnum`` hashes ten times as fast as an ``Enum``."""
+    """The kind of a timer. This is an ``IntEnum`` because it hashes ten times as fast as an ``Enum``."""
 
     LEASE = auto()
-    """A rank sends no heartbeat."""
+    """Waits for a rank's next heartbeat."""
     GRACE = auto()
-    """A rank's monitor process (listener) has lost its connection."""
+    """Waits for a rank's disconnected monitor process to reconnect."""
     STOPPED = auto()
-    """A rank's process is stopped (SIGSTOP)."""
+    """Waits for a rank that was suspended with SIGSTOP to continue."""
     STALLED = auto()
-    """A rank makes no progress."""
+    """Waits for a rank to make progress."""
     RETURN = auto()
-    """A member has not reconnected with all of its ranks after a lighthouse restart."""
+    """Waits for all ranks of a member to reconnect after a lighthouse restart."""
     REQUEST = auto()
-    """A member's quorum request expires."""
+    """Times out a member's quorum request."""
     JOIN = auto()
-    """A job has enough requests for a quorum and waits for its remaining members."""
+    """Waits for a job's remaining members, once enough have requested a quorum."""
     CLAIMED_QUORUM = auto()
-    """After a lighthouse restart, some members of the last quorum have requested a new one, but not all."""
+    """After a lighthouse restart, waits for the rest of the previous quorum to request a new one."""
     NODES_AWAITED = auto()
-    """An elastic run has enough nodes for a rendezvous round and waits for more nodes."""
+    """Waits for more nodes, once an elastic rendezvous has the minimum number."""
     RESTART_LIMIT = auto()
-    """A worker failure would exceed the restart limit. The run waits, as a lost node may be the cause."""
+    """Delays failing a run for too many restarts, in case a lost node caused the last worker failure."""
     NODES_RETURN = auto()
-    """After a lighthouse restart, a run waits for the nodes of its last round to reconnect."""
+    """Waits for the nodes of the last elastic rendezvous to reconnect after a lighthouse restart."""
     SETTLE = auto()
-    """The lighthouse has restarted, and members may still reconnect."""
+    """The grace period after a lighthouse restart, during which members may still be reconnecting."""
     BEACON = auto()
-    """The next ``Beacon``, a periodic broadcast to each job, is due."""
+    """Schedules the periodic ``Beacon`` broadcast."""
     BACKOFF = auto()
-    """A job's next quorum is delayed because its steps keep failing."""
+    """Delays a job's next quorum after repeated step failures."""
 
 
 _MEMBER_TIMERS = (Timer.RETURN, Timer.REQUEST)
@@ -66,8 +64,6 @@ _RETURN_TIMERS = frozenset({Timer.RETURN, Timer.CLAIMED_QUORUM, Timer.NODES_RETU
 
 
 class Timers:
-    """All running timers, by kind and subject."""
-
     def __init__(self) -> None:
         self.leases: Timeouts[Slot] = Timeouts()
         self.others: Timeouts[tuple[Timer, Any]] = Timeouts()
@@ -75,7 +71,7 @@ class Timers:
         self._return_wait_s = 0.0
 
     def start(self, timer: Timer, subject: Any, now: float, length_s: float) -> None:
-        """Start or restart a timer. ``subject`` is a slot, member, job or run, or None for a global timer."""
+        """Start or restart the timer for ``subject``, such as a member. Use None for a global timer."""
         self.others.start((timer, subject), now, length_s)
 
     def stop(self, timer: Timer, subject: Any) -> None:
@@ -85,14 +81,13 @@ class Timers:
         return (timer, subject) in self.others
 
     def run_while(self, wanted: bool, timer: Timer, subject: Any, now: float, length_s: float) -> None:
-        """Start the timer if ``wanted`` is true and it is not running yet. Stop it if ``wanted`` is false."""
+        """Keep the timer running (without restarting it) if ``condition`` is true. Otherwise stop it."""
         if not wanted:
             self.stop(timer, subject)
         elif not self.runs(timer, subject):
             self.start(timer, subject, now, length_s)
 
     def stop_all_of(self, member: Member) -> None:
-        """Stop every timer of a member and of its ranks."""
         for timer in _MEMBER_TIMERS:
             self.stop(timer, member)
         for slot in member.slots.values():
@@ -106,10 +101,11 @@ class Timers:
         self.others.prolong_all(now, stalled_s)
 
     def reconnected(self, now: float, timeout_s: float) -> None:
-        """Record that a process has reconnected after a lighthouse restart, and extend the wait for others.
+        """Record a reconnect after a lighthouse restart, and extend the reconnect timeouts.
 
-        The lighthouse now waits for ``timeout_s`` or for the time since the first reconnect, whichever is
-        longer. Thousands of reconnects take many seconds, and clients back off further with each retry.
+        Thousands of clients take many seconds to reconnect, and they back off further with each retry. The
+        timeout therefore grows: if clients have been reconnecting for 20 s, the lighthouse waits another 20 s
+        for the next one. It always waits at least ``timeout_s``.
         """
         if now > self._last_return_at + self._return_wait_s:
             self._first_return_at = now

@@ -1,10 +1,12 @@
-"""Gray failures: replicas that send heartbeats but stop or slow down their job. This package does no I/O.
+"""Handles gray failures: replicas that still send heartbeats but stall or slow down their job.
 
-Start with ``monitor``, which connects this package to the rest of the lighthouse. ``progress`` tracks
-committed steps, and ``assessment`` derives the job's health state from them. ``attribution`` finds the
-replicas that caused a failed step. For that, ``probes`` tests the network, and ``batches`` checks whether the
-training data is at fault. ``quarantine`` keeps faulty replicas out of quorums, and ``aborts`` unblocks the
-replicas that are stuck in the failed step. ``hangs`` evicts hung replicas.
+This package is part of the lighthouse (the quorum server) and does no I/O.
+
+- ``monitor`` is the entry point.
+- ``progress`` tracks committed steps, and ``assessment`` derives the job's health from them.
+- ``attribution`` finds the cause of a failed step, using ``probes`` (network) and ``batches`` (data).
+- ``quarantine`` keeps faulty replicas out of quorums, and ``hangs`` evicts hung ones.
+- ``aborts`` unblocks replicas that are stuck in a failed step.
 """
 
 from __future__ import annotations

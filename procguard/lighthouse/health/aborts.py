@@ -1,4 +1,4 @@
-"""Aborts a step on replicas that would otherwise stay blocked in it until their timeout."""
+"""Aborts a training step on replicas (*members*) that would otherwise block until a collective times out."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from procguard.wire.messages import STOP_DEADLINE_S, Excluded, Failure, QuorumId
 
 
 def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
-    """Abort a step stuck on a broken network link, if the job can continue without the members at fault."""
+    """Abort a step that is stuck on a broken link, if the job can continue without the faulty members."""
     blamed = explain(job, members, {}) if job.health.cut else {}
     cleared = [member for name in blamed for member in cleared_by(job, name)]
     if blamed and can_continue(job, [*[m for m in members if m.replica_id not in blamed], *cleared]):
@@ -21,10 +21,9 @@ def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
 
 
 def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outbox) -> bool:
-    """Abort the step if a member reported an error of its own at or before the time ``by``.
+    """Abort the step if a member reported a local error by ``reported_by``. Return whether it was aborted.
 
-    Return whether the step was aborted. The failed member has aborted its own process group, but not every
-    backend notifies the peers of that.
+    The failed member has aborted its own process group, but not every backend propagates that to the peers.
     """
     quorum = job.health.quorum
     if quorum is None or all(member.request for member in members):
@@ -39,10 +38,10 @@ def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outb
 
 
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
-    """Abort the step on members that are being drained and have waited too long for a busy peer.
+    """Abort the step on members that an operator asked to stop, if they have waited too long for a peer.
 
-    The peer may be saving a checkpoint, for example. The abort is needed only if an operator requested the
-    drain. A replica that requested its own stop waits at most ``STOP_DEADLINE_S`` for its peers anyway.
+    The peer may be saving a checkpoint, for example. A member that initiated its own stop needs no abort,
+    because it times out by itself after ``STOP_DEADLINE_S``.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
     drained = [m for m in members if m.stops and m.watchdog.waited_s(now) >= limit_s]
@@ -55,6 +54,6 @@ def _abort(job: Job, members: Sequence[Member], reason: str, outbox: Outbox) -> 
     abort = Abort(job.health.quorum.quorum_id, clipped(reason))
     later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
     for member in members:
-        # Earlier releases do not support ``Abort``, so they receive ``Excluded`` instead.
+        # Replicas on older ProcGuard releases do not understand ``Abort``, so send them ``Excluded``.
         for slot in () if member.request else member.slots.values():
             outbox.send(slot.listener_peer, abort if member.health.report else Excluded(slot.token, later))

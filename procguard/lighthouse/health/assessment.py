@@ -1,4 +1,7 @@
-"""Derives a job's health state, with its reason, from its commits and from what its members are doing."""
+"""Derives a job's health state from its committed steps and from what its replicas (*members*) are doing.
+
+A member *heals* by loading the training state from a peer.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,9 @@ from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, MemberState
 
 HEALING_S = 10.0
-"""A state transfer counts as active for this long after its last progress."""
+"""A heal counts as in progress if it has transferred data within this many seconds."""
 HEALING_MIN_S = 0.3
-"""Transfer progress is ignored for this long after a quorum forms, since a transfer may fail right away."""
+"""Heal progress this soon after a quorum forms is ignored, because the heal may fail immediately."""
 FAILURES_TO_SHOW = 3
 _WAITING = frozenset({Phase.QUORUM, Phase.COLLECTIVE, Phase.HEAL})
 
@@ -25,9 +28,8 @@ class Assessment(NamedTuple):
     state: HealthState
     reason: str = ""
     waited_for: tuple[str, ...] = ()
-    """During a stall, the first few replicas that the others wait for."""
+    """During a stall, the IDs of the replicas that are blocking the others. The list may be truncated."""
     is_excused: bool = False
-    """Whether time in this state is excluded from stall detection."""
 
 
 def quorum_members(job: Job) -> list[Member]:
@@ -50,7 +52,7 @@ def busy_ranks(member: Member) -> list[Slot]:
 
 
 def healing(job: Job, members: Sequence[Member], now: float, within_s: float = HEALING_S) -> list[str]:
-    """Return the members whose state transfer has recently made progress."""
+    """Return the IDs of the members whose heal has made progress in the last ``within_s`` seconds."""
     since = max(now - within_s, job.health.formed_at + HEALING_MIN_S)
     return [
         member.replica_id
@@ -60,7 +62,6 @@ def healing(job: Job, members: Sequence[Member], now: float, within_s: float = H
 
 
 def assess(job: Job, now: float) -> Assessment:
-    """Return the job's health at ``now``."""
     progress = job.health.progress
     if not any(member.live for member in job.members.values()):
         return _without_members(job)
@@ -159,7 +160,7 @@ def left_gracefully(member: Member) -> bool:
 
 
 def stall_cost_s(job: Job, cost: CostView) -> float:
-    """Return the time lost in the current stall that is not already charged to a failure or departure."""
+    """Return the time lost in the current stall, minus any already attributed to a failure or departure."""
     stall = job.health.stall
     if stall is None:
         return 0.0
@@ -167,7 +168,7 @@ def stall_cost_s(job: Job, cost: CostView) -> float:
 
 
 def cost_view(job: Job, now: float) -> CostView:
-    """Return what failures, departures and stalls have cost."""
+    """Return a summary of the training time lost to failures, departures and stalls."""
     cost, settled_s = job.incidents.cost(now), job.health.stall_cost_s
     stalled_s = settled_s + stall_cost_s(job, cost)
     if not stalled_s or not cost.observed_s:

@@ -1,13 +1,13 @@
-"""Explains a failed step: names the smallest set of replicas that accounts for all the evidence.
+"""Finds the smallest set of replicas to blame for a failed training step.
 
-One fault makes the step fail on every replica, so most reports describe a consequence. The evidence is
-therefore ranked, from strongest to weakest:
+One fault makes the step fail on every replica, so most error reports describe a symptom, not the cause. The
+evidence is therefore ranked, from strongest to weakest:
 
 1. A replica reported a local error.
 2. A test connection (a *probe*) between two replicas failed.
 3. A replica was still computing when its peers timed out.
 4. A replica did not respond to a peer.
-5. A replica failed to heal.
+5. A replica failed to *heal*, that is, to load the training state from a peer.
 """
 
 from __future__ import annotations
@@ -22,24 +22,18 @@ from procguard.system.text import listed, span
 from procguard.wire.messages import NAMED_MAX, Failure, StepReport
 
 LATE_SHARE = 0.75
-"""The fraction of a peer's timeout by which a replica must be slower than that peer to count as late.
+"""A replica is late if it keeps a peer waiting for more than this fraction of the peer's timeout.
 
-For example, if a peer computed for 1 s and then timed out after 8 s, replicas that computed for more than 7 s
-are late.
+For example, if the peer computed for 1 s and its timeout is 8 s, a replica that takes over 7 s is late.
 """
 EXACT_COVER_MAX = 12
-"""The maximum number of replicas for which ``smallest_cover`` searches exhaustively.
-
-With more replicas, it uses a greedy search, whose result may not be the smallest.
-"""
+"""Above this many replicas, ``smallest_cover`` uses a greedy approximation instead of exhaustive search."""
 
 Link = tuple[str, str]
 """A replica, and a peer that it could not reach."""
 
 
 class Fault(Enum):
-    """What a replica is blamed for."""
-
     ERROR = auto()
     """The replica's training loop reported an error."""
     UNREACHABLE = auto()
@@ -47,7 +41,6 @@ class Fault(Enum):
     LATE = auto()
     """The replica computes for so long that its peers time out, and the step fails."""
     CANNOT_HEAL = auto()
-    """The replica failed to fetch the training state from a peer."""
     NONFINITE = auto()
     """The replica's gradients contained NaN or infinity in consecutive steps."""
     STRAGGLER = auto()
@@ -55,16 +48,16 @@ class Fault(Enum):
 
 
 class Blame(NamedTuple):
-    """Why one replica is held responsible."""
+    """The fault attributed to one replica."""
 
     fault: Fault
     reason: str
     peers: tuple[str, ...] = ()
     """The peers with which the replica could not exchange data."""
     compute_limit_s: float | None = None
-    """The compute time below which the replica would no longer delay its peers."""
+    """For a slow replica, the compute time per step that it must get below to count as recovered."""
     is_confirmed: bool = False
-    """Whether a probe has confirmed the fault. If so, one failed step is enough for a quarantine."""
+    """Whether a probe confirmed the fault. If so, one failed step is enough to quarantine the replica."""
 
 
 def attribute(
@@ -73,15 +66,13 @@ def attribute(
     failed_probes: Collection[Link] = (),
     up_to_date: Collection[str] = (),
 ) -> dict[str, Blame]:
-    """Return the replicas that caused a step to fail. Empty if the evidence does not single any out.
+    """Return the replicas that caused a step to fail, or an empty dict if the evidence is inconclusive.
 
     Args:
-        reports: what the replicas reported about this step. Older ProcGuard versions send no report.
-        replicas: all members of the step's quorum. If several sets explain the evidence equally well,
-            replicas later in this list are blamed.
-        failed_probes: links on which a probe failed.
-        up_to_date: replicas that hold the current state. When failed links are attributed, at least one of
-            these replicas is left unblamed, so that the state survives.
+        reports: each replica's report on the step. Replicas on older ProcGuard releases send none.
+        replicas: all replicas that ran the step. In a tie, those later in this list are blamed.
+        up_to_date: replicas that have the latest training state. Network failures are never blamed on all of
+            them, because that state would be lost.
     """
     errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
     if errors:
@@ -148,10 +139,10 @@ def smallest_cover(
     order: Sequence[str],
     is_allowed: Callable[[Collection[str]], bool] = lambda names: True,
 ) -> tuple[str, ...]:
-    """Return the smallest allowed set of replicas that contains one end of every link.
+    """Return a minimum vertex cover of ``links`` that satisfies ``is_allowed``.
 
-    In a tie, replicas that come later in ``order`` are chosen. A collective needs both directions of a link,
-    so the direction does not matter.
+    Links are treated as undirected, because a collective needs both directions. In a tie, replicas that come
+    later in ``order`` are chosen.
     """
     edges = {frozenset(link) for link in links}
     involved = {name for edge in edges for name in edge}

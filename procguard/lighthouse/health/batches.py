@@ -1,8 +1,7 @@
-"""Determines whether a failure is caused by a batch or by a replica.
+"""Determines whether a step failed because of a bad batch or a faulty replica.
 
-If a replica fails a step with an error of its own, the next quorum retries the step with the batches rotated
-among the replicas. If the failed batch also fails on its new replica while the first replica now succeeds,
-the data is at fault. If the batch succeeds on its new replica, the first replica is at fault.
+When replica A reports an error, the step is retried with the batches rotated, so that A's batch moves to
+replica B. If B now fails and A succeeds, the batch is bad. If B succeeds, A is faulty.
 """
 
 from __future__ import annotations
@@ -14,34 +13,32 @@ from procguard.lighthouse.health.attribution import named
 from procguard.wire.messages import BadBatch, Failure, StepReport, clipped
 
 ATTEMPTS_TO_SUSPECT = 5
-"""A batch is reported as possibly bad after this many failed attempts, even without conclusive evidence."""
+"""A batch that fails this many times is reported as possibly bad, even without conclusive evidence."""
 
 
 @dataclass
 class _Trial:
-    """The failures of one batch: the replicas on which it failed, and how often it failed."""
-
     failed_on: set[str] = field(default_factory=set)
     attempts: int = 0
 
 
 @dataclass
 class Findings:
-    """The conclusions from one failed attempt."""
+    """The conclusions from one failed attempt at a step."""
 
     bad: list[BadBatch] = field(default_factory=list)
     at_fault: set[str] = field(default_factory=set)
-    """Replicas that failed on a batch, although that batch succeeded in another attempt."""
+    """Replicas that are blamed for their error."""
     excused: set[str] = field(default_factory=set)
-    """Replicas that failed on a bad batch."""
+    """Replicas that are not blamed, because their batch is bad."""
 
 
 class Batches:
-    """The batches of the current step that have failed.
+    """Tracks the batches that have failed in the current step.
 
     Attributes:
-        shift: the number of places by which the next quorum rotates the batches.
-        bad: the bad batches by batch number.
+        shift: the number of positions by which to rotate the batches in the next attempt.
+        bad: the bad batches, by batch number.
     """
 
     def __init__(self) -> None:
@@ -50,15 +47,15 @@ class Batches:
         self._trials: dict[int, _Trial] = {}
 
     def committed(self) -> set[str]:
-        """Reset after a commit. Returns the replicas that failed in that step on a batch not marked bad."""
+        """Reset for the next step. Return the replicas whose errors were not explained by a bad batch."""
         trials = [trial for batch, trial in self._trials.items() if batch not in self.bad]
         self.shift, self.bad, self._trials = 0, {}, {}
         return {name for trial in trials for name in trial.failed_on}
 
     def review(self, reports: Mapping[str, StepReport], *, can_rotate: bool) -> Findings:
-        """Evaluate the replicas' reports about one failed attempt at the step.
+        """Evaluate the replicas' reports on one failed attempt at the step.
 
-        If ``can_rotate`` is False, batches cannot move between replicas, so a replica that failed is blamed.
+        If ``can_rotate`` is False, every replica that reported an error is blamed.
         """
         findings = Findings()
         succeeded = {name for name, report in reports.items() if report.failure is not Failure.LOCAL}

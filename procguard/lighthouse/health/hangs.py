@@ -1,9 +1,8 @@
-"""``progress_timeout="auto"``: evicts a replica when its peers have waited for it for too long.
+"""Implements ``progress_timeout="auto"``: evicts a replica (*member*) that keeps its peers waiting too long.
 
-The replica is marked as failed but not killed, so after a false positive it only has to rejoin and heal. The
-delay that it caused is excluded from the estimate of the normal step time.
-
-A member's *watchdog* measures how long the member has made no progress, or has waited for its peers.
+The member is marked as failed but not killed. After a false positive, it only has to rejoin and *heal* (load
+the training state from a peer). Each member has a watchdog, which tracks how long it has been idle and how
+long it has been waiting for its peers.
 """
 
 from __future__ import annotations
@@ -20,23 +19,22 @@ from procguard.wire.messages import Cause, CauseKind, Phase
 from procguard.wire.snapshot_messages import MemberState
 
 FLOOR_S = 15.0
-"""The minimum time without progress before a member can be evicted."""
+"""A member is never evicted before it has been idle for this long."""
 
 
 def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
-    """Evict the hung members of the current quorum."""
     progress = job.health.progress
     _update_healing_watchdogs(job, now)
     for member in members:
-        if member.state is not MemberState.ALIVE:  # its last heartbeat is outdated
+        if member.state is not MemberState.ALIVE:  # without recent heartbeats, its progress is unknown
             member.watchdog.skip(inf, now)
     idle_s = [member.watchdog.idle_s(now) for member in members]
     progress.shared_delay_s = max(progress.shared_delay_s, min(idle_s, default=0.0))
     late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= FLOOR_S]
     live = [member for member in job.live() if member.health.quarantine is None] if late else []
     for member in late:
-        # Consider only up-to-date peers, since the job must continue from their state. A peer in the same
-        # quorum may report one step less, because heartbeats lag.
+        # Only up-to-date peers can trigger an eviction, because the job must continue from their state.
+        # Heartbeats lag, so a peer in the same quorum may appear to be one step behind.
         lowest = max(member.step - 1, min(member.step, 1))
         peers = [
             peer for peer in live if peer.step >= (lowest if peer.answer is member.answer else member.step)
@@ -46,18 +44,17 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
         limit_s = max(progress.pace.limit_s(FLOOR_S), progress.shared_delay_s)
         if is_starting := progress.commits < member.health.first_commit + FIRST_STEPS:
             limit_s = max(limit_s, member.health.first_steps_s)
-        # Without this member, the job would have fewer than ``min_replicas`` and could not continue. The only
-        # benefit of an eviction is then that the member restarts before its peers time out. So wait for at
-        # least half of the member's progress timeout.
+        # If the job would drop below ``min_replicas``, an eviction does not unblock it and only restarts the
+        # member sooner. In that case, wait at least half of the member's progress timeout.
         if len(live) - 1 < job.min_replicas:
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
         first = member.slots[0]
         is_awaited = any(peer.watchdog.is_waiting for peer in live)
         if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
-            # The member can restore its state from a snapshot, so evict it even if no peer is up to date.
+            # A member that has a snapshot to restore from can be evicted even if no peer is up to date.
             waited_s, limit_s = first.progress_timeout_s, 0.0
         if member.has_auto_timeout and waited_s >= limit_s:
-            # Allow more time after each eviction, or slow first steps might never complete.
+            # Double the startup allowance on each eviction, or a slow starter might never finish a step.
             member.health.first_steps_s *= 2 if is_starting else 1
             text = f"left behind after its peers had waited for {span(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
@@ -68,11 +65,10 @@ def evict_hung(job: Job, members: Sequence[Member], member_list: MemberList, now
 
 
 def _update_healing_watchdogs(job: Job, now: float) -> None:
-    """Update the watchdogs of the ranks that are in a state transfer.
+    """Keep ranks that are sending state to a healing peer from being treated as hung.
 
-    Such a rank counts as waiting, not as hung, if it may be sending state to another replica. This is assumed
-    if another replica in a transfer is at an earlier step, or if another replica's transfer has recently
-    advanced. Otherwise, the rank's time in the transfer counts toward its timeout.
+    Senders and receivers report the same phase, so the role is inferred. A rank in a transfer counts as a
+    sender if another replica in a transfer is at an earlier step or has recently made progress.
     """
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)

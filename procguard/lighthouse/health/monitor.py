@@ -1,8 +1,8 @@
-"""The lighthouse's health checks, which run periodically and whenever a quorum forms.
+"""The health checks that the lighthouse (the quorum server) runs periodically and when a quorum forms.
 
-The *data path* is the set of network links that the replicas use for collectives. To *probe* it, the
-lighthouse asks ranks to test whether they can reach their peers. A quarantined replica is kept out of the
-job's quorums. It runs *trial steps* alone, and these never commit.
+A *member* is a replica that has joined a job. It *heals* by loading the training state from a peer. The *data
+path* is the network that collectives use, and a *probe* tests it by having ranks connect to their peers. A
+*quarantined* member is kept out of quorums. It runs *trial steps* on its own, which never commit.
 """
 
 from __future__ import annotations
@@ -55,25 +55,25 @@ from procguard.wire.messages import (
 from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 
 BLOCKED_S = 0.4
-"""How long all replicas must be waiting without progress before the data path is probed."""
+"""The data path is probed once all members have been blocked for this long."""
 OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
-"""When the data path is probed even though some ranks appear busy.
+"""A step is overdue once it exceeds both ``OVERDUE_S`` and ``OVERDUE_STEP_TIMES`` times the usual step time.
 
-The step must have lasted both ``OVERDUE_S`` seconds and ``OVERDUE_STEP_TIMES`` times the usual step time.
-``BLOCKED_S`` alone is not enough, because a blocked rank appears busy while it waits for its GPU.
+An overdue step triggers a probe even if some ranks appear busy, because a rank that is blocked on its GPU
+also appears busy.
 """
 PROBE_ROUNDS_MAX = 8
-"""The maximum number of times that the data path is probed per step.
+"""The maximum number of probes per step.
 
-A rank accepts no connections during a collective, so more probes could fill its listen backlog.
+A rank does not accept connections during a collective, so unlimited probes could fill its listen backlog.
 """
 PROBE_PAUSE_S = 0.5
 TRANSFER_S = 1.0
-"""How long probes pause after a state transfer makes progress, since a transfer may saturate the network."""
+"""No probe starts if a heal has made progress this recently, because a heal may saturate the network."""
 STRAGGLING_S, STRAGGLING_STEPS = 5.0, 30
-"""A straggler is evicted only after both ``STRAGGLING_S`` seconds and ``STRAGGLING_STEPS`` steps."""
+"""A member must be a straggler for at least this many seconds and this many steps before it is evicted."""
 STACK_REQUEST = 0
-"""The request number with which a ``Diagnose`` message asks a rank for its stack trace instead of a probe."""
+"""The reserved request ID that makes a ``Diagnose`` message ask for a stack trace instead of a probe."""
 _ALERTING = (HealthState.STALLED, HealthState.DEGRADED)
 
 
@@ -83,12 +83,12 @@ class Deferral(Enum):
     BACKOFF = auto()
     """Steps have failed repeatedly, so the next quorum is delayed."""
     MEMBERS_CHANGED = auto()
-    """A replica was quarantined or readmitted, so the quorum rules must be applied again."""
+    """A member was quarantined or readmitted, so the participants must be selected again."""
 
 
 @dataclass
 class _Probing:
-    """One job's probes since its commit count reached ``commits``. ``rounds`` counts the completed probes."""
+    """The state of a job's probing in the current step. It is reset when the job's commit count changes."""
 
     commits: int = 0
     rounds: int = 0
@@ -98,8 +98,6 @@ class _Probing:
 
 
 class HealthMonitor:
-    """Tracks the health of all jobs."""
-
     def __init__(
         self,
         options: HealthOptions,
@@ -119,13 +117,8 @@ class HealthMonitor:
         self._review = Review(options, self._quarantines, outbox)
         self._probing: WeakKeyDictionary[Job, _Probing] = WeakKeyDictionary()
 
-    # --- forming a quorum
-
     def requested(self, job: Job, member: Member, participant: Participant, now: float) -> Participant:
-        """Record a quorum request, which may include the replica's report about its last step.
-
-        Returns the request without that report, because other replicas do not need it.
-        """
+        """Record a quorum request. Return it without its step report, which the other members do not need."""
         record, report = member.health, participant.report
         if report is not None:
             participant = Participant(*participant[:-1])
@@ -172,7 +165,7 @@ class HealthMonitor:
             source_step = max([member.step for member in members if member not in healers], default=-1)
             for member in healers:
                 member.health.must_heal = member.step <= source_step
-        # Clearing ``committed_in`` makes a replica count as behind its peers, so it loads a peer's state.
+        # Force a heal by clearing ``committed_in``, which makes the member appear to be behind its peers.
         return [
             member.request._replace(committed_in=0) if member.health.must_heal else member.request
             for member in members
@@ -180,12 +173,10 @@ class HealthMonitor:
         ]
 
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
-        """Return the instructions for a quorum about its data batches.
+        """Return the ``Directive`` that tells a quorum which batches are bad and how to reassign batches.
 
-        They list the batches on which steps fail, and say how far to rotate the batches among the replicas.
-
-        A member that sends no step reports runs an earlier release, which cannot follow instructions. The
-        instructions are empty if the quorum has such a member, and None if it has only such members.
+        Older ProcGuard releases do not support directives. The result is None if all members run such a
+        release, and an empty directive if only some do.
         """
         reports = [
             job.members[participant.replica_id].health.report is not None for participant in participants
@@ -196,7 +187,7 @@ class HealthMonitor:
         return Directive(batch_shift=batches.shift, bad_batches=tuple(batches.bad.values()))
 
     def formed(self, job: Job, quorum: Quorum, now: float) -> None:
-        """Record a new quorum. Call this before storing the quorum in each ``Member.answer``."""
+        """Record a new quorum. Call this while each ``Member.answer`` still holds the previous quorum."""
         health, last = job.health, job.health.quorum
         step = max([participant.step for participant in quorum.participants])
         if quorum.directive is not None and quorum.directive.is_late:
@@ -212,7 +203,7 @@ class HealthMonitor:
                 member.health.first_commit = health.progress.joined_at = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
                 for slot in member.slots.values():
-                    # Healing replaces the state that caused the non-finite gradients.
+                    # Healing replaces the state that caused the non-finite gradients, so reset their count.
                     slot.nonfinite_steps = 0
         health.quorum, health.formed_at = quorum, now
         health.is_reviewed = health.is_aborted = False
@@ -220,23 +211,21 @@ class HealthMonitor:
             self._probing[job].rounds = min(1, self._probing[job].rounds)
 
     def trial_directive(self, member: Member) -> Directive:
-        """Return the instructions for a quarantined member."""
+        """Return the ``Directive`` that tells a quarantined member to run a trial step or to exit."""
         quarantine = member.health.quarantine
         assert quarantine is not None
         return Directive(clipped(quarantine.blame.reason), quarantine.is_final)
 
     def extends_join_timeout(self, job: Job, now: float) -> bool:
-        """Return whether to restart the join timeout for members that have not requested the next quorum.
+        """Handle an expired join timeout. Return True to keep waiting for the missing members.
 
-        The timeout restarts if a member is healing. Otherwise, if the missing members are blocked in a step
-        that failed on another member, this method aborts that step and the timeout restarts once.
+        The wait continues as long as a member is healing. It is also extended, once, if the missing members
+        are blocked in a step that has failed elsewhere. That step is aborted so that they can join.
         """
         members = quorum_members(job)
         if healing(job, members, now):
             return True
         return not job.health.is_aborted and abort_if_failed(job, members, now, self._outbox)
-
-    # --- periodic checks
 
     def check(self, jobs: Sequence[Job], now: float) -> None:
         """Update the health of these jobs. The lighthouse calls this twice per second."""
@@ -250,11 +239,10 @@ class HealthMonitor:
             evict_hung(job, members, self._members, now)
 
     def refresh(self, job: Job, now: float) -> None:
-        """Recompute which replicas are stragglers, before the lighthouse reports the job's status."""
         self._find_outliers(job, quorum_members(job), now)
 
     def _find_outliers(self, job: Job, members: Sequence[Member], now: float) -> None:
-        """Find stragglers and replicas with non-finite gradients, and schedule their eviction."""
+        """Find stragglers and members with non-finite gradients, and schedule their eviction."""
         progress = job.health.progress
         times = {member.replica_id: seconds for member in members if (seconds := member.compute_s)}
         known = {member.replica_id for member in members if member.health.straggler}
@@ -326,8 +314,8 @@ class HealthMonitor:
         probing = self._probing[job]
         probing.is_running = False
         if commits != job.health.progress.commits or not set(quorum_members(job)) <= set(probed):
-            # Discard the result if a step has committed or a member has joined since the probe began. Without
-            # the new member's links, the wrong end of a link could be blamed.
+            # Discard a stale probe result. If a member has joined since the probe began, its links were not
+            # tested, so the wrong end of a link could be blamed.
             return
         probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
         probing.rounds += 1
@@ -340,7 +328,6 @@ class HealthMonitor:
                 abort_if_cut(job, quorum_members(job), self._outbox)
 
     def _track(self, job: Job, assessment: Assessment, now: float) -> None:
-        """Record the job's state, its stalls and its throughput."""
         health, progress, state = job.health, job.health.progress, assessment.state
         if assessment.is_excused and health.checked_at is not None:
             progress.pause(now - health.checked_at, now)

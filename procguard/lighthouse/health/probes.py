@@ -1,8 +1,8 @@
-"""Asks ranks to probe the network connections to their peers, and collects the results.
+"""Asks ranks to test (*probe*) their network connections to other replicas, and collects the results.
 
-Rank N of a replica probes rank N of other replicas, because those are the connections that collectives use. A
-*round* is a set of probes that are requested together. Its results count only if every rank has answered and
-every member is still alive. Partial results could make the wrong end of a link look responsible.
+Rank N of a replica (*member*) probes rank N of its peers, because collectives use those connections. A
+*round* is a set of probes that are requested together. A round is inconclusive if a rank does not answer or a
+member dies, because partial results could put the blame on the wrong end of a link.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ROUND_TIMEOUT_S = 6.0
 _DISTANCES = (1, -1, 2, -2, 3, -3, 4, -4)
 
 Finished = Callable[[frozenset[Link] | None, float], None]
-"""A callback that receives the failed links (None if the round was inconclusive) and the time."""
+"""Called with the failed links (None if the round was inconclusive) and the current time."""
 
 
 @dataclass
@@ -30,7 +30,7 @@ class _ProbeRound:
     finished: Finished
     expires_at: float
     pending: dict[Slot, dict[str, str]] = field(default_factory=dict)
-    """For each rank (``Slot``) that has not answered, its peers' replica IDs by address."""
+    """For each rank that has not answered yet, its probe targets as ``{address: replica ID}``."""
     failed: set[Link] = field(default_factory=set)
 
 
@@ -46,11 +46,11 @@ def ring_pairs(members: Sequence[Member]) -> list[tuple[Member, Member]]:
 
 
 def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozenset[Link]:
-    """Return the failed links that are reliable enough to blame a replica for.
+    """Return the failed links, without those that may have been caused by a transient outage.
 
-    Ranks do not probe at exactly the same time. A network outage that begins or ends during a round can look
-    like one bad link, so a single link that fails in only one direction must fail in two consecutive rounds
-    to count.
+    Ranks do not probe simultaneously, so an outage that begins or ends during a round can look like one bad
+    link. An isolated link that fails in only one direction therefore counts only if it is also in
+    ``failed_before``.
     """
     peers: dict[str, set[str]] = defaultdict(set)
     for a, b in failed:
@@ -64,7 +64,7 @@ def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozens
 
 
 class Probes:
-    """The running probe rounds of all jobs. ``numbers`` returns the ID for each new round."""
+    """The running probe rounds of all jobs."""
 
     def __init__(self, outbox: Outbox, numbers: Callable[[], int]) -> None:
         self._outbox = outbox
@@ -72,7 +72,7 @@ class Probes:
         self._rounds: dict[int, _ProbeRound] = {}
 
     def start(self, pairs: Iterable[tuple[Member, Member]], finished: Finished, now: float) -> None:
-        """Probe from the first member of each pair to the second. Skip pairs that do not support probes."""
+        """Start a round for these (source, target) pairs. Pairs that do not support probes are skipped."""
         probe_round = _ProbeRound(set(), finished, now + ROUND_TIMEOUT_S)
         for source, target in pairs:
             if not (can_probe(source) and can_probe(target) and target.health.request):
@@ -104,7 +104,7 @@ class Probes:
             probe_round.finished(frozenset(probe_round.failed) if is_valid else None, now)
 
     def repeat(self, now: float) -> None:
-        """Repeat the requests that have not been answered, and end the rounds that cannot complete."""
+        """Resend unanswered probe requests, and end the rounds that have timed out or lost a member."""
         for number, probe_round in list(self._rounds.items()):
             if now < probe_round.expires_at and all(member.live for member in probe_round.members):
                 self._send(number, probe_round)

@@ -1,8 +1,7 @@
-"""Tracks a job's committed steps: their usual duration, the stall threshold, goodput and throughput history.
+"""Tracks a job's committed steps to derive its step time, stall threshold, goodput and throughput history.
 
-Commits are seen through heartbeats and quorum requests, so each time is accurate to one heartbeat interval.
-A *gap* is the time between two observed commits, without pauses. A *pause* is a state transfer, or a period
-in which a replica has suspended stall detection. A *run* lasts until the job finishes or has no members left.
+The lighthouse (the quorum server) learns of commits from heartbeats and quorum requests, so timestamps are
+accurate to one heartbeat interval. A *run* lasts until the job finishes or has no replicas left.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ STALL_FLOOR_S = 10.0
 FIRST_STEP_S = 600.0
 """The stall threshold before the first commit, which may include compilation."""
 WARM_UP_FLOOR_S = 60.0
-"""The lowest automatic stall threshold until enough steps have been timed. Then ``STALL_FLOOR_S`` applies."""
+"""The minimum stall threshold during warm-up. Once enough steps are timed, ``STALL_FLOOR_S`` replaces it."""
 SAMPLE_S = 1.0
 HISTORY_MAX = 240
 
@@ -52,7 +51,7 @@ class History:
             ]
 
     def interrupt(self) -> None:
-        """Start a new interval at the next sample, so that the time until then is not recorded."""
+        """Stop recording until the next call to ``sample``."""
         self._start = None
 
     def view(self, now: float) -> tuple[ThroughputSample, ...]:
@@ -60,19 +59,15 @@ class History:
 
 
 class Progress:
-    """The committed steps of one job.
+    """The training progress of one job.
 
     Attributes:
-        step: the highest step that a member of the current quorum has reached.
-        commits: steps committed since the lighthouse started, including steps that were repeated.
-        committed_at: when the last commit was seen.
+        step: the highest step that a replica in the current quorum has reached.
+        commits: the number of steps committed since the lighthouse started, including repeated steps.
         has_committed: whether the current run has committed a step.
-        failed_steps: attempts that did not commit.
-        failed_in_a_row: failed attempts since the last commit.
-        replicas: size of the current quorum.
+        replicas: the size of the current quorum.
         full_size: the number of replicas when none is missing.
-        joined_at: the value of ``commits`` when a replica last joined.
-        shared_delay_s: the longest period in the current step in which no replica made progress.
+        shared_delay_s: the longest time in the current step for which all replicas were idle at once.
     """
 
     def __init__(self, stall_timeout_s: float = 0.0) -> None:
@@ -83,7 +78,7 @@ class Progress:
         self.end_run()
 
     def end_run(self) -> None:
-        """Forget the current run's step times and replica counts. The totals remain."""
+        """Reset the statistics of the current run, but keep the job's totals."""
         self.has_committed = False
         self.failed_in_a_row = self.replicas = self.full_size = 0
         self._gap_start: float | None = None
@@ -93,7 +88,7 @@ class Progress:
 
     @property
     def has_started(self) -> bool:
-        """Whether the current run has had a quorum."""
+        """Whether a quorum has formed in the current run."""
         return self._gap_start is not None
 
     def resume(self, step: int, replicas: int, now: float) -> None:
@@ -102,7 +97,7 @@ class Progress:
         self._gap_start = now
 
     def formed(self, step: int, replicas: int, now: float, *, after_failure: bool) -> None:
-        """Record a quorum that starts at ``step``, which may be earlier than the job's step."""
+        """Record a new quorum that starts at ``step``, which may roll the job back."""
         self.step, self.replicas = step, replicas
         self.full_size = max(self.full_size, replicas)
         if self._gap_start is None:
@@ -113,16 +108,16 @@ class Progress:
             self._is_disturbed = True
 
     def disturb(self) -> None:
-        """Count the current gap as lost time, and exclude it from the step time estimate."""
+        """Exclude the current step from the step time estimate, and count its delay as lost time."""
         self._is_disturbed = True
 
     def pause(self, duration_s: float, now: float) -> None:
-        """Exclude a pause from the current gap."""
+        """Exclude ``duration_s`` from the current step's time, for example for a state transfer."""
         if self._gap_start is not None:
             self._gap_start = min(now, self._gap_start + duration_s)
 
     def saw(self, step: int, now: float) -> None:
-        """Record that a member of the current quorum has reached ``step``."""
+        """Record that a replica in the current quorum has reached ``step``."""
         steps = step - self.step
         if steps <= 0 or self._gap_start is None:
             return
@@ -153,11 +148,11 @@ class Progress:
         return self.pace.limit_s(STALL_FLOOR_S if self.pace.steps >= FIRST_STEPS else WARM_UP_FLOOR_S)
 
     def gap_s(self, now: float) -> float:
-        """Time since the last commit or the run's first quorum, without pauses."""
+        """Return the time since the last commit (or the first quorum, if there is none), excluding pauses."""
         return 0.0 if self._gap_start is None else now - self._gap_start
 
     def goodput(self, now: float) -> float | None:
-        """Return the replicas' total productive time as a fraction of ``full_size`` * elapsed time."""
+        """Return the fraction of time spent on useful training, averaged over ``full_size`` replicas."""
         gap_s = self.gap_s(now)
         lost_s = gap_s if self._is_disturbed or gap_s > self.stall_after_s else 0.0
         available_s = self._available_s + lost_s * self.full_size

@@ -1,18 +1,16 @@
-"""Keeps replicas that prevent commits out of quorums, and readmits them once they pass a probe.
+"""Keeps faulty replicas (*members*) out of a job's quorums, and readmits them once they have recovered.
 
-A quarantine begins only when a quorum forms, by leaving the replica out of that quorum. All other members are
-waiting for the same quorum at that moment, so a quarantine cannot split the job into two quorums. The
-remaining replicas must number at least ``min_replicas`` and include one with the current state. If that stops
-being true, the quarantine ends.
+A quarantine takes effect only when a new quorum forms, so it cannot split the job into two quorums. It lasts
+only while the remaining members satisfy ``min_replicas`` and one of them has the latest training state.
 
-A quarantined replica keeps requesting quorums and is told to run *trial steps*, which it runs alone and does
-not commit. A *probe* is the test for readmission. The lighthouse first checks the reports about the trial
-steps, and then has the replica and its peers open TCP connections to each other. Each failed probe doubles
-the wait for the next one. If the last allowed probe fails, the replica is told to exit.
+A quarantined member runs *trial steps* on its own, which never commit. It is checked for readmission with
+exponential backoff. To pass a check, its trial steps must succeed, and then a network *probe* must show that
+it can connect to its peers. The quarantine itself and each failed check count as a *strike*. A member with
+too many strikes is told to exit.
 
-A training loop may report errors to skip batches. A replica quarantined for errors therefore needs only one
-trial step without an error. If that replica fails its last allowed probe, it heals from a peer instead of
-exiting. It must exit only if it fails again after healing.
+Members that are quarantined for reporting errors are treated leniently, because a training loop may report an
+error just to skip a batch. They need only one successful trial step. Before being told to exit, they also get
+one chance to *heal*, that is, to load the training state from a peer.
 """
 
 from __future__ import annotations
@@ -35,18 +33,18 @@ from procguard.wire.messages import Failure, Participant, StepReport
 from procguard.wire.snapshot_messages import HealthIncidentKind
 
 CLEAN_STEPS_MIN = 2
-"""How many consecutive trial steps must succeed before a probe tests the replica's connections."""
+"""The number of consecutive trial steps that must succeed before the network probe."""
 FORGET_STRIKES_S = 600.0
-"""How long a replica must train before its strikes are reset. A strike is a quarantine or a failed probe."""
+"""A member's strikes are reset after it has been out of quarantine for this long."""
 BACKOFF_S_MAX = 600.0
 FORCED_HEAL_INTERVAL_S = 60.0
 
 
 def mark_current(job: Job, members: Sequence[Member]) -> None:
-    """Set ``is_current`` on the members whose last quorum request shows the newest state.
+    """Set ``is_current`` on the members that have the latest training state.
 
-    When a connection breaks during a collective, only some members may commit the step. Those that did not
-    commit it stay current, because they can repeat that step.
+    A member that was current stays current if it is only one step behind. This happens when a connection
+    breaks mid-collective and only some members commit. The others can simply repeat the step.
     """
     newest = max([_state(member) for member in members])
     claimed = dict(job.previous.members) if job.claimed and job.previous else {}
@@ -62,15 +60,14 @@ def _state(member: Member) -> tuple[int, int]:
 
 
 def can_continue(job: Job, members: Sequence[Member]) -> bool:
-    """Return whether these members can train without any other."""
+    """Return whether the job can continue training with only these members."""
     return len(members) >= max(1, job.min_replicas) and any(member.health.is_current for member in members)
 
 
 def can_force_heal(member: Member, blame: Blame, sources: Sequence[Member], now: float) -> bool:
-    """Return whether to force ``member`` to heal.
+    """Return whether ``member`` may be forced to heal from one of ``sources``.
 
-    The member's fault must be one that a corrupt state could cause. ``sources`` must include an up-to-date
-    member. Forced heals of one member must be at least ``FORCED_HEAL_INTERVAL_S`` apart.
+    Forced heals are rate-limited, and are used only for faults that corrupt state could cause.
     """
     is_due = now - member.health.forced_heal_at >= FORCED_HEAL_INTERVAL_S
     is_own = blame.fault in (Fault.ERROR, Fault.NONFINITE)
@@ -87,10 +84,10 @@ def in_quarantine(job: Job) -> list[Member]:
 
 
 def cleared_by(job: Job, name: str) -> list[Member]:
-    """Return the members that are in quarantine only because of a bad link to the replica ``name``.
+    """Return the quarantined members whose only fault is a bad link to the replica ``name``.
 
-    A bad link between replicas A and B can be blamed on either of them. If A is quarantined and B then also
-    fails to reach C, the fault is B's, and A should not be in quarantine.
+    A bad link between A and B can be blamed on either end. If A is quarantined and B then fails to reach C
+    too, B was the faulty one, and A should be readmitted.
     """
     return [
         member
@@ -101,9 +98,10 @@ def cleared_by(job: Job, name: str) -> list[Member]:
 
 
 def explain(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
-    """Return which members caused a failed step, given their reports, probes and earlier bad links."""
+    """Return the members to blame for a failed step, based on their reports and on known bad links."""
     cleared = {member.replica_id: cleared_by(job, member.replica_id) for member in members}
-    names = sorted(cleared, key=lambda name: len(cleared[name]))  # in a tie, the last name is blamed
+    # In a tie, blame the member whose bad links got the most peers quarantined.
+    names = sorted(cleared, key=lambda name: len(cleared[name]))
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
     return attribute(
         reports, names, [link for link in job.health.cut if set(link) <= set(names)], _names(current)
@@ -111,8 +109,6 @@ def explain(job: Job, members: Sequence[Member], reports: Mapping[str, StepRepor
 
 
 class Quarantines:
-    """The quarantines of all jobs."""
-
     def __init__(self, options: HealthOptions, members: MemberList, probes: Probes, outbox: Outbox) -> None:
         self._options = options
         self._members = members
@@ -157,7 +153,7 @@ class Quarantines:
         self._strike(job, member, now)
 
     def _strike(self, job: Job, member: Member, now: float) -> None:
-        """Count a strike and schedule the next probe. After too many strikes, the member must exit."""
+        """Count a strike, and schedule the next readmission check or tell the member to exit."""
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
         record.strikes += 1
@@ -175,11 +171,9 @@ class Quarantines:
             self._outbox.log(text, job.job_id, member.replica_id, logging.WARNING)
 
     def release(self, job: Job, member: Member, why: str, now: float) -> None:
-        """Readmit a member.
+        """Readmit a member on probation: one or two more failed steps will quarantine it again.
 
-        The member's blame score, which rises when it makes a step fail, is set just below the threshold for
-        quarantine. One or two further faults then quarantine it again. The score is left unchanged if the
-        member was quarantined for errors that it reported.
+        Probation does not apply to a member that was quarantined for reporting errors.
         """
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
@@ -194,13 +188,13 @@ class Quarantines:
         self._outbox.alert("replica_readmitted", text, job.job_id, member.replica_id, step, logging.INFO)
 
     def release_for_size(self, job: Job, now: float) -> None:
-        """Readmit members without which the job would have fewer than ``min_replicas``."""
+        """Readmit members if the job would otherwise have fewer than ``min_replicas``."""
         members = in_quarantine(job)
         if not members:
             return
         others = [m for m in job.members.values() if m.live and m.health.quarantine is None]
         if others and not any(other.request for other in others):
-            # Do not readmit yet: no other member has requested a quorum, so training may be about to finish.
+            # No healthy member has requested a quorum, so the job may be finishing. Readmit no one yet.
             return
         missing = max(1, job.min_replicas) - len(others)
         candidates = [m for m in members if not _is_final(m) and not _has_finished_without(job, m)]
@@ -209,7 +203,6 @@ class Quarantines:
                 self.release(job, member, "the job has too few replicas without it", now)
 
     def note_trial(self, member: Member, report: StepReport) -> None:
-        """Record the report about a trial step."""
         quarantine = member.health.quarantine
         assert quarantine is not None
         limit_s = quarantine.blame.compute_limit_s
@@ -219,7 +212,7 @@ class Quarantines:
         quarantine.has_passed_trial |= not quarantine.trial_failed
 
     def check(self, job: Job, now: float) -> None:
-        """Probe the members whose backoff has elapsed."""
+        """Run the readmission check for the members whose backoff has elapsed."""
         for member in in_quarantine(job):
             quarantine = member.health.quarantine
             assert quarantine is not None
@@ -239,16 +232,14 @@ class Quarantines:
                 self._probes.start(pairs, partial(self._probed, job, member, quarantine), now)
 
     def _may_be_corrupt(self, job: Job, member: Member) -> bool:
-        """Return whether a member should heal instead of failing its probe, because its state may be corrupt.
+        """Return whether a member whose trial steps fail should be readmitted so that it can heal.
 
-        Trial steps use the member's own state, so a corrupt state makes all of them fail. To heal, the member
-        must be readmitted to a quorum.
+        Trial steps use the member's own state, so they can never succeed if that state is corrupt.
 
-        A member quarantined for non-finite gradients heals at every probe, unless it has too many strikes.
-        Readmitting it is harmless, because such gradients are excluded from the average.
-
-        A member quarantined for errors heals only once, because each error makes the whole quorum lose a
-        step. It heals at its last probe, or at its first probe if its gradients are also non-finite.
+        - With non-finite gradients, the member heals at every check until it has too many strikes. This is
+          harmless, because such gradients are excluded from the average.
+        - With errors, it heals only once, because each error costs the whole quorum a step. That happens at
+          its last check, or earlier if its gradients are also non-finite.
         """
         quarantine = member.health.quarantine
         assert quarantine is not None
@@ -271,9 +262,9 @@ class Quarantines:
             self.release(job, member, "it passed a probe", now)
 
     def release_for_shared_error(self, job: Job, now: float) -> None:
-        """Readmit members that were quarantined for an error at the job's current step.
+        """Readmit the members that were quarantined for an error in the job's current step.
 
-        Call this when the other members all fail with an error too.
+        Call this when all other members report errors too, which shows that no single member is at fault.
         """
         for member in in_quarantine(job):
             quarantine = member.health.quarantine
@@ -299,15 +290,13 @@ def _names(members: Sequence[Member]) -> list[str]:
 
 
 def _is_final(member: Member) -> bool:
-    """Return whether the member has failed too many probes and must exit."""
     return member.health.quarantine is not None and member.health.quarantine.is_final
 
 
 def _has_finished_without(job: Job, member: Member) -> bool:
-    """Return whether the job has finished without ``member``.
+    """Return whether all healthy members are gone, and one of them finished more steps than ``member``.
 
-    That is the case if all members outside quarantine have failed or left, and at least one of them left
-    gracefully at a later step than ``member``.
+    Only members that left gracefully count as having finished.
     """
     others = [other for other in job.members.values() if other.health.quarantine is None]
     is_over = not any(other.live for other in others)
@@ -315,10 +304,9 @@ def _has_finished_without(job: Job, member: Member) -> bool:
 
 
 def _has_source(job: Job, member: Member) -> bool:
-    """Return whether a member outside quarantine is at a later step than ``member``."""
     return any(m.health.quarantine is None and m.step > member.step for m in job.live())
 
 
 def _is_superseded(job: Job, member: Member) -> bool:
-    """Return whether a member outside quarantine is ahead, or the job has finished without ``member``."""
+    """Return whether the job no longer needs the state of ``member``."""
     return _has_source(job, member) or _has_finished_without(job, member)
