@@ -1,13 +1,11 @@
-"""Process records, one file per worker, which let a restarted guard adopt running workers.
+"""On-disk records of running workers, which let a restarted guard (the process supervisor) adopt them.
 
-A record is written twice. The first version, called an *intent*, is written before the process starts. The
-second version adds the PID and start time. If the guard is killed between the two writes, the next guard
-finds the process by its token, a unique ID that is in both the record and the process's environment. The
-first half of a token depends only on the worker ID and the state directory, so the process is found even if
-the record was deleted or could not be written.
+A record is written just before the process is spawned, and again with its PID. In case the guard dies in
+between, each process also carries a unique *token* in its environment, which the next guard can find in
+/proc. The token's prefix is derived from the worker ID and the state directory, so this works even if the
+record is lost.
 
-Files are replaced atomically without fsync, because a power failure also kills the processes and changes the
-boot ID. An invalid file is ignored. A full disk is logged and does not prevent a start.
+Files are replaced atomically but not fsynced, because a power failure also kills the processes.
 """
 
 from __future__ import annotations
@@ -32,15 +30,18 @@ FOLDER = "processes"
 KEY_LENGTH = 16
 """The length of each half of a token, in hexadecimal digits."""
 RECORD_BYTES_MAX = 4 << 20
-"""The size limit of a record file. It allows ten thousand worker IDs in ``depends_on``."""
+"""The size limit of a record file, large enough for a worker that depends on 10,000 others."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The record of one start.
+    """Identifies one process of a worker.
 
-    ``pid`` and ``start_ticks`` are None in an intent. ``started_at`` is in Unix seconds. ``ending`` holds the
-    settings needed to stop the worker if the next guard's configuration no longer lists it.
+    Attributes:
+        started_at: Unix seconds.
+        pid: None until the process has been spawned.
+        start_ticks: The process's start time from /proc, used to detect PID reuse.
+        ending: The worker's stop settings, in case the next guard's configuration no longer lists it.
     """
 
     worker_id: str
@@ -57,7 +58,10 @@ _FIELDS = [each.name for each in fields(Record)]
 
 
 class RecordBook:
-    """The records in ``directory``/processes. Raises ``OSError`` if that directory cannot be created."""
+    """Stores one JSON file per worker in ``directory/processes``.
+
+    Raises ``OSError`` if that directory cannot be created.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory / FOLDER
@@ -65,11 +69,10 @@ class RecordBook:
         self._owner = os.path.realpath(directory)
 
     def key_of(self, worker_id: str) -> str:
-        """Return the prefix that all tokens of this worker share in this state directory."""
+        """Return the prefix that all of this worker's tokens share."""
         return hashlib.sha256(f"{self._owner}\0{worker_id}".encode()).hexdigest()[:KEY_LENGTH]
 
     def new_token(self, worker_id: str) -> str:
-        """Return a unique token for one start."""
         return self.key_of(worker_id) + secrets.token_hex(KEY_LENGTH // 2)
 
     def write(self, record: Record) -> None:
@@ -86,7 +89,6 @@ class RecordBook:
             )  # fmt: skip
 
     def remove(self, worker_id: str) -> None:
-        """Remove the record of a worker whose processes have all exited."""
         with contextlib.suppress(OSError):
             self._path(worker_id).unlink()
 
@@ -130,5 +132,4 @@ def parse(content: Any) -> Record:
 
 
 def config_hash(config: Mapping[str, Any]) -> str:
-    """Return a hash that is identical for equal configurations."""
     return hashlib.sha256(json.dumps(config, sort_keys=True, default=str).encode()).hexdigest()[:16]

@@ -1,16 +1,13 @@
-"""The JSON-over-HTTP messages between a launcher (``procguard-worker``) and the guard.
+"""The JSON-over-HTTP messages between the guard (the process supervisor) and its launchers.
 
-The guard is the process supervisor. A launcher runs one worker for the guard, usually on another machine.
+A *launcher* (``procguard-worker``) runs one worker for the guard, usually on another machine. It registers at
+startup and after each guard restart. It then long-polls the guard with heartbeats to receive commands. When a
+worker event occurs, it immediately sends an extra heartbeat on a second connection.
 
-A launcher registers at startup, and registers again after the guard restarts (which changes the ``epoch``).
-It then sends two kinds of heartbeats on separate connections: a long poll for commands (``wait_s``), and an
-immediate heartbeat for each worker event.
+Delivery is exactly once, even across crashes. Events and commands have sequence numbers, and log data has
+byte offsets. Each side resends unacknowledged data and drops duplicates.
 
-Delivery is exactly once, even if either side crashes or retries. The launcher numbers events, the guard
-numbers commands within its epoch, and log bytes have offsets. Each side resends what is unacknowledged and
-drops duplicates. Unknown fields from newer versions are ignored.
-
-Timestamps are Unix seconds on the sender's clock and are never compared across machines.
+Unknown fields are ignored. Timestamps are Unix seconds and are never compared across machines.
 """
 
 from __future__ import annotations
@@ -27,10 +24,8 @@ TEXT_CHARS_MAX = 10_000
 REPORT_BYTES_MAX = 1 << 20
 """The size limit of one failure report, as JSON."""
 EVENTS_COUNT_MAX = 100
-"""The event limit per heartbeat."""
 RESULTS_COUNT_MAX = 1_000
 LOG_PART_BYTES_MAX = 1 << 20
-"""The limit on log bytes per request."""
 WAIT_S_MAX = 60.0
 REMOTE_VARIABLES = {
     *("PROCGUARD_GUARD", "PROCGUARD_WORKER_ID", "PROCGUARD_TASKS"),
@@ -72,17 +67,16 @@ class WorkerReport(_Message):
     pid: Annotated[int, Field(gt=0)] | None = None
     started_at: Time | None = None
     restarts: Number = 0
-    """How often the worker was restarted."""
     next_start_in_s: Time | None = None
     stays_down: bool = False
-    """The worker finished or was stopped. The launcher will not restart it, even if the guard is down."""
+    """Whether the worker finished or was stopped on purpose, so that the launcher will not restart it."""
     last_exit: ExitReport | None = None
     adopted: bool = False
     rss_bytes: Number | None = None
     cpu_percent: Time | None = None
     """Percent of one CPU."""
     number: Number = 0
-    """A sequence number, because concurrent heartbeats can arrive out of order. 0 means not set."""
+    """This report's sequence number, or 0 if unset. Concurrent heartbeats can arrive out of order."""
 
 
 class EventKind(str, Enum):
@@ -91,7 +85,7 @@ class EventKind(str, Enum):
     STARTED = "started"
     ENDED = "ended"
     FAILED = "failed"
-    """The worker crashed or is hung. After a crash, this follows ``ended``."""
+    """The worker crashed or hung. A crash produces an ``ENDED`` event and then a ``FAILED`` event."""
     UNKILLABLE = "unkillable"
 
 
@@ -99,19 +93,19 @@ class RemoteEvent(_Message):
     """A worker process event."""
 
     seq: Annotated[int, Field(gt=0, lt=1 << 62)]
-    """Increases by one with each event of this launcher, also across launcher restarts."""
+    """The event's sequence number. Numbering continues across launcher restarts."""
     kind: EventKind
     at: Time
     pid: Annotated[int, Field(gt=0)] | None = None
     adopted: bool = False
     exit: ExitReport | None = None
-    """With ``ended``: how the process exited."""
+    """``ENDED`` events only: how the process exited."""
     text: Text = ""
-    """With ``failed``: the reason."""
+    """``FAILED`` events only: the human-readable cause."""
     hung: bool = False
-    """With ``failed``: the process is still running."""
+    """``FAILED`` events only: whether the process is still running."""
     report: dict[str, Any] | None = None
-    """With ``failed``: the failure report (``health.reports``), with the end of stderr, and stacks."""
+    """``FAILED`` events only: diagnostics, such as the tail of stderr and stack traces."""
 
 
 class CommandVerb(str, Enum):
@@ -129,18 +123,18 @@ class RemoteCommand(_Message):
     number: Annotated[int, Field(gt=0, lt=1 << 62)]
     verb: CommandVerb
     delay_s: Time = 0.0
-    """With ``start``: the delay before the worker starts."""
+    """``START`` only: the delay before the worker starts."""
     environment: dict[str, str] = {}
-    """With ``start``: overrides the launcher's values. Names not in ``REMOTE_VARIABLES`` are ignored."""
+    """``START`` only: environment variables for the worker. Only ``REMOTE_VARIABLES`` are accepted."""
     tasks: tuple[dict[str, Any], ...] = ()
-    """With ``start``: ``{"task_id", "payload"}`` of each task, for the file ``PROCGUARD_TASKS_FILE``."""
+    """``START`` only: the work items assigned to the worker, each with a ``task_id`` and a ``payload``."""
     reason: StopReason = StopReason.OPERATOR
-    """With ``stop``: why the worker is stopped. ``because`` adds human-readable detail."""
+    """``STOP`` only: why the worker is stopped. The ``because`` field adds a human-readable explanation."""
     because: Text = ""
     force: bool = False
-    """With ``stop``: send SIGKILL immediately."""
+    """``STOP`` only: send SIGKILL immediately."""
     signal: Annotated[int, Field(gt=0, le=64)] | None = None
-    """With ``signal``: the signal number."""
+    """``SIGNAL`` only: the signal number."""
 
 
 class CommandResult(_Message):
@@ -172,15 +166,15 @@ class Registered(_Message):
     """The response to a successful registration."""
 
     epoch: Number
-    """Identifies this start of the guard. Command numbers begin again with each epoch."""
+    """An ID that changes whenever the guard restarts. Command numbering restarts with it."""
     heartbeat_interval_s: float
     """The maximum time between heartbeats."""
     heartbeat_timeout_s: float
     """How long the guard or the launcher waits for a message before it considers the other unreachable."""
     recovers: bool
-    """Whether the guard, instead of the launcher, restarts a failed worker while the two are connected."""
+    """Whether the guard restarts failed workers. If False, or while disconnected, the launcher does."""
     log_ends: dict[str, int]
-    """By stream (``stdout``, ``stderr``): the offset of the first byte that the guard does not have."""
+    """The byte offsets at which the launcher should resume uploading ``stdout`` and ``stderr``."""
 
 
 class Heartbeat(_Message):
@@ -204,10 +198,10 @@ class HeartbeatAnswer(_Message):
     event_seq: Number
     """Acknowledges all events up to this sequence number."""
     commands: tuple[RemoteCommand, ...] = ()
-    """All commands numbered above the heartbeat's ``received``."""
+    """The commands that the launcher has not yet acknowledged in ``Heartbeat.received``."""
 
 
 class LogEnd(_Message):
-    """The offset of the first byte of a log that the guard does not have."""
+    """The response to a log upload. ``end`` is the offset of the next byte that the guard expects."""
 
     end: Number

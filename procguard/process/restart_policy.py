@@ -1,14 +1,10 @@
-"""Decides, without I/O, whether and when to restart a failed worker.
+"""Decides whether and when to restart a failed worker. Performs no I/O.
 
-The first restart is immediate, because most failures do not repeat. Later restarts back off exponentially, so
-that a crash loop is cheap. Jitter keeps workers that failed together from restarting together. The delay
-grows with the number of consecutive failures. A worker is not restarted if it has already had
-``max_restarts`` restarts within ``restart_window``. A worker that runs for a whole ``restart_window`` is
-stable, which resets the backoff.
+The first restart is immediate, because most failures are transient. Later ones use exponential backoff with
+jitter. A worker gets at most ``max_restarts`` restarts in any period of ``window_s`` seconds. The backoff
+resets once the worker has stayed up for ``window_s``.
 
-A worker's uptime is measured from the end of its restart delay, so that a long delay does not make the worker
-look stable. Times are monotonic seconds, so wall clock jumps have no effect. The caller must discard the
-stored times after a reboot.
+Times come from the monotonic clock, so the caller must discard a saved history after a reboot.
 """
 
 from __future__ import annotations
@@ -19,7 +15,7 @@ from typing import NamedTuple
 JITTER = 0.25
 """The largest fraction of a delay that is randomly subtracted."""
 TIMES_COUNT_MAX = 1000
-"""The number of restart times kept per worker. A ``max_restarts`` above this number is never reached."""
+"""The maximum length of a worker's restart history. A larger ``max_restarts`` is effectively unlimited."""
 DOUBLINGS_MAX = 64
 
 
@@ -44,9 +40,9 @@ class RestartHistory:
     """A worker's recent restarts."""
 
     due: tuple[float, ...] = ()
-    """When the recent restarts were due, oldest first."""
+    """The scheduled start time of each restart (failure time plus backoff delay), oldest first."""
     in_a_row: int = 0
-    """The number of failures since the worker was last stable."""
+    """The number of consecutive failures, which determines the backoff."""
 
 
 class RestartDecision(NamedTuple):
@@ -55,7 +51,7 @@ class RestartDecision(NamedTuple):
     restarts: RestartHistory
     """The updated history, which the caller stores."""
     delay_s: float | None = None
-    """None if the limit is reached."""
+    """The backoff delay, or None if the worker has reached its restart limit and must stay down."""
 
 
 def decide_restart(
@@ -76,7 +72,7 @@ def decide_restart(
 
 
 def backoff_delay(failures: int, delay_s: float, delay_max_s: float, chance: float) -> float:
-    """Return the delay after ``failures`` earlier consecutive failures: zero first, then exponential."""
+    """Return the restart delay. ``failures`` counts the consecutive failures before the current one."""
     if failures == 0:
         return 0.0
     full = delay_s * 2.0 ** min(failures - 1, DOUBLINGS_MAX)

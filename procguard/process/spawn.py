@@ -1,11 +1,10 @@
-"""Starts a worker's main process in its own session, or adopts it, and signals and reaps it.
+"""Spawns, adopts, signals and reaps worker processes for the guard (ProcGuard's process supervisor).
 
-The *guard* is ProcGuard's supervisor process, which runs this code.
+Each worker's main process runs in its own session. After it exits, it is not reaped until its *orphans*
+(surviving descendants) are gone too. This keeps the kernel from reusing its PID, group ID and session ID.
 
-This module does not use ``preexec_fn``, because running Python between fork and exec is unsafe. It does not
-use PR_SET_PDEATHSIG either, because that signal is sent when the parent *thread* exits. The child inherits
-only the standard streams. An exited main process is reaped only after its orphans (the descendants that
-outlive it) are gone, so that its PID, group ID and session ID cannot be reused until then.
+Running Python between fork and exec is unsafe, so ``preexec_fn`` is not used. Nor is PR_SET_PDEATHSIG, which
+fires when the parent *thread* exits.
 """
 
 from __future__ import annotations
@@ -35,13 +34,12 @@ GUARDS_OWN_VARIABLES = (
     "WATCHDOG_USEC",
     "PROCGUARD_TOKEN",
 )
-"""Environment variables that workers do not inherit.
+"""Environment variables that workers must not inherit.
 
-A worker must not send notifications to the guard's service manager as if it were the guard, or leak the API
-token by printing its environment.
+With them, a worker could send systemd notifications in the guard's name, or leak the guard's API token.
 """
 NO_ROOM = "cannot create another process"
-"""The prefix of errors that are caused by resource limits, not by the command."""
+"""The error message prefix for a spawn that failed for lack of memory, PIDs or file descriptors."""
 
 
 class MainProcess:
@@ -58,7 +56,7 @@ class MainProcess:
 
     @classmethod
     def reparented(cls, pid: int) -> MainProcess:
-        """Adopt a session leader that was reparented to this process. Raises ``OSError``."""
+        """Wrap a forked worker that has been reparented to this process. Raises ``OSError``."""
         stat = proc.find_stat(pid)
         if stat is None or stat.parent != os.getpid():
             raise OSError("the forked process did not become a child of this one")
@@ -72,24 +70,23 @@ class MainProcess:
         pidfd = proc.open_pidfd(pid, start_ticks)
         if pidfd is None:
             return None
-        if proc.has_ended(pidfd):  # a zombie
+        if proc.has_ended(pidfd):
             os.close(pidfd)
             return None
         return cls(pid, pidfd, start_ticks)
 
     @property
     def is_adopted(self) -> bool:
-        """Whether a previous guard started the process, so that it is not the current guard's child."""
+        """Whether a previous guard started the process. If so, it is not a child of this one."""
         return not self._is_child
 
     def has_ended(self) -> bool:
-        """Whether the process has exited. ``status`` returns its wait status."""
         return proc.has_ended(self.pidfd)
 
     def status(self) -> int | None:
         """Return the wait status of the exited process without reaping it, or None if unknown."""
         if self._is_child:
-            with contextlib.suppress(OSError):  # already reaped by other code
+            with contextlib.suppress(OSError):  # other code may already have reaped the process
                 found = pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if found is not None:
                     return proc.wait_status(found)
@@ -99,14 +96,13 @@ class MainProcess:
         return proc.reaped_exit_status(self.pidfd)
 
     def signal(self, number: int) -> None:
-        """Send a signal to this process alone."""
         proc.send_signal(self.pidfd, number)
 
     def signal_wrapped(self, number: int) -> bool:
-        """If this process is a wrapper such as a shell, signal its process group and return True.
+        """Signal the whole process group and return True, unless the main process is Python.
 
-        A Python process never counts as a wrapper, because a trainer that stops gracefully still needs its
-        DataLoader workers.
+        A wrapper such as a shell may not forward signals. Python is exempt because a trainer still needs its
+        DataLoader workers during a graceful stop.
         """
         with contextlib.suppress(OSError):
             program = os.path.basename(os.readlink(f"/proc/{self.pid}/exe"))
@@ -125,14 +121,13 @@ class MainProcess:
     def kill_group(self) -> None:
         """Send SIGKILL to the process, and to its process group if the group ID cannot have been reused.
 
-        The resource tracker of ``multiprocessing`` is not killed, so that it can remove shared memory. It is
-        later handled like the worker's other orphans.
+        Spares the ``multiprocessing`` resource tracker, so that it can clean up shared memory.
         """
         proc.send_signal(self.pidfd, signal.SIGKILL)
         if not self._is_child:
             return
         with contextlib.suppress(OSError):
-            # This raises if the process was reaped, in which case its group ID may have been reused.
+            # pidfd_wait raises if the process was already reaped. Its group ID may then have been reused.
             pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             members = [pid for pid in proc.all_pids() if self.leads(pid)]
             others = [pid for pid in members if not is_resource_tracker(pid)]
@@ -212,11 +207,13 @@ def spawn(
 def environment_of(
     inherited: Mapping[str, str], own: Mapping[str, str], added: Mapping[str, str], token: str
 ) -> dict[str, str]:
-    """Build a worker's environment. ``added`` overrides ``own``, which overrides ``inherited``.
+    """Build a worker's environment from three mappings. Later ones take precedence.
 
-    ``own`` is the worker's configured ``env``. ``added`` holds the variables for this start only.
-    ``token`` is a unique ID of this start, by which the worker's descendants are found later. It is appended
-    to the inherited value of ``PROCGUARD_START``.
+    Args:
+        inherited: The guard's environment.
+        own: The ``env`` setting in the worker's configuration.
+        added: Variables for this launch only.
+        token: A unique ID, appended to ``PROCGUARD_START``, that identifies the process's descendants.
     """
     kept = {name: value for name, value in inherited.items() if name not in GUARDS_OWN_VARIABLES}
     above = inherited.get(START_VARIABLE, "")
@@ -228,8 +225,8 @@ def _pidfd_of(pid: int) -> int:
     try:
         return pidfd_open(pid)
     except ProcessLookupError:
-        # The process was already reaped, because the host program ignores SIGCHLD or waits for any child.
-        # Substitute a descriptor that is readable, like the pidfd of an exited process, but has no status.
+        # The application that embeds the guard has already reaped the process, for example by ignoring
+        # SIGCHLD. Return an eventfd that polls as readable, like the pidfd of an exited process.
         return os.eventfd(1, os.EFD_CLOEXEC)
 
 
@@ -258,7 +255,6 @@ def _explain(
 
 
 def _exists(program: str, working_dir: str | None, environment: Mapping[str, str]) -> bool:
-    """Whether the program exists, resolved against the worker's working directory and PATH."""
     here = working_dir or os.curdir
     if "/" in program:
         return os.path.isfile(os.path.join(here, program))

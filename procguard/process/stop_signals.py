@@ -1,8 +1,4 @@
-"""Handles a guard's signals, and keeps its workers from inheriting ignored signals.
-
-SIGHUP is ambiguous: a user sends it to reload the configuration, and the kernel sends it when the terminal
-closes. ``Terminal`` distinguishes the two.
-"""
+"""Signal handling for the guard (ProcGuard's process supervisor)."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 
 _DEFAULT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _RESTORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
-"""Python ignores these itself, and ``subprocess`` restores them in children."""
+"""Signals that Python ignores at startup. ``subprocess`` already restores their defaults in children."""
 
 
 @contextlib.contextmanager
@@ -26,14 +22,14 @@ def stop_signals(
     *,
     although_ignored: Collection[int] = (),
 ) -> Iterator[None]:
-    """Call ``told`` on a helper thread with the number of each signal in ``numbers`` that arrives.
+    """Within this context, pass each received signal to the callback ``told``, on a helper thread.
 
-    This context manager does nothing unless it is entered on the main thread.
+    The callback cannot run in the signal handler, which may interrupt code that holds a lock. This context
+    manager is a no-op outside the main thread.
 
-    Signals that were already ignored stay ignored, unless they are in ``although_ignored``.
-
-    A handler can interrupt the main thread while that thread holds any lock, so the handler only queues the
-    signal number.
+    Args:
+        numbers: The signals to handle. Those that are currently ignored, as under ``nohup``, stay ignored.
+        although_ignored: The signals in ``numbers`` to handle even if they are currently ignored.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -50,8 +46,8 @@ def stop_signals(
     for number in signal.valid_signals():
         is_ignored = signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_PYTHON
         if is_ignored and number not in although_ignored:
-            # The signal is ignored, for example under nohup or a shell's "&". Workers would inherit SIG_IGN
-            # and miss their stop_signal. Install a no-op handler instead, because exec resets handlers.
+            # Replace SIG_IGN with a no-op handler. SIG_IGN survives exec, so workers would inherit it and
+            # miss their stop signal, whereas exec resets a handler to the default.
             before[number] = signal.signal(number, lambda number, frame: None)
         elif number in numbers:
             before[number] = signal.signal(number, lambda number, frame: received.put(number))
@@ -65,11 +61,10 @@ def stop_signals(
 
 
 class Terminal:
-    """Detects whether a SIGHUP means that the controlling terminal has closed.
+    """Distinguishes a SIGHUP caused by a closed terminal from one that a user sent to reload the config.
 
-    The kernel detaches the terminal before it sends SIGHUP, so a SIGHUP counts as a hangup if the terminal
-    was present at a recent check and is now missing. If the terminal has been missing for longer, the SIGHUP
-    came from a user.
+    The kernel detaches the controlling terminal before it sends SIGHUP. So the SIGHUP is a real hangup if the
+    terminal was present moments ago and is now gone.
     """
 
     def __init__(self, is_there: Callable[[], bool] = lambda: _can_be_opened("/dev/tty")) -> None:
@@ -82,7 +77,7 @@ class Terminal:
 
     @property
     def hung_up(self) -> bool:
-        """Whether a SIGHUP that just arrived was caused by a hangup."""
+        """Whether the terminal has just closed."""
         return any(self._recent_checks) and not self._is_there()
 
 

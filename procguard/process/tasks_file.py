@@ -1,4 +1,7 @@
-"""Passes a worker its assigned tasks: their IDs in an environment variable, and the full tasks in a file."""
+"""Passes a worker the tasks (application-defined work items) that the supervisor assigned to it.
+
+The task IDs go in an environment variable, and the full tasks in a JSON file.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +17,7 @@ from procguard.system.files import replace_file
 TASKS_VARIABLE = "PROCGUARD_TASKS"
 TASKS_FILE_VARIABLE = "PROCGUARD_TASKS_FILE"
 TASKS_VARIABLE_BYTES_MAX = 100_000
-"""The size limit of ``PROCGUARD_TASKS``. A longer task list is passed only in the file.
-
-Linux limits one environment variable to 128 KiB.
-"""
+"""The size limit of ``PROCGUARD_TASKS``, which is omitted if longer. Linux allows 128 KiB per variable."""
 
 _log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ def tasks_environment(
 
 
 def _write(path: Path, text: str) -> bool:
-    """Write the file and return whether that worked. Skipping an unchanged file saves 1 ms per restart."""
+    """Return False if the write fails. Skips an unchanged file, which saves 1 ms per restart."""
     try:
         with suppress(FileNotFoundError, ValueError):
             if path.read_text(encoding="utf-8") == text:

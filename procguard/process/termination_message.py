@@ -3,13 +3,10 @@
 The exit code is often uninformative: torchrun exits with 1 regardless of how its ranks failed. This module
 recognizes:
 
-- torchrun's "Root Cause" block, with the failed rank's exception if it appears in or above the block
+- torchrun's "Root Cause" summary, and the failed rank's exception
 - a Python traceback, if the process exited with code 1
-- the C++ runtime's message before an abort
-- a last line that is labeled as an error
-
-A traceback is not treated as the reason if it comes from a background thread, or if the output shows that the
-process kept running afterward.
+- an uncaught C++ exception
+- a final line such as ``error: ...``
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ from procguard.system.signals import signal_name
 
 LENGTH_MAX = 150
 LINES_AFTER_MAX = 10
-"""The number of lines that may follow an exception: the rest of its message, and teardown output."""
+"""If more lines than this follow a traceback, the process is assumed to have survived the exception."""
 
 _TRACEBACK = "Traceback (most recent call last):"
 _NONFATAL_PREFIXES = ("Exception in thread ", "Exception ignored in", "--- Logging error ---")
@@ -31,7 +28,6 @@ _ERROR = re.compile(r"(?:\S+: )?(?:fatal )?\w*error: .+|\S*python[\d.]*: .+", re
 _TERMINATE = "terminate called after throwing an instance of "
 _WHAT = "what():"
 _WATCHDOG = "watchdog thread terminated with exception: "
-"""The prefix of the reason in an NCCL watchdog error."""
 _PLACE = re.compile(r" in: \S+:\d+,")
 """The PyTorch source location in an NCCL error."""
 _ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
@@ -79,7 +75,6 @@ def _python_exception(lines: Sequence[str]) -> str:
 
 
 def _cpp_exception(lines: Sequence[str]) -> str:
-    """Return ``what()`` of an uncaught C++ exception."""
     for line, after in zip(lines[-2::-1], lines[:0:-1], strict=True):
         if line.startswith(_TERMINATE):
             return after.strip().removeprefix(_WHAT).rpartition(_WATCHDOG)[2]
@@ -104,7 +99,6 @@ def _torchrun_root_cause(lines: Sequence[str]) -> str:
 
 
 def _recorded_exception(block: Sequence[str]) -> str:
-    """Return the exception that PyTorch's ``@record`` decorator put in the "Root Cause" block."""
     for number, line in enumerate(block):
         if line.endswith(f" : {_TRACEBACK}"):
             return _python_exception(
@@ -114,9 +108,9 @@ def _recorded_exception(block: Sequence[str]) -> str:
 
 
 def _rank_exception(lines: Sequence[str], rank: str) -> str:
-    """Return the rank's exception from torchrun's last attempt.
+    """Return the exception that ``rank`` raised in torchrun's last restart attempt.
 
-    If no line has the rank's prefix, a traceback is used only if it is the only one in that attempt.
+    Without ``[rankN]:`` line prefixes, a traceback is attributed to the rank only if there is no other.
     """
     ends = [-1, *(number for number, line in enumerate(lines) if _ATTEMPT_FAILED in line)]
     attempt = lines[ends[-2] + 1 : ends[-1]] if len(ends) > 1 else []

@@ -1,9 +1,11 @@
-"""Runs one worker on the event loop: feeds events to its ``Lifecycle`` and performs the effects.
+"""Manages one worker's processes for the *guard*, ProcGuard's process supervisor.
 
-An *orphan* is a process that the worker's main process left behind. A *record* describes a worker's process
-on disk, so that a restarted *guard* (ProcGuard's process supervisor) can find the process again.
+The ``Lifecycle`` state machine makes the decisions, and this module performs the I/O on the event loop. Other
+threads may only read ``Worker.status``, which is replaced atomically before a change is published.
 
-Other threads may read only ``status``. It is replaced atomically before subscribers learn of a change.
+- An *orphan* is a descendant that outlives the worker's main process.
+- A *record* is a file that lets a restarted guard find and adopt the worker's process.
+- A *token* is a unique ID in each launched process's environment. Its descendants inherit it.
 """
 
 from __future__ import annotations
@@ -50,11 +52,11 @@ from procguard.system.signals import signal_number
 _log = logging.getLogger(__name__)
 
 ORPHAN_SEARCH_INTERVAL_S = 0.05
-"""The minimum interval between searches while known orphans are still running."""
+"""Throttles the search for new orphans while known ones are exiting."""
 TRACKER_GRACE_S = 3.0
-"""The time that the resource tracker of ``multiprocessing`` gets to remove shared memory.
+"""How long the ``multiprocessing`` resource tracker may outlive other orphans to clean up shared memory.
 
-The time counts from when the other orphans are killed. It must be less than ``lifecycle.KILL_WAIT_S``.
+Must be less than ``lifecycle.KILL_WAIT_S``.
 """
 TAIL_BYTES = 64 << 10
 """How much of the end of stderr is searched for the exit reason, such as a Python exception."""
@@ -69,14 +71,17 @@ Clock = Callable[[], float]
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """Overrides a worker's configured log files with paths to append to, or with open descriptors."""
+    """Paths or file descriptors that receive a worker's output instead of its configured log files."""
 
     stdout: Path | int
     stderr: Path | int
     foreground: bool = False
-    """Inherit stdin, and send the stop signal to the process group unless the main process is Python."""
+    """Whether the worker runs like a foreground shell command.
+
+    It inherits stdin. If it is not a Python process, the stop signal goes to its whole process group.
+    """
     forker: Forker | None = None
-    """Starts a foreground worker by forking. If it returns None, the command is executed normally."""
+    """An optional hook that starts a foreground worker by forking instead of executing its command."""
 
 
 @dataclass
@@ -85,8 +90,7 @@ class WorkerContext:
 
     Attributes:
         book: Stores the workers' records.
-        end_orphans: Schedules a search for a worker's orphans. They receive SIGKILL if the second argument is
-            True, and otherwise the stop signal.
+        end_orphans: Called as ``end_orphans(worker, kill)`` to find and terminate a worker's orphans.
     """
 
     loop: EventLoop
@@ -107,15 +111,14 @@ class Worker:
 
     def __init__(self, config: WorkerConfig, context: WorkerContext) -> None:
         self._context = context
-        self._numbers = count(1)  # command IDs; the lifecycle uses 0 for delayed starts
+        self._numbers = count(1)  # command ID 0 is reserved for delayed starts
         self._futures: dict[int, Future[bool]] = {}
         self._process: MainProcess | None = None
         self.orphan_search: OrphanSearch | None = None
-        """How to find the worker's processes. None if no process of the worker can exist."""
+        """The criteria for finding the worker's processes. None when the worker has no processes."""
         self._token = ""
         self._started_at: float | None = None
         self._started_with = ""
-        """The hash of the settings that the current process was started with."""
         self._starts = 0
         self.environment: Mapping[str, str] = {}
         self.output: Output | None = None
@@ -128,17 +131,23 @@ class Worker:
         self._search_is_due = False
         self._pid_file: PidFile | None = None
         self.stopped_with_all = False
-        """Whether ``stop_all_workers`` stopped it, so that ``restart_healthy_workers`` includes it."""
+        """Whether the worker was stopped by ``ProcessManager.stop_all_workers``.
+
+        ``restart_healthy_workers`` restarts such workers, but not those that were stopped individually.
+        """
         self.lifecycle = Lifecycle(config.stop_timeout)
         self.configure(config)
 
     def configure(self, config: WorkerConfig) -> None:
-        """Apply the stop settings now and the others at the next start. Raises ``UsageError``."""
+        """Update the settings. Raises ``UsageError`` if they are invalid.
+
+        Stop settings, such as ``stop_signal``, apply immediately. The others apply at the next start.
+        """
         self.stop_signal = signal_number(config.stop_signal, f"{config.worker_id}: stop_signal")
         self.config = config
-        # Exclude defaults, so that a key added in a later version does not mark existing workers outdated.
+        # Omit defaults from the hash, so that adding a config option does not mark running workers outdated.
         self._config_hash = config_hash(config.model_dump(exclude_defaults=True))
-        # Releases that predate ``env_file`` include the defaults in the hash. Accept that hash too.
+        # Also accept the hash that older releases stored in their records, which includes the defaults.
         self._legacy_hash = config_hash(config.model_dump(exclude=None if config.env_file else {"env_file"}))
         self.lifecycle.stop_timeout_s = config.stop_timeout
         if not self.lifecycle.stoppable:
@@ -157,8 +166,6 @@ class Worker:
             self._stream, name = Path(name), None
         self.log_file = Path(name or self._context.logs / f"{self.config.worker_id}.log")
         self.error_file = error_file_of(self.log_file)
-
-    # --- commands ---
 
     def start(
         self,
@@ -190,14 +197,16 @@ class Worker:
 
     @property
     def key(self) -> str:
-        """The prefix of this worker's tokens. Each start puts a unique token in the process's environment."""
+        """The prefix that all of this worker's tokens share."""
         return self._context.book.key_of(self.config.worker_id)
 
     def adopt(self, record: Record | None, carriers: list[tuple[str, ProcessId]]) -> bool:
-        """Adopt the worker from a previous guard, and return whether its main process is running.
+        """Adopt the worker from a previous guard, and return whether its main process is still running.
 
-        ``carriers`` are the live processes with this worker's token, oldest first. If the main process is
-        gone, an exit with unknown status is published and its orphans are killed.
+        If it is not, this publishes an exit with unknown status and kills the orphans.
+
+        Args:
+            carriers: A ``(token, process)`` pair for each live process of this worker, oldest first.
         """
         if self.lifecycle.stage is not Stage.IDLE or (record is None and not carriers):
             return False
@@ -230,8 +239,6 @@ class Worker:
             self._process.release()
             self._process = None
 
-    # --- orphans ---
-
     @property
     def main_pid(self) -> int | None:
         """The PID of the main process, until it is reaped."""
@@ -260,7 +267,7 @@ class Worker:
         self._step(lifecycle.OrphansFound(len(self._orphans)))
 
     def _kill_orphans(self) -> None:
-        """Send SIGKILL to the orphans. Resource trackers first get time to remove shared memory."""
+        """Send SIGKILL to the orphans. Resource trackers are spared for ``TRACKER_GRACE_S``."""
         now = self._context.clock()
         if self._trackers and self._kill_trackers_at == inf:
             self._kill_trackers_at = now + TRACKER_GRACE_S
@@ -272,11 +279,11 @@ class Worker:
     def _orphan_ended(self, orphan: ProcessId) -> None:
         pidfd = self._orphans.pop(orphan)
         self._context.loop.remove_reader(pidfd)
-        with contextlib.suppress(ChildProcessError):  # not a child of this process
+        with contextlib.suppress(ChildProcessError):  # the orphan may not be a child of this process
             pidfd_wait(pidfd, os.WEXITED | os.WNOHANG)
         os.close(pidfd)
-        # Its children may now be orphans too. Batch the searches, because one per exit would be too slow with
-        # very many orphans.
+        # The exited orphan may have left children of its own. Throttle the search for them, because one
+        # search per exit is too slow with many orphans.
         if not self._orphans:
             self._context.end_orphans(self, self._killing)
         elif not self._search_is_due:
@@ -288,8 +295,6 @@ class Worker:
         self._search_is_due = False
         if self._orphans:
             self._context.end_orphans(self, self._killing)
-
-    # --- steps ---
 
     def _step(self, event: lifecycle.Event) -> None:
         effects = self.lifecycle.step(event, self._context.clock())
@@ -330,7 +335,7 @@ class Worker:
         if isinstance(effect, lifecycle.PublishExit):
             self._context.publish(WorkerEnded(self._name, effect.exit, now))
         elif isinstance(effect, lifecycle.PublishStarted):
-            if self._process is not None:  # it may have exited while no guard was running
+            if self._process is not None:  # an adopted worker may have exited while the guard was down
                 self._context.publish(
                     WorkerStarted(self._name, self._process.pid, now, self._process.is_adopted)
                 )
@@ -350,8 +355,6 @@ class Worker:
         self._futures[number] = future
         return number
 
-    # --- the process ---
-
     def _spawn(self) -> None:
         self._group_signaled = False
         self._set_log_paths()
@@ -369,7 +372,6 @@ class Worker:
         self._watch(process, record)
 
     def _spawn_recorded(self) -> tuple[MainProcess, Record]:
-        """Write a record without a PID, start the process, then record its PID. Raises ``UsageError``."""
         config, book = self.config, self._context.book
         pid_file = self._named_pid_file()
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
@@ -406,7 +408,6 @@ class Worker:
         return process, record
 
     def _watch(self, process: MainProcess, record: Record | None) -> None:
-        """Start monitoring a running process, and report it to the lifecycle."""
         self._process, self._orphan_count, self.stopped_with_all = process, 0, False
         self._started_with = record.config_hash if record else self._config_hash
         self._context.loop.add_reader(process.pidfd, self._main_process_exited)
@@ -420,7 +421,7 @@ class Worker:
         self._step(lifecycle.Spawned())
 
     def _check_main_process(self) -> None:
-        """Before a new command, handle any exit not yet seen, so that a crash is not classified as a stop."""
+        """Handle an unnoticed exit before a command runs, so that a crash is not mistaken for a stop."""
         if self._process and self.lifecycle.stage is Stage.RUNNING and self._process.has_ended():
             self._main_process_exited()
 
@@ -430,7 +431,7 @@ class Worker:
         self._context.loop.remove_reader(process.pidfd)
         try:
             status = process.status()
-        except OSError:  # for example, out of descriptors; the exit is still certain
+        except OSError:  # for example, out of file descriptors; only the exit status is lost
             status = None
         oom = status is not None and status & 0x7F == signals.SIGKILL and self._context.oom.has_risen()
         # Do not read an adopted worker's stderr, because it may end with output from an earlier process.
@@ -463,11 +464,10 @@ class Worker:
     def _find_main_process(
         self, record: Record | None, carriers: list[tuple[str, ProcessId]]
     ) -> MainProcess | None:
-        """Return the recorded main process if it is running.
+        """Find the worker's running main process, normally by the PID in its record.
 
-        Otherwise, the previous guard may have started a new process without recording its PID. Look for it
-        in ``carriers``, the live processes with one of this worker's tokens. If the record has a PID, skip
-        the processes with the record's token. Return the oldest remaining process if it is a session leader.
+        The record may be missing or stale if the previous guard died during a spawn. In that case, the main
+        process is the oldest one from the unrecorded launch, provided that it is a session leader.
         """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):
@@ -493,7 +493,6 @@ class Worker:
 
     @contextlib.contextmanager
     def _opened_log_files(self) -> Iterator[list[int]]:
-        """Yield the descriptors for stdout and stderr, and close them afterward."""
         rotation, log_files = self.config.log_rotation, self._context.log_files
         wanted = (self.output.stdout, self.output.stderr) if self.output else (self.log_file, self.error_file)
         opened: list[int] = []
@@ -531,8 +530,6 @@ class Worker:
     def _release_log_files(self) -> None:
         for path in (self.log_file, self.error_file):
             self._context.log_files.end_run(path)
-
-    # --- status ---
 
     @property
     def _name(self) -> str:

@@ -1,8 +1,9 @@
 """Decides whether a worker is healthy or has failed.
 
-Start with ``rules``, which decides without I/O. ``monitor`` collects heartbeats, CPU usage, health URL
-results, and ``READY=1`` messages, applies the rules, and reports failures. ``failure_delivery`` passes the
-failures to the recovery callback, possibly several per call, and ``reports`` saves the evidence.
+- ``rules``: the decision logic, without I/O. Start reading here.
+- ``monitor``: collects heartbeats, CPU usage and health check results, and applies the rules.
+- ``failure_delivery``: passes failures to the recovery callback.
+- ``reports``: saves diagnostics for each failure.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""State for a worker's two active checks, idle detection and the health URL. Performs no I/O.
+"""State machines for two worker health checks: idle detection and health URL polling. They do no I/O.
 
-Sampling a whole process tree and its output costs seven times as much as sampling its root. Only the root
-process is therefore sampled regularly. The whole tree is sampled when the root becomes idle, and again when
-the idle timeout expires. Otherwise, a shell that waits for a busy trainer would look hung.
+Idle detection must cover the worker's whole process tree, or a shell that waits for a busy trainer would look
+hung. Sampling the tree costs seven times as much as sampling the root process, so the tree is sampled only
+when the root becomes idle and when the idle timeout expires.
 """
 
 from __future__ import annotations
@@ -19,9 +19,8 @@ class IdleCheck:
         self._rules = rules
         self._previous: tuple[float, Usage] | None = None
         self._tree: tuple[float, Usage] | None = None
-        """The sample of the tree from the start of the current idle period."""
         self._not_before = -math.inf
-        """The earliest time to sample the tree again after its memory reached the threshold."""
+        """Throttles tree sampling while the tree uses too much memory to count as idle."""
         self.busy = False
         """Whether the last sample of the root showed activity."""
 
@@ -41,7 +40,7 @@ class IdleCheck:
         return now >= self._tree[0] + self._rules.heartbeat_timeout_s
 
     def sample_tree(self, usage: Usage | None, now: float) -> float | None:
-        """Record a sample of the whole tree. Return the idle seconds if they reached the timeout."""
+        """Record a sample of the whole tree. Return the idle time if it exceeds the timeout, else None."""
         before, self._tree = self._tree, None
         if usage is None:
             return None
@@ -66,8 +65,7 @@ class IdleCheck:
 class UrlCheck:
     """Schedules health URL requests one at a time, and counts consecutive failures, including timeouts.
 
-    While a worker is starting, pass ``counts=False`` to ``done`` and ``time_out``. A failed request then does
-    not increase ``failures``.
+    Failures recorded with ``counts=False`` are not counted. Use this while the worker is still starting.
     """
 
     def __init__(self, rule: UrlCheckRule, now: float, number: int = 0) -> None:
@@ -78,8 +76,7 @@ class UrlCheck:
         self.ever_succeeded = False
         self._next_at = now
         self.number = number
-        """The last request's number. Numbering continues across worker restarts, so a late response never
-        matches a new request."""
+        """The latest request ID. It survives worker restarts, so that stale responses never match."""
         self._requested = False
         self.stuck = False
         """Whether a request timed out and its thread has not returned yet."""
@@ -94,7 +91,7 @@ class UrlCheck:
         return self._deadline is not None and now >= self._deadline
 
     def next(self, now: float) -> int | None:
-        """Return the next request's number, or None if the previous one is still queued or running."""
+        """Begin a request and return its ID, or return None if the previous one is still in flight."""
         self.skip(now)
         if self._requested:
             return None
@@ -103,7 +100,7 @@ class UrlCheck:
         return self.number
 
     def skip(self, now: float) -> None:
-        """If a request is due, skip it and schedule the next request."""
+        """Advance the schedule by one interval without sending the request that is due."""
         if self._next_at <= now:
             self._next_at = max(self._next_at, now - self.rule.interval_s / 2) + self.rule.interval_s
 
@@ -121,12 +118,15 @@ class UrlCheck:
         return self._count(event.ok, event.text, counts=counts) if counted else None
 
     def time_out(self, *, counts: bool) -> bool:
-        """Fail the timed-out request and return False. No request starts until the stuck thread returns."""
+        """Record a timeout as a failed check, and return False.
+
+        No new request is sent until the thread that runs the timed-out request returns.
+        """
         self._deadline, self.stuck = None, True
         return self._count(False, f"no response within {self.rule.timeout_s:g} s", counts=counts)
 
     def restart(self, now: float) -> None:
-        """Restart the current request's timeout after the monitor stalled."""
+        """Reset the request timeout, so that a stalled health monitor does not cause a false failure."""
         if self._deadline is not None:
             self._deadline = now + self.rule.timeout_s
         self._next_at = max(self._next_at, now)

@@ -1,4 +1,8 @@
-"""Worker health statuses, and the inputs (events) and outputs (effects) of the health rules."""
+"""The inputs (events) and outputs (effects) of the state machine that tracks a worker's health.
+
+Strings such as ``READY=1`` are messages of systemd's sd_notify protocol, which workers may send to the guard
+(ProcGuard's process supervisor).
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, TypeAlias
 
-if TYPE_CHECKING:  # the command line imports this module, and must not load msgspec
+if TYPE_CHECKING:  # keep msgspec out of the CLI's imports
     from procguard.wire.progress_messages import Report
 
 
@@ -36,15 +40,15 @@ class Cause(str, Enum):
     """The process has exited, but its parent has not reaped it (a zombie)."""
     NO_HEARTBEAT = "no_heartbeat"
     WATCHDOG_TRIGGERED = "watchdog_triggered"
-    """The worker reported its own failure by sending the sd_notify message ``WATCHDOG=trigger``."""
+    """The worker reported its own failure by sending ``WATCHDOG=trigger``."""
     URL_FAILS = "url_fails"
     """Too many consecutive checks of the worker's health URL failed."""
     IDLE = "idle"
-    """The worker had no heartbeat or output for too long, and CPU and memory use below the thresholds."""
+    """The worker was idle for too long: no heartbeats, no output, and low CPU and memory usage."""
     NOT_READY = "not_ready"
     """The worker did not report that it was ready within ``start_period``."""
     NOT_STOPPING = "not_stopping"
-    """The worker sent the sd_notify message ``STOPPING=1``, but did not exit within the stop timeout."""
+    """The worker sent ``STOPPING=1``, but did not exit within the stop timeout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +89,7 @@ class Started:
 
     pid: int | None = None
     adopted: bool = False
-    """Whether a previous guard started the process, and therefore already received its startup messages."""
+    """Whether the process was adopted from a previous guard. If so, it is assumed to be ready."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +97,9 @@ class Ended:
     """The process exited.
 
     Attributes:
-        failed: The exit was a failure of the worker itself.
-        defunct: The process has not been reaped yet.
-        never_started: There was no process, because the start failed.
+        failed: Whether the worker itself is at fault, as in a crash.
+        defunct: Whether the process is a zombie that has not been reaped yet.
+        never_started: Whether the process could not be spawned at all.
     """
 
     failed: bool
@@ -106,12 +110,15 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A heartbeat, or ``WATCHDOG=1``."""
+    """The worker sent a heartbeat or ``WATCHDOG=1``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reported:
-    """A progress report. It resets the heartbeat timer, but only a heartbeat can start that timer."""
+    """The worker reported progress.
+
+    This postpones the heartbeat timeout, but does not enable it for a worker that never sends heartbeats.
+    """
 
     pid: int
     report: Report
@@ -119,12 +126,12 @@ class Reported:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """``READY=1``."""
+    """``READY=1``: the worker has finished starting."""
 
 
 @dataclass(frozen=True, slots=True)
 class Notified:
-    """Any other ``NOTIFY_SOCKET`` message, such as ``STATUS=``. It is activity but not a heartbeat."""
+    """Any other sd_notify message, such as ``STATUS=``. It shows activity, but is not a heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +141,7 @@ class Stopping:
 
 @dataclass(frozen=True, slots=True)
 class WatchdogTriggered:
-    """``WATCHDOG=trigger``."""
+    """``WATCHDOG=trigger``: the worker reports that it has failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,14 +153,17 @@ class HeartbeatTimeoutSet:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutExtended:
-    """``EXTEND_TIMEOUT_USEC=...``: none of this worker's deadlines expires before ``now + extra_s``."""
+    """``EXTEND_TIMEOUT_USEC=...``: extends the worker's deadlines to at least ``extra_s`` from now."""
 
     extra_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The resource usage of a process or tree. ``output`` changes whenever a process writes output."""
+    """The resource usage of a process or process tree.
+
+    ``output`` is an opaque value that changes whenever stdout or stderr is written to.
+    """
 
     cpu_s: float
     memory_bytes: int
@@ -170,14 +180,14 @@ class Sampled:
 
 @dataclass(frozen=True, slots=True)
 class UrlCheckStarted:
-    """The health URL request with this number left the queue and is being sent."""
+    """The health URL request with ID ``number`` is being sent."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class UrlCheckDone:
-    """The request succeeded or failed. ``text`` describes the result."""
+    """A health URL request has finished. ``text`` describes the result."""
 
     number: int
     ok: bool
@@ -218,14 +228,14 @@ Event: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """Measure the worker's root process or its whole tree, and answer with ``Sampled``."""
+    """Tells the monitor to measure the worker's resource usage and send back a ``Sampled`` event."""
 
     whole_tree: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class CheckUrl:
-    """Request the health URL, and answer with ``UrlCheckStarted`` and ``UrlCheckDone``."""
+    """Tells the monitor to request the health URL and send back ``UrlCheckStarted`` and ``UrlCheckDone``."""
 
     number: int
 

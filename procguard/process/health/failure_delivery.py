@@ -1,11 +1,10 @@
-"""Calls the failure callback and writes failure reports, each on its own thread.
+"""Passes worker failures to the recovery callback, and writes a diagnostic report for each.
 
-A recovery that takes minutes therefore never blocks monitoring. Failures from one iteration of the monitor's
-loop are delivered in one call, and those that occur during a call are batched into the next.
+Both run on background threads, so a slow recovery never blocks health monitoring. Failures that occur while
+the callback is running are passed together in the next call.
 
-Stacks and stderr are collected before the callback runs, because the callback kills hung workers and restarts
-failed ones. Reports are written shortly after the callback starts, so that writing a report (about 1.5 ms)
-does not delay a restart.
+Stack traces and stderr are captured before the callback runs, because it kills or restarts the workers.
+Writing the report is deferred briefly, so that it does not delay the restart.
 """
 
 from __future__ import annotations
@@ -28,9 +27,8 @@ _log = logging.getLogger(__name__)
 STACKS_AT_ONCE_MAX = 8
 WRITE_DELAY_S = 0.05
 REPORTS_WAITING_MAX = 200
-"""The maximum number of reports that wait to be written if the disk hangs. The oldest are dropped."""
+"""Bounds the queue of unwritten reports, in case the disk hangs. The oldest are dropped."""
 JOIN_TIMEOUT_S = 1.0
-"""How long ``close`` waits for each thread."""
 
 StderrTail: TypeAlias = Callable[[str, int], str]
 
@@ -46,13 +44,13 @@ class FailureDetails:
     started_at: float | None
     exit: Exit | None
     history: Sequence[dict[str, Any]]
-    """The worker's recent processes, oldest first, each with its PID and when it started and exited."""
+    """The PID, start time and exit time of the worker's recent processes, oldest first."""
     stack_signals: Sequence[tuple[int, int]] = ()
     """A ``(pid, signal)`` pair for each process that dumps its stacks when it receives that signal."""
     status_text: str | None = None
     """The last status text that the worker sent to ``NOTIFY_SOCKET`` (``STATUS=...``)."""
     report: Mapping[str, Any] | None = None
-    """The full report, if the callback requested it."""
+    """The full failure report. Set only if ``FailureDelivery.with_reports`` is True."""
 
     @property
     def text(self) -> str:
@@ -94,13 +92,13 @@ class FailureDelivery:
             thread.start()
 
     def deliver(self, failures: Sequence[FailureDetails]) -> None:
-        """Queue failures for the next callback, which starts after any running one returns."""
+        """Queue failures for the callback, without blocking. Calls to the callback never overlap."""
         with self._changed:
             self._waiting.update((failure.worker_id, failure) for failure in failures)
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Start no more callbacks, and wait briefly for a running callback and for unwritten reports.
+        """Stop delivering failures, and wait briefly for the background threads to finish.
 
         Safe to call from the callback.
         """
@@ -110,8 +108,6 @@ class FailureDelivery:
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(JOIN_TIMEOUT_S)
-
-    # --- callback ---
 
     def _call_all(self) -> None:
         while (failures := self._wait_for_failures()) is not None:
@@ -156,8 +152,6 @@ class FailureDelivery:
             for failure in failures
         ]
 
-    # --- reports ---
-
     def _write_all(self) -> None:
         while True:
             with self._changed:
@@ -184,8 +178,6 @@ class FailureDelivery:
 
 @dataclass(frozen=True, slots=True)
 class _ReportContent:
-    """The evidence collected for one report."""
-
     failure: FailureDetails
     stacks: dict[str, Any]
     stderr: str
