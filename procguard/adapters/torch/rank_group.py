@@ -26,7 +26,7 @@ class RankGroup:
     Collectives raise ``ReplicaGroupLost`` if another rank has failed.
 
     Args:
-        check: called while a collective waits. It raises an exception to end a wait that cannot succeed.
+        check: called periodically while waiting for a collective. It can raise to abort the wait.
     """
 
     def __init__(self, rank: int, size: int, check: Callable[[], None] = lambda: None) -> None:
@@ -34,7 +34,7 @@ class RankGroup:
         self._group = dist.new_group(backend="gloo", timeout=TIMEOUT) if size > 1 else None
 
     def begin_max(self, values: Sequence[int]) -> Callable[[], list[int]]:
-        """Start an elementwise maximum, and return a function that waits for it."""
+        """Start an all-reduce with ``MAX``, and return a function that waits for the result."""
         if self._group is None:
             return partial(list, values)
         tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
@@ -59,10 +59,7 @@ class RankGroup:
         return [json.loads(each.numpy().tobytes()) for each in gathered]
 
     def together(self, function: Callable[[], T]) -> T:
-        """Call a function on all ranks.
-
-        If the function raises ``UsageError`` or ``CheckpointError`` on any rank, all ranks raise an error.
-        """
+        """Call ``function``. If any rank raises ``UsageError`` or ``CheckpointError``, all ranks do."""
         try:
             result = function()
         except (UsageError, CheckpointError) as error:

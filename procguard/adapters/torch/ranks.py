@@ -7,15 +7,14 @@ import zlib
 from procguard.env import TrainerSettings
 
 NAMED_REPLICAS = 1 << 16
-"""The number of values that the hash of a replica's name can take."""
 
 
 def job_rank() -> int:
-    """Return this process's rank in the whole job, which stays the same after a restart. Use it in seeds.
+    """Return this process's job-wide rank, which is stable across restarts and thus suitable for seeding.
 
-    It is ``REPLICA_GROUP_ID * WORLD_SIZE + RANK``, and is available before ``prepare``. If replicas are named
-    by ``REPLICA_ID`` instead, a 16-bit hash of the name replaces ``REPLICA_GROUP_ID``. Two names can have the
-    same hash, so only numbered replicas of equal size are guaranteed unique ranks.
+    The rank is ``REPLICA_GROUP_ID * WORLD_SIZE + RANK``, and is available before ``prepare``. It is unique if
+    all replicas set ``REPLICA_GROUP_ID`` and have the same ``WORLD_SIZE``. Without ``REPLICA_GROUP_ID``, a
+    16-bit hash of ``REPLICA_ID`` is used instead, so collisions are possible.
 
     Rank 0 may be down at any time, so use ``manager.is_main_process`` to choose the process that saves.
     """

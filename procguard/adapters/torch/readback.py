@@ -1,4 +1,4 @@
-"""Brings several small tensors to the host with a single synchronization."""
+"""Copies several small tensors to the host with a single synchronization."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ import torch
 
 
 class Readback:
-    """Queues a copy of the tensors in the current stream. Only ``values`` waits for it."""
+    """An asynchronous device-to-host copy on the current stream. ``values`` blocks until it completes."""
 
     def __init__(self, tensors: Mapping[Hashable, torch.Tensor]) -> None:
         self._sizes = {key: tensor.numel() for key, tensor in tensors.items()}
         device = next(iter(tensors.values())).device
-        parts = [tensor.real.reshape(-1) for tensor in tensors.values()]  # a bucket may be complex
+        # The tensors may have a complex dtype
+        parts = [tensor.real.reshape(-1) for tensor in tensors.values()]
         self._host = torch.cat([part.to(device, torch.float32) for part in parts])
         self._copied = None
         if device.type == "cuda":
@@ -22,7 +23,6 @@ class Readback:
             self._copied = torch.cuda.current_stream(device).record_event()
 
     def values(self) -> dict[Hashable, list[float]]:
-        """Return the elements of each tensor."""
         if self._copied is not None:
             self._copied.synchronize()
         elements = iter(self._host.tolist())

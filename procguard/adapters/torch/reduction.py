@@ -1,7 +1,8 @@
-"""The gradient reduction of one backward pass.
+"""Averages the gradients of one backward pass across replicas, for ProcGuard's DDP wrapper.
 
-Buckets are reduced in the same order on all replicas, whatever order their gradients arrive in. Errors that a
-peer can cause are reported to the Manager instead of being raised into autograd.
+All replicas all-reduce their buckets in the same order, regardless of when the gradients become ready. Errors
+caused by a peer are not raised into autograd. They are reported to the Manager, which then discards the step
+instead of committing it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from procguard.client.checkpoint.shards import local
 from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 
 POSITION, FLAGS = 0, 1
-"""Indices into a bucket's notes, which are extra values at the end of the bucket. See ``Reduction``."""
+"""Offsets into the extra values at the end of each bucket. See ``Reduction``."""
 
 
 class Reduces(Protocol):
@@ -55,18 +56,20 @@ class Reduces(Protocol):
 
 
 class Reduction:
-    """Averages buckets across replicas.
+    """The bucketed gradient all-reduce of one backward pass.
 
-    Each bucket ends with a few extra values, called notes, which are summed along with the gradients. The
-    first note is the bucket's position in the order of completion, from which the replicas learn a common
-    reduction order. The other notes are flags: whether a replica sent zeros instead of non-finite gradients,
-    and whether each rank's gradients were finite when that rank last checked them. The sums are read at the
-    end of the backward pass. On a GPU, reading them is postponed until just before the commit if possible.
+    To avoid separate collectives, each bucket ends with a few extra values (*extras*), which are summed along
+    with the gradients:
+
+    - At ``POSITION``: how late in the backward pass the bucket became ready. The replicas derive a common
+      bucket order from these sums.
+    - From ``FLAGS`` on: the flags of ``FiniteCheck``. For example, one flag reports that a replica sent zeros
+      because its gradients were non-finite.
 
     Args:
-        local_group: if given, buckets are also summed over these ranks of the replica.
-        check: detects non-finite gradients, if given.
-        order: learns in which order to reduce the buckets, if given.
+        local_group: if given, buckets are also summed over this process group within the replica.
+        check: detects non-finite gradients.
+        order: learns the order in which to all-reduce the buckets.
     """
 
     def __init__(
@@ -87,14 +90,14 @@ class Reduction:
         self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
         self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
         self._positions: dict[int, int] = {}
-        """Each bucket's position in the order in which the buckets became complete."""
+        """Maps a bucket's index to the number of buckets that became ready before it."""
         self._started = 0
         self._works: list[Any] = []
         self._stream: Any = None
         self._has_failed = False
         self.step = manager.steps_begun()
         self.gives_frozen = False
-        """Whether frozen parameters also get gradients. True if this replica is not participating."""
+        """If True, frozen parameters also receive gradients, because healing may unfreeze them."""
         self._quorum_id = 0
         self._order = order
         self._scale = self._share() / ranks
@@ -106,20 +109,19 @@ class Reduction:
         if self._check is not None:
             self._check.begin()
         self._defers = self._check is not None and self._check.defers
-        """Whether no bucket is sent until the backward pass has ended and its gradients were checked."""
+        """Whether all communication waits until backward has ended and the gradients have been checked."""
         self._can_be_late = device.type == "cuda" and getattr(manager, "confirms_steps", False)
-        """Whether reading results from the GPU can be postponed until just before the commit.
+        """Whether the GPU-to-host sync at the end of backward can wait until just before the commit.
 
-        This requires a barrier before each commit, so that no peer commits before this replica has read them.
+        The values that it reads may fail the step. Postponing it therefore requires a barrier before each
+        commit, so that no peer commits in the meantime.
         """
         self._judges_late = self._can_be_late and not self._defers
-        """Whether the result of the non-finite check is read only after all buckets were sent."""
         self._unread: Readback | None = None
         if not self._defers:
             self._reduce_statistics()
 
     def awaits(self, bucket: int, index: int) -> bool:
-        """Return whether this gradient has yet to arrive."""
         return index in self._missing[bucket]
 
     def ready(self, bucket: int, index: int) -> None:
@@ -159,16 +161,16 @@ class Reduction:
             bucket.end()
 
     def conclude(self) -> None:
-        """Before the commit, read and apply the summed notes, if ``finish`` has postponed that."""
+        """Complete the GPU-to-host sync if ``finish`` postponed it. This can still fail the step."""
         unread, self._unread = self._unread, None
-        if unread is not None and self._manager.errored() is None:  # after a failure, the device may be stuck
+        if unread is not None and self._manager.errored() is None:  # a sync could hang after a failure
             self._apply_notes(unread.values(), is_late=True)
 
     def give_up(self) -> None:
         """Abandon an interrupted backward pass.
 
-        If buckets were already sent in this step, the step fails, because a second backward pass would send
-        them again.
+        If any bucket has already been sent, the step fails, because another backward pass would send that
+        bucket twice.
         """
         error = RuntimeError("a backward pass was not finished")
         for work in self._works:
@@ -189,7 +191,6 @@ class Reduction:
         self.fail(CollectiveError(reason, self._quorum_id))
 
     def _share(self) -> float:
-        """Return this replica's weight in the average. Gradients are scaled while copied to a bucket."""
         try:
             self.gives_frozen = not self._manager.is_participating()
             if hasattr(self._manager, "quorum_id"):
@@ -214,7 +215,7 @@ class Reduction:
                 stream.wait_stream(self._stream)
             self._stream = stream
         if self._check is not None and (gradient := bucket.parameters[index].grad) is not None:
-            # Check the gradient before copying it, so that the copy finds it in the cache.
+            # Check a gradient for non-finite values before copying it, so that the copy hits the cache.
             self._check.add(local(gradient).detach())
         bucket.take(index, self._scale, gives_frozen=self.gives_frozen)
 
@@ -222,7 +223,7 @@ class Reduction:
         return check.are_finite(bool(self._scale) and not self.gives_frozen)
 
     def _judge(self) -> None:
-        """Check for non-finite gradients. This may fail the step, or replace the gradients with zeros."""
+        """Handle non-finite gradients by failing the step or by replacing them with zeros."""
         if self._check is None:
             return
         are_finite = self._are_finite(self._check)
@@ -245,7 +246,7 @@ class Reduction:
         notes = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
         if self._started == len(self._sequence):
             if not (self._defers or self._judges_late):
-                self._judge()  # can still fail the step: no replica commits before the last bucket is sent
+                self._judge()  # may fail the step; peers cannot have committed yet
             if self._check is not None and self._check.excludes:
                 notes |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
         bucket = self._buckets[number]
@@ -275,8 +276,8 @@ class Reduction:
             return  # a bucket's reduction was aborted, so the step has failed
         wanted: dict[Hashable, torch.Tensor] = {}
         for number, bucket in enumerate(self._buckets):
-            # In a rehearsal (a joining replica's warm-up step), no replica contributes, so all parameters
-            # would look unused. Keep their gradients, which the training loop expects after backward.
+            # While a joining replica runs its warm-up step, no replica contributes gradients, so every
+            # parameter looks unused. Keep ``.grad`` anyway, because the training loop expects it.
             if (
                 bucket.may_have_unused(contributed=not self.gives_frozen)
                 and not self._manager.is_rehearsing()
@@ -301,7 +302,7 @@ class Reduction:
         if self._check is not None and "finite" in notes:
             self._check.judge(bool(notes["finite"][0]))
         if self._has_failed or self._manager.errored() is not None:
-            return  # the notes were not summed
+            return  # the step has failed, so the extras were not reduced
         if self._order is not None and "positions" in notes:
             self._order.propose(self._quorum_id, notes["positions"])
         correction = 1.0
@@ -317,7 +318,6 @@ class Reduction:
 
 
 def notes_needed(check: FiniteCheck | None, order: LaunchOrder | None, ranks: int) -> int:
-    """Return how many notes each bucket must have room for."""
     if check is not None and check.excludes:
         return FLAGS + FINITE_BEFORE + ranks
     return 0 if order is None else FLAGS

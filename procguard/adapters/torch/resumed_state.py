@@ -1,11 +1,13 @@
-"""Undoes what a resumed script repeats before its first step.
+"""Undoes the side effects of code that a script runs again when it resumes from a checkpoint.
 
-A checkpoint already includes the effects of the script's initialization. If it was taken during an epoch, it
-also includes the effects of the code at the top of that epoch. A resumed script runs this code a second time.
+A resumed script repeats its setup, such as weight initialization. After a mid-epoch checkpoint, it also
+repeats the code at the top of the epoch, such as a learning rate decay. The checkpoint already includes these
+effects, so they must not apply twice.
 
-This module restores the weights, and undoes the training loop's changes to hyperparameters and registered
-state. It does not reload the whole checkpoint, because a script may change hyperparameters after ``prepare``
-on purpose. A replica that heals simply loads the peer's state again instead.
+Before the first step, this module restores the weights, and reverts the training loop's changes to
+hyperparameters and to state that the script registered with the Manager. Reloading the whole checkpoint would
+also revert hyperparameters that the script deliberately changed after ``prepare``. A replica that heals from
+a peer does not need this module, because it simply loads the peer's state again.
 """
 
 from __future__ import annotations
@@ -23,18 +25,17 @@ from procguard.client.checkpoint.state_tree import transform
 from procguard.client.step.train_state import StateFns
 
 SAMPLE = 8
-"""How many leading elements of each parameter are compared to detect a change of the weights."""
 
 _log = logging.getLogger(__name__)
 
 
 class ResumedState:
-    """Records the state after a resume, so that it can be restored before the first step.
+    """A snapshot of the state after a resume, to be restored before the first step.
 
     Args:
-        script_parts: returns the state that the script has registered.
-        reload_model: reads the model from the checkpoint again.
-        is_in_epoch: the checkpoint was taken during an epoch, rather than between two.
+        get_registered_state: returns the save and load functions that the script has registered, by key.
+        reload_model: reloads the model from the checkpoint.
+        is_mid_epoch: whether the checkpoint was taken in the middle of an epoch.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class ResumedState:
         self._parts: dict[str, Any] | None = None
 
     def epoch_begins(self) -> None:
-        """Record the state to restore. Call when setup is over and ``loader.epochs`` is about to yield."""
+        """Take the snapshot. Call after the script's setup, just before ``loader.epochs`` yields an epoch."""
         if self._parts is None:
             self._restore_weights()
             self._parts = self._copy_parts() if self._is_in_epoch else {}
@@ -65,9 +66,10 @@ class ResumedState:
                 self._weights = {}
 
     def epoch_replayed(self) -> None:
-        """Reset the hyperparameters to their values at the resume.
+        """Revert hyperparameter changes made while the loop repeated an already completed epoch.
 
-        A loop that counts its epochs from 0 repeats the hyperparameter changes of completed epochs.
+        For example, ``for epoch in range(n)`` starts at 0 again after a resume. The loader yields no batches
+        for completed epochs, but a ``scheduler.step()`` in the loop body still runs.
         """
         if self._parts is None:
             self._parts = self._copy_parts()
@@ -75,15 +77,12 @@ class ResumedState:
         self._groups = self._resumed_groups if self._is_in_epoch else []
 
     def loop_replays(self) -> None:
-        """Reset the hyperparameters to their values at the resume, if the checkpoint was taken mid-epoch.
-
-        Call when the resumed script is found to count its epochs from 0, not from the saved epoch.
-        """
+        """Revert hyperparameter changes since a mid-epoch resume. Call when the loop restarts at epoch 0."""
         if self._is_in_epoch:
             self.epoch_replayed()
 
     def restore(self) -> None:
-        """Restore the recorded weights, hyperparameters and script state. Call before the first step."""
+        """Restore the weights, hyperparameters and registered state. Call before the first step."""
         self._restore_weights()
         self._restore_groups(self._groups)
         parts = self._script_parts()
@@ -121,17 +120,15 @@ class ResumedState:
 
 
 def copied(state: Any) -> Any:
-    """Copy a small state with its tensors."""
     return transform(state, lambda path, value: value.clone() if isinstance(value, torch.Tensor) else value)
 
 
 def copy_group(group: dict[str, Any]) -> dict[str, Any]:
-    """Copy the hyperparameters of a parameter group."""
     return {key: copied(value) for key, value in group.items() if key not in ("params", "param_names")}
 
 
 def restore_group(group: dict[str, Any], values: dict[str, Any]) -> None:
-    """Assign hyperparameters. A tensor is changed in place, because a captured graph keeps reading it."""
+    """Set a parameter group's hyperparameters. Tensors are updated in place to keep CUDA graphs valid."""
     for key, value in values.items():
         if isinstance(group.get(key), torch.Tensor):
             group[key].copy_(torch.as_tensor(value))
@@ -145,7 +142,6 @@ def _first_bytes(tensor: torch.Tensor) -> bytes:
 
 
 def _host_copy(path: str, value: Any) -> Any:
-    """Copy a value. Tensors other than DTensors are copied to the CPU, as they are in a heal."""
     if isinstance(value, torch.Tensor):
         return value.detach().clone() if is_dtensor(value) else value.detach().to("cpu", copy=True)
     return value.copy() if hasattr(value, "__array_interface__") else value

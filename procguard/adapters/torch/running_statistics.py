@@ -12,21 +12,20 @@ from torch.nn.modules.batchnorm import _NormBase
 
 
 class RunningStatistics:
-    """The running statistics of a model's normalization layers, if it has any."""
-
     def __init__(self, module: nn.Module) -> None:
         self._norms = [each for each in module.modules() if isinstance(each, _NormBase)]
         self._averages: torch.Tensor | None = None
         self._last_finite = self._flat()
 
     def gather(self, scale: float, *, repair: bool = False) -> torch.Tensor | None:
-        """Return the statistics multiplied by ``scale``, to be summed in place; None if there are none.
+        """Return the flattened statistics times ``scale``, or None if the model has none.
 
-        Layers in evaluation mode are included, because all replicas must reduce tensors of the same size.
+        The caller must all-reduce the result in place. Layers in evaluation mode are included, so that the
+        size is the same on all replicas.
 
         Args:
-            repair: replace non-finite statistics with the last finite ones. A discarded step can leave
-                non-finite statistics behind.
+            repair: replace non-finite values, which a failed step can leave behind, with the last finite
+                ones.
         """
         if (values := self._flat()) is None:
             return None
@@ -36,7 +35,6 @@ class RunningStatistics:
         return self._averages
 
     def rescale(self, factor: float) -> None:
-        """Multiply the reduced statistics by a factor."""
         if self._averages is not None:
             self._averages.mul_(factor)
 

@@ -1,8 +1,8 @@
-"""``DistributedSampler``: gives each rank of each replica group a fixed share of the training set.
+"""``DistributedSampler``: gives each rank of each replica group a fixed partition of the training set.
 
-The shares are based on the maximum number of groups, because shares that changed with each quorum would
-repeat samples. While a group is down, its share is skipped. Each epoch reshuffles the shares, so other groups
-can train on the skipped samples in later epochs.
+The dataset is partitioned for the maximum number of groups, because repartitioning whenever a group joins or
+leaves would repeat samples. While a group is down, its samples are skipped. The dataset is reshuffled every
+epoch, so other groups can train on those samples later.
 """
 
 from __future__ import annotations
@@ -50,7 +50,6 @@ class DistributedSampler(TorchSampler):
 
 
 def _group(rank: int | None, size: int | None) -> tuple[int, int]:
-    """Return the rank and group size from the arguments, ``torch.distributed`` or the environment."""
     is_known = dist.is_available() and dist.is_initialized()
     if rank is None:
         rank = dist.get_rank() if is_known else int(os.environ.get("RANK", "0"))

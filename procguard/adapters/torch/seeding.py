@@ -1,4 +1,4 @@
-"""Seeds the global random number generators from a position in the data."""
+"""Derives reproducible seeds for batches and shards, and seeds the global random number generators."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ import torch
 
 SEEDS = 2**32
 STRIDE = 0x9E3779B1
-"""A multiplier for the base seed, so that runs with base seeds such as 1 and 2 get distant batch seeds."""
+"""Multiplies the base seed, so that runs with adjacent base seeds do not reuse each other's batch seeds."""
 
 
 def batch_seed(seed: int, number: int) -> int:
-    """Return the seed for the forward pass of the job's micro-batch with this index."""
+    """Return the seed for a micro-batch's forward pass, given its index since the start of the job."""
     return (seed * STRIDE + number) % SEEDS
 
 
 def derived_seed(seed: int, *position: int) -> int:
-    """Return a seed for ``position``, independent of other positions' seeds and of ``batch_seed``."""
+    """Hash ``seed`` and indices such as ``(epoch, shard)`` into a new, statistically independent seed."""
     return int(np.random.SeedSequence([seed, len(position), *position]).generate_state(1)[0])
 
 

@@ -27,14 +27,13 @@ from procguard.adapters.torch.stream_plan import Cursor
 
 PARENT_POLL_S = 1.0
 Key = tuple[int, int]
-"""Identifies a shard by an epoch and an index into that epoch's shard order."""
+"""``(epoch, index into that epoch's shard order)``."""
 
 
 class ShardReaders:
-    """Reads samples at any cursor. A shard is reopened only if the cursor is outside its buffered blocks.
+    """Reads samples from shards, reopening a shard only to seek outside its buffered blocks.
 
-    Each open shard belongs to one of the loader's ``num_workers`` processes, or to this process if
-    ``num_workers`` is 0.
+    Each open shard is read by one worker process, or by this process if the loader's ``num_workers`` is 0.
     """
 
     def __init__(self, shards: Shards, loader: DataLoader[Any]) -> None:
@@ -55,8 +54,11 @@ class ShardReaders:
         shard.request(cursor.block)
 
     def read(self, epoch: int, cursor: Cursor, count: int) -> tuple[list[tuple[int, Any]], Cursor | None]:
-        """After ``seek``, return up to ``count`` samples with their positions in the shard, and the cursor
-        after them. The cursor is None if the shard has no more samples."""
+        """Read up to ``count`` samples at ``cursor``. Call ``seek`` first.
+
+        Returns a list of ``(index in shard, sample)`` and the new cursor, which is None if the shard is
+        exhausted.
+        """
         shard, found = self._open[epoch, cursor.shard], list[tuple[int, Any]]()
         while True:
             block = shard.block(cursor.block, self._loader.timeout or None)
@@ -69,7 +71,6 @@ class ShardReaders:
             cursor = Cursor(cursor.shard, cursor.block + 1, 0, block.state)
 
     def keep_only(self, keys: Collection[Key]) -> None:
-        """Close all shards that are not in ``keys``."""
         for key in self._open.keys() - keys:
             self._close(key)
 
@@ -101,14 +102,15 @@ class ShardReaders:
 
     def _close(self, key: Key) -> None:
         if (number := self._open.pop(key).worker) is not None:
-            with suppress(BrokenExecutor):  # the next read from this worker raises the error
+            with suppress(BrokenExecutor):  # the next read reports the dead worker
                 self._workers[number].executor.submit(_close_in_worker, key)
 
 
 class _WorkerProcess:
     """An executor with one daemon process.
 
-    With a non-daemon process, a trainer that ``multiprocessing`` started would hang when it exits.
+    A non-daemon process would make the trainer hang at exit, if the trainer was itself started by
+    ``multiprocessing``.
     """
 
     def __init__(self, context: Any, arguments: tuple[Any, ...]) -> None:
@@ -130,8 +132,6 @@ class _WorkerProcess:
 
 
 class _OpenShard:
-    """The buffered blocks of a shard, starting at ``block``. ``ahead`` is how many blocks to prefetch."""
-
     def __init__(
         self, request: Callable[[int], Block | Future[Block]], block: int, ahead: int, worker: int | None
     ) -> None:
@@ -152,8 +152,6 @@ class _OpenShard:
 
 
 class _Worker:
-    """The state of a worker process."""
-
     shards: Shards
     streams: dict[Key, ShardStream]
     initialize: Callable[[], None] | None = None
@@ -169,7 +167,7 @@ def _start_worker(shards: Shards, number: int, worker_init_fn: Callable[[int], N
     ForkingPickler.register(torch.Tensor, _reduce_tensor)
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
     _worker.shards, _worker.streams = shards, {}
-    if worker_init_fn is not None:  # deferred to the first read, so that its exceptions reach the trainer
+    if worker_init_fn is not None:  # called on the first read, so that the trainer sees its exceptions
         _worker.initialize = lambda: worker_init_fn(number)
 
 
@@ -193,7 +191,7 @@ def _close_in_worker(key: Key) -> None:
 
 
 def _reduce_tensor(tensor: torch.Tensor) -> Any:
-    """Send a tensor by value. In shared memory, each sample would occupy a file descriptor."""
+    """Pickle a tensor by value. In shared memory, each sample would occupy a file descriptor."""
     try:
         return torch.from_numpy, (tensor.numpy().copy(),)
     except (TypeError, RuntimeError):  # NumPy lacks this dtype or layout

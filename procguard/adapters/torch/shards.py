@@ -1,4 +1,7 @@
-"""Opens and resumes the shards of an ``IterableDataset`` through its own ``state_dict`` protocol."""
+"""Splits an ``IterableDataset`` into shards, and reads them so that any rank can resume them.
+
+A shard is read in *blocks* of consecutive samples. The dataset's ``state_dict()`` is saved after each block.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,9 @@ from procguard.client.checkpoint.stream import decode, encode
 from procguard.errors import UnsupportedState, UsageError
 
 BLOCK_SAMPLES = 32
-"""The samples per block if ``shuffle_buffer`` is 0. The dataset's state is saved after each block."""
+"""The default block size. A nonzero ``shuffle_buffer`` overrides it."""
 PROBE_SAMPLES = 7
-"""The samples per block when ``Shards.probe`` checks that the dataset resumes correctly."""
 PROBE_BLOCKS = 3
-"""How many blocks ``Shards.probe`` reads from a shard before it tests resuming."""
 
 
 class Block(NamedTuple):
@@ -56,13 +57,12 @@ class Shards:
         self.count = int(self._ends[-1])
 
     def index(self, epoch: int, shard: int) -> int:
-        """Return the dataset's index of the shard at position ``shard`` in this epoch's order."""
+        """Map an index in this epoch's shuffled shard order to the shard's index in the dataset."""
         if not self.shuffles:
             return shard
         return int(shuffled(self.count, self.seed, epoch)[shard])
 
     def dataset(self, index: int) -> Any:
-        """Return a new dataset that contains one shard."""
         number = int(np.searchsorted(self._ends, index, side="right")) - 1
         member = self._members[number]
         if _is_sharded(member):
@@ -70,10 +70,10 @@ class Shards:
         return deepcopy(member)
 
     def probe(self) -> list[Any]:
-        """Check that the first shard with samples resumes where it stopped, and return its first samples.
+        """Check on one shard that the dataset resumes correctly, and return the samples that were read.
 
         Raises:
-            UsageError: the shard does not resume correctly, or the dataset is empty.
+            UsageError: the shard yields different samples after a resume, or the dataset is empty.
         """
         for shard in range(self.count):
             stream = ShardStream(self, 0, shard, 0, b"")
@@ -129,7 +129,6 @@ class ShardStream:
             )
 
     def read(self, size: int) -> Block:
-        """Return the next block."""
         if self._has_ended:
             return Block([], [], b"")
         seed = derived_seed(self._shards.seed, self._epoch, self._index, self._block)
@@ -170,7 +169,7 @@ def _decode(state: bytes) -> Any:
 
 
 def _equal(one: Any, other: Any) -> bool:
-    """Compare samples. Objects that define no equality count as equal."""
+    """Compare samples recursively. Objects of a type without ``__eq__`` are assumed to be equal."""
     if isinstance(one, Mapping) and isinstance(other, Mapping):
         return _equal(list(one.items()), list(other.items()))
     if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):

@@ -1,4 +1,4 @@
-"""Compares a replica's state with a peer's key by key, and distinguishes rounding from errors."""
+"""Compares a replica's training state with a peer's, to tell real divergence from rounding errors."""
 
 from __future__ import annotations
 
@@ -17,18 +17,17 @@ _MISSING = object()
 
 
 class Difference(NamedTuple):
-    """The dotted keys whose values differ."""
+    """The dotted keys whose values differ between two replicas."""
 
     errors: list[str]
     """Keys that differ by more than rounding can explain."""
     rounding: list[str]
     additional: list[str]
-    """Differing keys outside the paths that the caller marked as essential. These never count as errors."""
+    """Keys outside the ``essential`` paths that were passed to ``compare``. These are never errors."""
     peer_nonfinite: list[str]
-    """Essential values that are NaN or infinite on the peer only."""
+    """Keys whose values are finite on this replica, but NaN or infinite on the peer."""
 
     def likely_cause(self) -> str:
-        """Return the likely reason why the keys in ``errors`` differ, and a suggested fix."""
         if any("param_groups" in key or "sched" in key for key in self.errors):
             return (
                 "the loop sets the learning rate or steps a scheduler by a counter or metric of its own. "
@@ -51,7 +50,6 @@ def tolerance(dtype: torch.dtype, steps: int) -> float:
 
 
 def listed(keys: Sequence[str]) -> str:
-    """Name the first few keys."""
     more = f" and {len(keys) - NAMED_MAX} more" if len(keys) > NAMED_MAX else ""
     return ", ".join(map(repr, keys[:NAMED_MAX])) + more
 
@@ -59,13 +57,12 @@ def listed(keys: Sequence[str]) -> str:
 def compare(
     own: Any, peers: Any, essential: Sequence[str], compares: Callable[[str], bool], steps: int
 ) -> Difference:
-    """Compare this replica's state with one peer's state. The two were equal ``steps`` updates ago.
+    """Compare two states that were identical ``steps`` optimizer steps ago.
 
-    In each list of the result, the keys of tensors come after the keys of other values.
+    Each list in the result has the keys of non-tensor values first.
 
     Args:
-        essential: dotted paths, from the root of the state, under which a difference can be an error.
-        compares: returns whether to compare the value at a path.
+        essential: dotted key prefixes of the state that must match. Differences elsewhere are not errors.
     """
     ours, theirs = by_path(own), by_path(peers)
     found, prefixes = Difference([], [], [], []), tuple(f".{name}." for name in essential)

@@ -1,14 +1,13 @@
-"""Rendezvous for PyTorch's backends: copies each rank's store entries to all ranks.
+"""Rendezvous for Gloo and NCCL without a ``TCPStore``.
 
-The entries travel over ``RingProcessGroup``, ProcGuard's own TCP backend. A ``Place`` holds a rank, its
-quorum's ID and the addresses of that quorum's ranks.
+PyTorch's backends exchange connection details through a store. ``TCPStore`` does a reverse DNS lookup for
+each peer, which would add seconds to every recovery if a DNS server is down. Instead, each rank has a local
+``HashStore``, and this module replicates the entries over ``RingProcessGroup``, ProcGuard's own TCP backend.
 
-PyTorch connects ranks through a store. Gloo reads the peers' addresses from it, and NCCL reads rank 0's
-unique ID. Here each process has its own ``HashStore``. A ``TCPStore`` would do a reverse DNS lookup for each
-peer during every recovery, which takes seconds if a DNS server does not respond.
+While PyTorch connects, it waits for peers in C++ and cannot be interrupted if one fails. The ranks therefore
+first pass an interruptible barrier, ``await_ranks``.
 
-PyTorch waits for peers in C++, where the wait cannot be interrupted if a peer has failed. The ranks therefore
-wait for each other here first, and PyTorch starts connecting only after all have arrived.
+A ``Place`` argument holds this process's rank, the quorum ID, and the addresses of all ranks in the quorum.
 """
 
 from __future__ import annotations
@@ -34,8 +33,8 @@ POLL_S_MIN, POLL_S_MAX = 0.0005, 0.01
 
 
 def await_ranks(ring: RingProcessGroup, place: Place, timeout: timedelta) -> None:
-    """Block until all ranks have arrived. Raises the same errors as the ring's ``configure``."""
-    ring.configure(place.handles, place.rank, place.quorum_id, timeout)  # waits only for the two neighbors
+    """Block until all ranks have arrived. Raises the same errors as ``RingProcessGroup.configure``."""
+    ring.configure(place.handles, place.rank, place.quorum_id, timeout)  # only waits for adjacent ranks
     ring.allreduce([np.zeros(1, np.int32)], quorum_id=place.quorum_id).wait()
 
 
@@ -63,7 +62,7 @@ def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected
 
 
 def _gather(ring: RingProcessGroup, place: Place, text: bytes) -> list[bytes]:
-    """All-gather byte strings, by summing zeroed buffers in which each rank fills its own range."""
+    """All-gather byte strings, by summing zeroed buffers in which each rank fills its own slice."""
     sizes = np.zeros(place.world_size, np.int64)
     sizes[place.rank] = len(text)
     ring.allreduce([sizes], quorum_id=place.quorum_id).wait()
@@ -83,14 +82,14 @@ def _keys(store: Store, rank: int) -> list[str]:
     known = [
         "0",
         *(f"{device}/{name}" for device in devices for name in (f"rank_{rank}", rank)),
-    ]  # "0" is the key that NCCL writes, and Gloo writes the others
+    ]  # NCCL uses the key "0"; the other keys are Gloo's
     return [key for key in known if store.check([key])]
 
 
 def missing(place: Place) -> str:
     """List the ranks that have not joined this quorum or do not respond.
 
-    Any thread may call this. It takes at most ``ANSWER_TIMEOUT_S``.
+    Thread-safe. Blocks for at most ``PROBE_TIMEOUT_S``.
     """
     others = [rank for rank in range(place.world_size) if rank != place.rank]
     threads = ThreadPoolExecutor(len(others) or 1)
@@ -102,9 +101,9 @@ def missing(place: Place) -> str:
 
 
 def _answers(place: Place, rank: int) -> bool:
-    """Return whether a rank has reached this quorum, by sending it a deliberately invalid handshake.
+    """Probe a rank with a deliberately invalid handshake.
 
-    A rank that has reached the quorum replies with a rejection. A rank that is still in an earlier quorum
+    A rank that has joined this quorum replies with a rejection. A rank that is still in an earlier quorum
     does not reply.
     """
     try:

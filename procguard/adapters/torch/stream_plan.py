@@ -1,13 +1,14 @@
-"""Decides which shard of a stream supplies which samples of a step. Does no I/O.
+"""Plans which shards of a streaming dataset supply the samples of each training step. Does no I/O.
 
-A few shards are read side by side, each in a slot called a *lane*. The samples of a step are numbered. The
-first range of numbers comes from the first lane, the next range from the second lane, and so on. A rank gets
-the same sample numbers in each step, so it keeps reading the same shards until the job's membership changes.
-A plan depends only on the stream position after the last committed step, and on the number of samples in the
-step.
+Several shards are read concurrently, each in a slot called a *lane*. The step's global batch is split evenly
+across the lanes. For example, with 64 samples and 2 lanes, lane 0 supplies samples 0-31 and lane 1 supplies
+samples 32-63. Each rank takes the same slice of every global batch, so it keeps reading the same shards until
+replicas join or leave.
 
-A step is filled in rounds. In each round, the ranks read their lanes and report to each other how far they
-got. If a shard ran out, the next shard takes over its lane, and another round reads the missing samples.
+If a shard is exhausted before it has supplied its samples, the next shard replaces it in that lane. The ranks
+then read again, until the global batch is full.
+
+Planning is deterministic, so all ranks compute the same plan from the same ``Position``.
 """
 
 from __future__ import annotations
@@ -24,19 +25,19 @@ class Cursor(NamedTuple):
     block: int = 0
     """The index of the block (a run of consecutive samples in the shard) that holds the sample."""
     offset: int = 0
-    """Samples already used from that block."""
+    """The sample's index within that block."""
     state: bytes = b""
     """The dataset's encoded state at the start of that block. Empty for the first block."""
 
 
 class Position(NamedTuple):
-    """The progress of a whole stream. Its size depends on the number of lanes, not on the dataset."""
+    """The read position of the whole stream. Its size is independent of the size of the dataset."""
 
     epoch: int = 0
     opened: int = 0
-    """The number of shards of this epoch that are open or finished."""
+    """The number of shards opened so far in this epoch, including exhausted ones."""
     cursors: tuple[Cursor, ...] = ()
-    """The open shards. If more shards are open than there are lanes, the extra ones wait for a lane."""
+    """One cursor per open shard. If there are more open shards than lanes, the rest wait for a free lane."""
 
 
 class Report(NamedTuple):
@@ -44,16 +45,16 @@ class Report(NamedTuple):
 
     samples: int
     cursor: Cursor | None
-    """None if the shard is finished."""
+    """The lane's new cursor, or None if its shard is exhausted."""
 
 
 class StepPlan:
-    """Fills one step of ``size`` samples.
+    """Plans the reads for one global batch of ``size`` samples.
 
     Attributes:
-        position: the position after the rounds so far.
-        reads: for each lane, the numbers of the samples that it supplies in this round. Empty once the
-            step is full.
+        position: the stream position after the reads completed so far.
+        reads: maps each lane to the global batch indices that it must supply next. Empty once the batch is
+            full.
     """
 
     def __init__(self, position: Position, shards: int, lanes: int, size: int) -> None:
@@ -63,7 +64,7 @@ class StepPlan:
         self._assign(list(range(size)))
 
     def advance(self, reports: Mapping[int, Report]) -> None:
-        """Apply one report for each lane in ``reads``, and plan the next round."""
+        """Apply the results of ``reads``, one report per lane, and plan reads for any missing samples."""
         epoch, opened, cursors = self.position
         lanes: list[Cursor | None] = list(cursors[: self._lanes])
         waiting = list(cursors[self._lanes :])

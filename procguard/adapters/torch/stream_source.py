@@ -1,7 +1,8 @@
-"""Reads the batches of an ``IterableDataset``, and commits the shard positions with the step.
+"""Reads an ``IterableDataset`` for ``ElasticLoader``. The read position advances only when a step commits.
 
-A few shards are read side by side, each in a slot called a *lane*. In one *round*, the ranks read their lanes
-and exchange the new positions. A step needs another round if a shard ran out. See ``stream_plan``.
+Several shards are read concurrently, each in a slot called a *lane* (see ``stream_plan``). In each step, the
+ranks read their lanes and exchange the new shard positions. If a shard was exhausted, they repeat this with
+the next shard until the global batch is full.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ _log = logging.getLogger(__name__)
 
 
 class StreamSchedule(BatchSchedule):
-    """A schedule whose epochs follow the committed position of a stream."""
+    """A ``BatchSchedule`` that takes the current epoch from the stream's read position."""
 
     _committed: tuple[int | None, Position] = (0, Position())
-    """A step number and the stream position at which that step starts. The number None matches any step."""
+    """A step number and the stream position at which that step starts. None matches any step."""
     _pending: tuple[int, Position] | None = None
 
     def committed(self) -> tuple[int | None, Position]:
-        """Return the position after the last committed step, with the number of the step that follows."""
+        """Return the number of the next step and the stream position at which it starts."""
         manager: Any = self.manager
         pending = self._pending
         if pending is not None and pending[0] == manager.state_dict()["step"]:
@@ -49,11 +50,10 @@ class StreamSchedule(BatchSchedule):
         return self._committed
 
     def propose(self, position: Position) -> None:
-        """Set the position that applies if the current step commits."""
+        """Stage a position that takes effect only if the current step commits."""
         self._pending = self.manager.current_step() + 1, position
 
     def restore(self, step: int | None, position: Position) -> None:
-        """Replace the committed position."""
         self._committed, self._pending = (step, position), None
 
     @property
@@ -76,10 +76,9 @@ class StreamSchedule(BatchSchedule):
 
 
 class StreamSource:
-    """Loads the batches that ``sampler`` assigns.
+    """Reads and collates this rank's batches.
 
-    If ``seeds`` is set, the random number generators are seeded for each call of ``collate_fn``. The other
-    arguments are those of ``ElasticLoader``. A ``Place`` is the position of one batch in the job's data.
+    See ``ElasticLoader`` for the arguments. A ``Place`` identifies one micro-batch of the job.
     """
 
     def __init__(
@@ -110,11 +109,11 @@ class StreamSource:
         description = f", stream of {self._layout}, open_shards={open_shards}"
         self.sampler = StreamSchedule(manager, order, global_batch_size, description)
         self._placeholders = self._shards.probe()
-        """A shard's first samples. They replace a batch for which this rank has too few samples."""
+        """Dummy samples, for steps in which this rank must return a batch but could not read a full one."""
         self._readers = ShardReaders(self._shards, loader)
         self._samples: dict[int, tuple[int, Any]] = {}
-        """This rank's samples with their identifiers, by their number in the step."""
-        self._filled_in = self._epoch = 0  # _filled_in: the step attempt that _samples was read for
+        """This rank's samples for the step: maps an index in the global batch to ``(sample ID, sample)``."""
+        self._filled_in = self._epoch = 0
         loop = loop_of(manager)
         loop.streams += 1
         manager.register_state_dict_fn(f"stream {loop.streams}", self.load_state_dict, self.state_dict)
@@ -129,10 +128,10 @@ class StreamSource:
                 self._fill()
         samples = [sample for _, sample in self._assigned(place)]
         order = self.sampler.order
-        if len(samples) < order.batch_size:  # the step has failed, or this replica does not contribute
+        if len(samples) < order.batch_size:  # the step has failed, or this replica is not participating
             spare = self._placeholders
             samples = [spare[(step + i) % len(spare)] for i in range(order.batch_size)]
-        # Some collate functions remove keys, and a retry needs the samples again.
+        # Copy dict samples, because ``collate_fn`` may remove keys that a retry needs.
         samples = [sample.copy() if isinstance(sample, dict) else sample for sample in samples]
         with seeded(derived_seed(order.seed, 0, order.number(place))) if self._seeds else nullcontext():
             batch = self._loader.collate_fn(samples if self._loader.batch_size else samples[0])
@@ -149,15 +148,13 @@ class StreamSource:
         self._epoch = self.sampler.epoch
 
     def _is_rehearsal(self) -> bool:
-        """Return whether this step only warms up a replica that is about to join."""
         return not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
 
     def identify(self, place: Place) -> list[int]:
-        """Return the identifiers of the samples in a batch."""
         return [identifier for identifier, _ in self._assigned(place)]
 
     def state_dict(self) -> dict[str, str]:
-        """Return the committed position as one string, so that its structure suits any checkpoint format."""
+        """Return the committed position as a JSON string, which any checkpoint format can store."""
         step, (epoch, opened, cursors) = self.sampler.committed()
         encoded = [[*cursor[:-1], base64.b64encode(cursor.state).decode()] for cursor in cursors]
         state = {"layout": self._layout, "step": step, "epoch": epoch, "opened": opened, "cursors": encoded}
@@ -190,9 +187,9 @@ class StreamSource:
         return [self._samples[number] for number in numbers if number in self._samples]
 
     def _numbers(self, place: Place) -> range:
-        """Return the numbers of a batch's samples within the step.
+        """Return the indices of a micro-batch's samples in the global batch.
 
-        Each rank gets consecutive numbers, so that it reads from few shards.
+        Each rank's indices are contiguous, so that the rank reads from few shards.
         """
         order, shares = self.sampler.order, self.sampler.step_shares
         batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
@@ -215,7 +212,7 @@ class StreamSource:
             except Exception as error:
                 self._readers.reset()
                 manager.report_error(ProcGuardError(f"reading the stream failed: {error!r}"))
-                # Join the all-reduce before raising, because this replica's other ranks are waiting in it.
+                # Take part in the collective before raising, or this replica's other ranks would hang.
                 exchange(manager, order.group_world_size, lanes, {})
                 raise
             merged = exchange(manager, order.group_world_size, lanes, updates)
@@ -237,7 +234,7 @@ class StreamSource:
         self._readers.keep_only(used)
 
     def _plan(self, lanes: int, size: int) -> StepPlan | None:
-        """Plan the step. Returns None if this replica has not healed, and so does not know the position."""
+        """Plan the step's reads. Returns None if this replica must first heal to learn the position."""
         step, position = self.sampler.committed()
         current = self._manager.current_step()
         if current != self._manager.state_dict()["step"]:
@@ -253,10 +250,10 @@ class StreamSource:
         return StepPlan(position, self._shards.count, lanes, size)
 
     def _read_round(self, plan: StepPlan, own: set[int], used: set[Key]) -> dict[int, Update]:
-        """Read the lanes that supply this rank's samples, whose numbers are in ``own``.
+        """Read the lanes that supply this rank's samples, and return the updates that it must publish.
 
-        Several ranks may read one lane. Only the rank that receives the lane's first sample returns the
-        lane's update.
+        Several ranks may read the same lane. The rank that consumes the lane's first sample publishes the
+        update.
         """
         epoch, _, cursors = plan.position
         reads = {lane: numbers for lane, numbers in plan.reads.items() if not own.isdisjoint(numbers)}
@@ -285,11 +282,11 @@ def _report(before: Cursor, update: Update) -> Report:
 
 
 class Update(NamedTuple):
-    """The result of reading one lane, which the reading rank sends to all other ranks."""
+    """The result of reading one lane, which is broadcast to all ranks."""
 
     samples: int
     is_short: bool
-    """The shard had fewer samples than requested, so another round follows."""
+    """Whether the shard had fewer samples than requested."""
     is_finished: bool
     block: int
     """The block (a run of consecutive samples) that holds the shard's first unread sample."""
@@ -300,11 +297,9 @@ class Update(NamedTuple):
 
 
 def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> dict[int, Update] | None:
-    """Share one round's updates among all ranks of all replicas. Returns None if the step has failed.
+    """All-gather the updates, keyed by lane, across all replicas. Returns None if the step has failed.
 
-    ``ranks`` is the number of ranks per replica. ``own`` holds this rank's updates, by lane. A rank that has
-    not healed yet can take part, because it does not need the stream position to know the number and sizes of
-    the collectives. The ranks of a replica always agree on whether the step has failed.
+    The collectives do not depend on the stream position, so a replica that has not yet healed can take part.
     """
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in own.items():
@@ -330,11 +325,11 @@ def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> di
 
 
 def _maximum(manager: Any, ranks: int, values: torch.Tensor) -> torch.Tensor | None:
-    """Take the maximum over all ranks. Unlike a sum, it tolerates duplicates from tensor-parallel ranks."""
+    """All-reduce across the job with ``MAX``, because ``SUM`` would double-count tensor-parallel ranks."""
     values = values.to(loop_of(manager).device)
     manager.allreduce(values, "max").wait()
     values = torch.cat([values, values.new_tensor([manager.errored() is not None])])
-    if ranks > 1:  # reduce within the replica last, so that its ranks also agree on whether the step failed
+    if ranks > 1:  # reduce within the replica last, so that its ranks agree on whether the step failed
         dist.all_reduce(values, dist.ReduceOp.MAX, group=replica_group())
     values = values.cpu()
     return None if values[-1] else values[:-1]
