@@ -1,16 +1,11 @@
-"""``ProcessMonitor``: watches workers and reports their failures in batches.
+"""``ProcessMonitor``: detects failed worker processes and reports them to a callback.
 
-One thread wakes for ``NOTIFY_SOCKET`` datagrams, process exits, health URL results, and the deadlines of the
-health rules. It also wakes a few times per heartbeat timeout. ``monitored_workers`` holds the state and
-applies the rules. The process manager reports exits immediately. If there is no process manager, the monitor
-opens its own pidfds.
+A single event loop thread handles ``sd_notify`` messages, process exits, HTTP health check results and
+timeouts. HTTP requests, failure reports and the failure callback run on other threads, so they cannot block
+the loop.
 
-A stall of the monitor never causes a worker to be marked as failed. If the monitor wakes much later than
-planned, because its process or the machine was suspended or overloaded, it handles pending messages first and
-then resets every deadline.
-
-Slow work runs elsewhere: health URLs in ``url_checks``, and reports and the failure callback in
-``failure_delivery``. A heartbeat costs one dict write.
+The monitor itself can stall, for example when the machine is suspended or overloaded. It then handles its
+pending messages and restarts all timeouts, so that it does not mistake healthy workers for hung ones.
 """
 
 from __future__ import annotations
@@ -51,7 +46,7 @@ _log = logging.getLogger(__name__)
 
 STALL_S_MIN = 0.5
 STALL_PART_OF_TIMEOUT = 0.25
-"""A fraction of the heartbeat timeout. If the monitor wakes up late by more than that, it has stalled."""
+"""The monitor counts as stalled if it wakes up late by more than this fraction of the heartbeat timeout."""
 PAUSE_AFTER_BUG_S = 1.0
 
 FailureCallback: TypeAlias = Callable[[list[str]], object]
@@ -81,7 +76,7 @@ class _Running(NamedTuple):
     temporary_dir: Path | None
 
     def close(self) -> None:
-        """Stop all threads. The loop closes the socket itself, because it may be in a callback."""
+        """Stop all threads. The socket is closed on the loop's thread, which may still be reading it."""
         self.url_checks.close()
         self.delivery.close()
         self.loop.call_soon(self._close_socket)
@@ -138,7 +133,6 @@ class ProcessMonitor:
         self._state_dir = Path(state_dir) if state_dir is not None else None
         self._clock = clock
         self.reports = FailureReports(self._state_dir / DIRECTORY_NAME if self._state_dir else None)
-        """The failure reports collected so far."""
         self._callback: FailureDetailsCallback | None = None
         self._with_reports = False
         self._status_callback: StatusCallback | None = None
@@ -149,13 +143,8 @@ class ProcessMonitor:
         )
         self._running: _Running | None = None
         self._next_turn_at = math.inf
-        """The planned wake-up time. Waking much later indicates a stall."""
         self._poll_at = -math.inf
-        """The time of the next periodic check.
-
-        The check detects a monitor stall and a deleted socket file. For each worker process that reports its
-        own progress to the monitor, it also detects whether the process has exited or been suspended.
-        """
+        """When to next check for a deleted socket file, and for suspended or dead worker processes."""
         self._starting = threading.Lock()
         self._subscribed = False
         if isinstance(worker_configs, Mapping):
@@ -216,8 +205,8 @@ class ProcessMonitor:
     def environment(self, worker_id: str) -> dict[str, str]:
         """Return the environment variables that a worker needs to send ``sd_notify`` messages.
 
-        Set these variables each time the worker starts. The worker must not inherit this process's own
-        ``WATCHDOG_PID``. Without a ``state_dir``, the result is empty until :meth:`start` is called.
+        Set them each time the worker starts, and remove any ``WATCHDOG_PID`` that it would inherit from this
+        process. Without a ``state_dir``, the result is empty until :meth:`start` is called.
         """
         running = self._running
         if running is None and self._state_dir is None:
@@ -281,13 +270,13 @@ class ProcessMonitor:
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
         """Measure the CPU and memory usage of a worker's process tree. Returns None if unavailable.
 
-        CPU usage is averaged over the time since a call to this method made at least one second ago. If there
-        is no such call, it is averaged since the worker started.
+        CPU usage is averaged since an earlier call, or since monitoring of the process began. The averaging
+        window is at least one second, so CPU usage is None during the first second.
         """
         return self._workers.usage(worker_id)
 
     def report(self, worker_id: str) -> dict[str, Any] | None:
-        """Return the worker's latest failure report, or None. An earlier monitor may have saved it."""
+        """Return the worker's latest failure report, or None. It may be from a previous run."""
         return self.reports.newest(worker_id)
 
     # --- events from other threads ---
@@ -321,7 +310,7 @@ class ProcessMonitor:
         self._workers.receive_datagrams(notify.receive())
 
     def _end_of_turn(self) -> None:
-        """Apply the health rules and plan the next wake-up. Runs after each event loop iteration (turn)."""
+        """Apply the health rules and schedule the next wake-up."""
         if (running := self._running) is None:
             return
         now = self._clock()
@@ -336,7 +325,6 @@ class ProcessMonitor:
         running.loop.call_at("deadline", self._next_turn_at, _nothing)
 
     def _process(self, running: _Running, now: float, stalled_s: float) -> None:
-        """Process pending messages and deadlines, and publish the changes."""
         is_stalled = stalled_s > self._stall_s
         if is_stalled:
             _log.warning("The monitor stalled for %.1f s; resetting all health deadlines", stalled_s)
@@ -359,7 +347,7 @@ class ProcessMonitor:
                 _log.exception("The status callback raised an exception")
 
     def _is_stopping(self, worker_id: str) -> bool:
-        """Whether the worker is being stopped, in which case silence is not a failure."""
+        """Whether the worker is being stopped, in which case it must not be reported as hung."""
         if self._processes is None:
             return False
         status = self._processes.statuses().get(worker_id)
@@ -382,4 +370,4 @@ def _worker_id(config: WorkerConfig | Mapping[str, Any]) -> str:
 
 
 def _nothing() -> None:
-    """A no-op callback that wakes the loop, so that the loop calls ``_end_of_turn``."""
+    """Scheduled only to wake the event loop."""

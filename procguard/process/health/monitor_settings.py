@@ -14,14 +14,13 @@ from procguard.process.health.events import Rules, UrlCheckRule
 from procguard.process.health.url_checks import checked_url
 
 MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
-"""The machine's physical memory."""
 NOTIFYING = "notify"
 """The ``worker_type`` that must send ``READY=1``, like systemd's ``Type=notify``."""
 
 
 @dataclass(frozen=True, slots=True)
 class MonitorSettings:
-    """Monitor settings, in seconds and percent. Raises ``UsageError`` for invalid values."""
+    """Times are in seconds, and thresholds in percent. Raises ``UsageError`` for invalid values."""
 
     monitoring_interval: float
     heartbeat_timeout: float
@@ -64,7 +63,7 @@ class MonitorSettings:
 
 
 def checked_config(worker_id: str, given: WorkerConfig | Mapping[str, Any] | None) -> WorkerConfig:
-    """Validate a worker's settings, which may be absent. Raises ``UsageError``.
+    """Build a ``WorkerConfig``, using defaults for None. Raises ``UsageError`` for invalid settings.
 
     No command is required, because the worker may be remote or already running.
     """

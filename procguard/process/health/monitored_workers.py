@@ -1,4 +1,9 @@
-"""Tracks the monitored workers: passes their events to the health rules, and acts on the rules' decisions."""
+"""The per-worker state of ``ProcessMonitor``.
+
+Feeds events, such as process starts, exits and heartbeats, to the health state machines in ``rules``, and
+performs the effects that they request, such as sampling CPU usage. A *progress report* is a message in which
+a worker process states that it is making progress or is paused.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +81,7 @@ class Inbox:
     def drain(self) -> list[tuple[float, str, Message]]:
         """Remove and return all messages in arrival order.
 
-        The order ensures that a heartbeat from before a restart is not attributed to the new process.
+        Order matters, because a heartbeat sent before a worker's restart must not count for its new process.
         """
         with self._lock:
             messages, self._messages = self._messages, []
@@ -88,8 +93,9 @@ class Inbox:
 class MonitoredWorkers:
     """The workers of one monitor. Thread-safe, and calls no user code.
 
-    If ``watches_exits`` is True, this class detects exits itself, with a pidfd for each process. If a process
-    exits before its pidfd is opened, the worker ID and the exit message are passed to ``post``.
+    Args:
+        post: adds a message to ``inbox`` and wakes the monitor.
+        watches_exits: detect process exits with pidfds, for use without a process manager.
     """
 
     def __init__(
@@ -112,15 +118,14 @@ class MonitoredWorkers:
         self._workers: dict[str, WatchedWorker] = {}
         self._worker_of_pid: dict[int, str] = {}
         self._early_messages: dict[str, tuple[float, Message]] = {}
-        """The last start or exit of each unregistered worker."""
+        """Each unregistered worker's latest start or exit message, replayed when the worker is registered."""
         self._unclaimed = UnclaimedDatagrams()
-        """``sd_notify`` datagrams from processes that do not belong to a known worker yet."""
         self._reporters: dict[int, str] = {}
-        """The worker ID by PID, for the processes that have sent a progress report."""
+        """Maps the PID of each process that has sent a progress report to its worker ID."""
         self._failed: list[FailureDetails] = []
         self._changed: dict[str, HealthStatus] = {}
         self.has_deadline: set[str] = set()
-        """Workers with a heartbeat deadline. Their heartbeats need not wake the monitor."""
+        """Workers whose heartbeats only postpone an existing deadline, and so need not wake the monitor."""
 
     def __contains__(self, worker_id: str) -> bool:
         return worker_id in self._workers
@@ -159,7 +164,7 @@ class MonitoredWorkers:
                 self._attach(worker, worker.running_pid)
 
     def detach(self) -> None:
-        """Stop using the loop, which is about to close."""
+        """Stop using the event loop. Call before closing it."""
         with self._lock:
             self._loop = self._url_checks = None
 
@@ -195,7 +200,6 @@ class MonitoredWorkers:
             return self._health[failure.worker_id].failure is not None
 
     def due(self) -> float | None:
-        """Return the time of the next deadline."""
         with self._lock:
             return self._health.due()
 
@@ -205,8 +209,8 @@ class MonitoredWorkers:
         """Read the inbox, check the deadlines, and return the new failures and status changes.
 
         Args:
-            reset_deadlines: Restart all deadlines before checking them, as after a stall of the monitor.
-            polls: Also check whether each process that has sent a progress report is suspended or dead.
+            reset_deadlines: Restart all timeouts first, for example because the monitor has stalled.
+            poll_processes: Also check whether the senders of progress reports are suspended or dead.
         """
         with self._lock:
             self._read_inbox()
@@ -241,7 +245,7 @@ class MonitoredWorkers:
     def receive_datagrams(self, datagrams: list[Datagram]) -> None:
         now = self._clock()
         with self._lock:
-            self._read_inbox()  # datagrams can be assigned only to processes whose start is known
+            self._read_inbox()  # learn of new PIDs before matching senders to workers
             for datagram in datagrams:
                 worker_id = owner_of(datagram.pid, self._worker_of_pid)
                 if worker_id is not None:
@@ -250,7 +254,7 @@ class MonitoredWorkers:
                     continue  # progress reports are resent, so this one can be dropped
                 elif all(worker.pid != datagram.pid for worker in self._workers.values()):
                     self._unclaimed.add(datagram, ancestors(datagram.pid), now)
-                # Otherwise it is a late datagram from a process that has exited.
+                # Late datagrams from a worker that has exited are dropped.
 
     def _notified(self, worker_id: str, datagram: Datagram, now: float) -> None:
         if self._workers[worker_id].notified(datagram):
@@ -266,7 +270,7 @@ class MonitoredWorkers:
     def _started(self, worker_id: str, start: ProcessStart, now: float) -> None:
         worker, pid = self._workers[worker_id], start.pid
         if pid == worker.running_pid:
-            return  # duplicate event
+            return
         self._release(worker)
         worker.process_started(pid, self._wall_clock() if start.at is None else start.at)
         self.has_deadline.discard(worker_id)
@@ -293,7 +297,7 @@ class MonitoredWorkers:
         try:
             worker.pidfd = pidfd_open(pid)
             loop.add_reader(worker.pidfd, partial(self._pidfd_ended, worker.pidfd))
-        except ProcessLookupError:  # it has already exited
+        except ProcessLookupError:
             self._post(worker.config.worker_id, from_pid(pid))
         except OSError as error:  # too many open files, or a kernel without pidfds
             _log.warning("Cannot detect the exit of %s: %s", worker.config.worker_id, error.strerror)

@@ -1,15 +1,14 @@
-"""Receives ``sd_notify`` messages such as ``READY=1`` and ``WATCHDOG=1`` on ``NOTIFY_SOCKET``.
+"""Receives systemd ``sd_notify`` messages from workers, such as ``READY=1`` and ``WATCHDOG=1``.
 
-The socket also receives progress reports, both in a guard and in ``procguard-run``. See ``man 3 sd_notify``
-for the protocol.
+See ``man 3 sd_notify`` for the protocol. ProcGuard's process supervisor and ``procguard-run`` also receive
+their workers' progress reports on this socket.
 
-All workers share one datagram socket. It is bound to a file, not to an abstract socket address. A file is
-visible from other network namespaces, and its permissions exclude other users. The path is stable across
-guard restarts, so adopted workers can still reach it. The kernel identifies each sender
-(``SCM_CREDENTIALS``), and the monitor maps the sender to a worker or drops the datagram.
+All workers share one datagram socket, and the kernel identifies each sender (``SCM_CREDENTIALS``). The socket
+is bound to a file rather than an abstract address, because a file has permissions and is reachable from other
+network namespaces. Its path is stable, so running workers can still reach a restarted supervisor.
 
-File descriptors attached to a datagram are closed immediately. This also unblocks a sender of ``BARRIER=1``,
-which waits until its descriptor is closed. Receiving must never block, or raise because of what a peer sent.
+File descriptors attached to a datagram are closed immediately, which is how ``BARRIER=1`` is acknowledged.
+Receiving never blocks, and malformed input never raises.
 """
 
 from __future__ import annotations
@@ -57,7 +56,6 @@ PATH_BYTES_MAX = 107
 TIMEOUT_US_MAX = 24 * 60 * 60 * 1_000_000
 UNCLAIMED_MAX = 64
 UNCLAIMED_S = 5.0
-"""How long to hold an *unclaimed* datagram, whose sender does not belong to a known worker yet."""
 UNCLAIMED_LOG_INTERVAL_S = 1.0
 
 STACK_SIGNAL = "X_PROCGUARD_STACK_SIGNAL"
@@ -119,10 +117,10 @@ def _event(name: str, value: str) -> Event | None:
 
 
 def socket_path(state_dir: Path) -> Path:
-    """Return the socket path, which is inside the state directory unless that path would be too long.
+    """Return the socket's path for a state directory. The result is stable across restarts.
 
-    The fallback is a per-user directory. The socket's name is then derived from the state directory, so that
-    a restarted guard uses the same path.
+    The socket is inside ``state_dir``. If that path is too long for a Unix socket, a per-user directory is
+    used instead.
     """
     path = state_dir.absolute() / SOCKET_NAME
     if len(os.fsencode(path)) <= PATH_BYTES_MAX:
@@ -176,7 +174,6 @@ class NotifySocket:
         return True
 
     def fileno(self) -> int:
-        """Return the descriptor to poll."""
         return self._socket.fileno()
 
     def receive(self) -> list[Datagram]:
@@ -184,7 +181,7 @@ class NotifySocket:
         received = []
         for _ in range(DATAGRAMS_PER_WAKE_MAX):
             try:
-                with fork_lock:  # a forked child would keep a ``BARRIER=1`` descriptor open
+                with fork_lock:  # a fork now would leak received descriptors to the child
                     received += self._receive_one()
             except BlockingIOError:
                 break
@@ -214,7 +211,7 @@ class NotifySocket:
 
 
 class UnclaimedDatagrams:
-    """Briefly holds datagrams from unknown processes, which may arrive before the worker's start event."""
+    """Briefly buffers datagrams from unknown PIDs, which can arrive before a worker's start event."""
 
     def __init__(self) -> None:
         self._kept: deque[tuple[float, Datagram, Collection[int]]] = deque(maxlen=UNCLAIMED_MAX)
@@ -222,7 +219,7 @@ class UnclaimedDatagrams:
         self._logged_at = -math.inf
 
     def add(self, datagram: Datagram, ancestors: Collection[int], now: float) -> None:
-        """Hold a datagram. ``ancestors`` are the PIDs of the sender and its ancestors."""
+        """``ancestors`` holds the PIDs of the sender and its ancestors."""
         self._kept.append((now, datagram, ancestors))
         self._count += 1
         if now - self._logged_at >= UNCLAIMED_LOG_INTERVAL_S:
@@ -250,7 +247,6 @@ def _close_all(payload: bytes) -> None:
 
 
 def _make_own_directory(directory: Path) -> None:
-    """Create the directory. The per-user fallback directory must not belong to another user."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if directory.name == f"procguard-{os.getuid()}" and directory.lstat().st_uid != os.getuid():
         raise PermissionError(f"{directory} belongs to another user")

@@ -26,7 +26,7 @@ class ProcessStart:
     pid: int
     at: float | None = None
     adopted: bool = False
-    """Whether an earlier guard started the process."""
+    """Whether the process was already running, because a previous run of the supervisor started it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,6 @@ class ProcessExit:
 
 
 def from_worker_event(event: WorkerEvent) -> ProcessStart | ProcessExit | None:
-    """Convert a process manager event. Return None if it is neither a start nor an exit."""
     match event:
         case WorkerStarted():
             return ProcessStart(event.pid, event.at, event.adopted)
@@ -51,7 +50,6 @@ def from_worker_event(event: WorkerEvent) -> ProcessStart | ProcessExit | None:
 
 
 def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
-    """Determine how the process with this PID exited."""
     status, stat = None, None
     with contextlib.suppress(OSError):  # out of file descriptors
         stat = proc.find_stat(pid)
@@ -67,7 +65,7 @@ def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
 
 
 def _process_exit(exit_: Exit, *, defunct: bool = False) -> ProcessExit:
-    """Build the exit event. ``defunct`` means that the process has not been reaped yet."""
+    """``defunct`` means that the process has not been reaped yet."""
     never_started = exit_.kind is ExitKind.ERROR and exit_.code is None
     text = exit_.text or exit_.kind.value
     return ProcessExit(Ended(exit_.kind in OWN_FAULTS, text, defunct, never_started), exit_)

@@ -1,10 +1,10 @@
 """Measures a process tree's CPU, memory, and output, and maps processes to workers.
 
-Workers are sampled often, so this reads /proc directly. Reading an already open ``stat`` file takes 5 us
-compared with 64 us for psutil's ``oneshot``, and listing a tree takes 20 us compared with 1.8 ms for psutil's
-``children``, which scans every process.
+Workers are sampled often, so this module reads /proc directly. That is about 10 times faster than psutil for
+reading one process's usage, and about 90 times faster for listing a tree.
 
-This module never signals or reaps. A process that is gone or unreadable gives None instead of an error.
+This module never signals or reaps a process. Queries about an exited or unreadable process return None
+instead of raising.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from procguard.system import proc
 K = TypeVar("K")
 
 PROCESSES_COUNT_MAX = 1_000
-"""The maximum number of processes examined per worker."""
 ANCESTORS_COUNT_MAX = 64
 _STAT_BYTES_MAX = 1024
 
@@ -37,7 +36,6 @@ class ProcessTree:
             self._fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
 
     def close(self) -> None:
-        """Close ``stat``."""
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
@@ -77,10 +75,10 @@ def descendants(pid: int) -> list[int]:
 
 
 def owner_of(pid: int, workers: Mapping[int, K]) -> K | None:
-    """Return the worker that owns ``pid``, based on its ancestors, session, or start token.
+    """Return the worker that ``pid`` belongs to, or None. ``workers`` is keyed by root PID.
 
-    A descendant that left the tree, such as a daemon, is still in the worker's session, or at least has the
-    worker's start token (a unique ID per start) in its initial environment.
+    A daemonized process is no longer a descendant of its worker. It is matched by its session, or by a unique
+    ID that it inherited in an environment variable.
     """
     for relative in ancestors(pid):
         if relative in workers:
@@ -90,7 +88,7 @@ def owner_of(pid: int, workers: Mapping[int, K]) -> K | None:
 
 
 def ancestors(pid: int) -> tuple[int, ...]:
-    """Return the process, its ancestors, and its session leader, as far as they are visible."""
+    """Return ``pid``, the PIDs of its ancestors, and the PID of its session leader."""
     found: list[int] = []
     session: list[int] = []
     with contextlib.suppress(OSError):
@@ -104,11 +102,10 @@ def ancestors(pid: int) -> tuple[int, ...]:
 
 
 def _output(root: int, children: list[int]) -> tuple[int, ...]:
-    """Return numbers that change when a process of the tree writes output.
+    """Return a value that changes whenever a process in the tree writes to stdout or stderr.
 
-    The numbers include each output file's modification time, because a file may have the same size again
-    after log rotation. If the root process writes to a pipe or device, its total count of written bytes is
-    included too.
+    File sizes alone could repeat after log rotation, so modification times are included. Pipes and devices
+    have no size, so the root's I/O counter (``wchar``) is used for them.
     """
     root_files = _output_files(root)
     files = {*root_files, *(file for pid in children for file in _output_files(pid))}

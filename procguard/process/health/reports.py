@@ -1,7 +1,7 @@
-"""Stores failure reports, as one JSON file per failure.
+"""Stores reports about worker failures, as one JSON file per failure.
 
-Files are replaced atomically, and only a fixed number of the newest files are kept. There is no fsync,
-because nothing depends on a report. A full disk is logged and never blocks recovery.
+Files are written atomically, but without fsync, because reports are purely diagnostic. Write errors, such as
+a full disk, are logged and never block recovery.
 """
 
 from __future__ import annotations
@@ -26,11 +26,9 @@ STDERR_BYTES_MAX = 64 << 10
 DIRECTORY_NAME = "failures"
 _SUFFIX = ".json"
 _SHOWN = ("worker_id", "at", "status", "cause", "text", "pid")
-"""The report fields that a summary includes, in addition to the ID and the exit kind."""
 
 
 def machine() -> dict[str, Any] | None:
-    """Return this machine's load and memory for a report, or None if they are unavailable."""
     try:
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
         kib = {name: int(value.split()[0]) for name, _, value in (line.partition(":") for line in lines)}
@@ -56,7 +54,7 @@ class FailureReports:
         self._count_max = count_max
         self._newest: dict[str, dict[str, Any]] = {}
         self._files: deque[Path] | None = None
-        """The report files, oldest first. Cached, so that a directory scan does not delay each restart."""
+        """The report files, oldest first. Cached, because a directory scan would delay worker restarts."""
         self._summaries: dict[str, dict[str, Any]] = {}
         """Cached summaries by ID. Reports never change."""
 
@@ -85,7 +83,7 @@ class FailureReports:
         return path
 
     def newest(self, worker_id: str) -> dict[str, Any] | None:
-        """Return the worker's latest report, including from a previous guard, or None."""
+        """Return the worker's latest report, or None. It may be from a previous run of the supervisor."""
         if worker_id in self._newest or self._directory is None:
             return self._newest.get(worker_id)
         for path in reversed(self._paths()):
@@ -146,7 +144,6 @@ def _id_of(report: Mapping[str, Any]) -> str:
 
 
 def _read(path: Path) -> dict[str, Any] | None:
-    """Return the report in a file, or None if the file is missing or is not a report."""
     with contextlib.suppress(OSError, ValueError):
         content = json.loads(path.read_bytes())
         if isinstance(content, dict) and content.keys() >= {"worker_id", "at"}:

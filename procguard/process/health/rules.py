@@ -1,28 +1,29 @@
 """The health rules: one ``WorkerHealth`` state machine per worker, without I/O.
 
-The monitor passes its observations to ``step(event, now)`` and performs the effects: sample resource usage,
-request the health URL, or report a failure. ``due`` returns the time of the next ``Tick``. Times are
-monotonic seconds. The *start period* is the time that a new process is given to become ready.
+The process monitor passes events to ``step`` and performs the effects that it returns: sample resource usage,
+request the health URL, or report a failure. To drive timeouts, it sends a ``Tick`` event at
+``next_deadline()``. Times are monotonic seconds. The *start period* is the time that a new process has to
+become ready.
 
-======================================  ============================================================
-Observation                             Result
-======================================  ============================================================
-The process failed                      DEAD immediately, or ZOMBIE until it is reaped
-It exited cleanly or was stopped        STOPPED, which is not a failure
-Heartbeats stopped                      UNRESPONSIVE after ``heartbeat_timeout_s``
-``WATCHDOG=trigger``                    UNRESPONSIVE immediately
-Consecutive health URL failures         UNHEALTHY; in the start period, failures count only after
-                                        the first success
-Idle: low CPU and memory use, and no    UNRESPONSIVE after ``heartbeat_timeout_s``; only if
-heartbeat, output, or successful        the ``idle_fails`` option is set, and never in the start
-health check                            period
-Not ready when the start period ends    UNRESPONSIVE, if the worker must send ``READY=1``
-Still running after ``STOPPING=1``      UNRESPONSIVE after ``stop_timeout_s``
-======================================  ============================================================
+=====================================  ===========================================================
+Observation                            Status
+=====================================  ===========================================================
+Process failed                         DEAD, or ZOMBIE if not yet reaped
+Process exited cleanly or was stopped  STOPPED (not a failure)
+Heartbeats stopped                     UNRESPONSIVE after ``heartbeat_timeout_s``
+``WATCHDOG=trigger``                   UNRESPONSIVE immediately
+Consecutive health URL failures        UNHEALTHY
+Idle, if ``idle_fails`` is set         UNRESPONSIVE after ``heartbeat_timeout_s``
+Required ``READY=1`` not sent          UNRESPONSIVE when the start period ends
+Still running after ``STOPPING=1``     UNRESPONSIVE after ``stop_timeout_s``
+=====================================  ===========================================================
 
-A process is reported as failed only once, unless it recovers in between. The heartbeat timeout applies only
-after a worker's first heartbeat, and does not run while the worker reports that it is paused.
-If the monitor itself stalls (``MonitorStalled``), every deadline is reset instead of failing the workers.
+A worker is idle if its CPU and memory use are low and it has no heartbeats, output, or successful health
+checks. During the start period, idleness is ignored, and health URL failures count only after the first
+success.
+
+The heartbeat timeout starts with a worker's first heartbeat, and is suspended while the worker reports that
+it is paused. A process is reported as failed only once, unless it recovers in between.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ from procguard.system.deadlines import Deadlines
 from procguard.system.progress import Signal, Watchdog
 
 SAMPLES_PER_TIMEOUT = 4
-"""The maximum number of samples per idle timeout. More samples would only cost CPU time."""
+"""Limits CPU and memory sampling to this many samples per ``heartbeat_timeout_s``, to save CPU time."""
 
 _STATUS = {
     Cause.DIED: HealthStatus.DEAD,
@@ -76,8 +77,6 @@ _STATUS = {
 
 
 class WorkerHealth:
-    """The health of one worker."""
-
     def __init__(self, rules: Rules) -> None:
         self.rules = rules
         self.pid: int | None = None
@@ -92,7 +91,6 @@ class WorkerHealth:
     # --- queries ---
 
     def status(self, now: float) -> HealthStatus:
-        """Return the worker's status at ``now``."""
         if self.failure is not None:
             return self.failure.status
         if self._stopped:
@@ -110,7 +108,6 @@ class WorkerHealth:
         return ()
 
     def due(self) -> float | None:
-        """Return when the next ``Tick`` is due, or None if there is no deadline."""
         if not self._alive:
             return None
         url_due = self._url.due() if self._url is not None else None
@@ -120,7 +117,6 @@ class WorkerHealth:
     # --- events ---
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
-        """Process one event and return its effects."""
         match event:
             case Started():
                 self.pid = event.pid
@@ -181,7 +177,6 @@ class WorkerHealth:
         self._heartbeat_timeout_s = rules.heartbeat_timeout_s
         self._start_until = (now or 0.0) + rules.start_period_s
         self._start_period_handled = False
-        """Whether the end of the start period has already been handled."""
         self._extended_until = -math.inf
         self._idle = IdleCheck(rules)
         last_request = self._url.number if self._url is not None else 0
@@ -190,7 +185,7 @@ class WorkerHealth:
         self._sample_due = self._next_sample(self._start_until) if samples else None
 
     def _end(self, event: Ended, now: float) -> tuple[Effect, ...]:
-        if event.never_started:  # a new failure, even if the previous one was reported
+        if event.never_started:  # report every failed start, even right after another failure
             self.failure = None
         elif not self._alive and self.started_at is not None:
             return ()
@@ -209,7 +204,7 @@ class WorkerHealth:
     def _heartbeat(self, now: float) -> tuple[Effect, ...]:
         if not self._alive:
             if self.started_at is not None:
-                return ()  # sent before the process exited
+                return ()  # ignore a late heartbeat from a process that has exited
             self._begin(now)  # a remote worker has no start event, so its first heartbeat is the start
         self._watchdog.step(Signal.ARM, now)
         self._sample_due = None  # heartbeats now replace idle detection
@@ -356,10 +351,9 @@ class WorkerHealth:
 
 
 class HealthTable:
-    """The health of all workers by ID, with their deadlines.
+    """The ``WorkerHealth`` of all workers by ID, with a heap of their deadlines.
 
-    Heartbeats are cheap, because postponing a deadline does not reorder the heap of deadlines. See
-    ``system.deadlines``.
+    Heartbeats are cheap, because the heap is updated lazily when a deadline is postponed.
     """
 
     def __init__(self) -> None:
@@ -378,7 +372,6 @@ class HealthTable:
         self._workers[worker_id] = WorkerHealth(rules)
 
     def remove(self, worker_id: str) -> None:
-        """Remove the worker, if present."""
         self._workers.pop(worker_id, None)
         self._deadlines.remove(worker_id)
 
@@ -388,7 +381,7 @@ class HealthTable:
         return None if due == math.inf else due
 
     def step(self, worker_id: str, event: Event, now: float) -> tuple[Effect, ...]:
-        """Pass an event to one worker's health; an event of an unknown worker is dropped."""
+        """Pass an event to a worker's state machine. Events for unknown workers are dropped."""
         health = self._workers.get(worker_id)
         if health is None:
             return ()

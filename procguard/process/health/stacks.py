@@ -1,8 +1,8 @@
-"""Collects the Python stacks of another process, for the guard and for ``procguard-run``.
+"""Collects the Python stack traces of another process, to diagnose a hung worker.
 
-``py-spy`` needs no cooperation from the process. If it is unavailable, a signal makes the process's
-``faulthandler`` dump its stacks, even while a thread holds the GIL. The signal is sent only to processes that
-have a handler for it.
+``py-spy`` is preferred, because it needs no cooperation from the process. The fallback is a signal that makes
+the process's ``faulthandler`` dump its stacks, which works even while a thread holds the GIL. The signal is
+sent only to processes that have a handler for it.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ STACKS_BYTES_MAX = 64 << 10
 PY_SPY_TIMEOUT_S, SIGNAL_TIMEOUT_S = 5.0, 2.0
 POLL_S = 0.005
 PROCESSES_MAX = 3
-"""How many processes of a worker are examined. The worker's root process may be only a shell."""
+"""The most processes to dump per worker. One is not enough, because the root may be a wrapper shell."""
 THREADS_COUNT_MAX = 64
 _COMMAND_LINE = re.compile(r"\A(Process [^:\n]*):(?:.*?\n(?=Python v)|[^\n]*\n)", re.DOTALL)
-"""The start of py-spy's output, which may contain secrets."""
+"""Matches the command line in py-spy's output. It is removed, because it may contain secrets."""
 
 
 class Stacks(NamedTuple):
-    """The stacks and the tool that took them. If ``text`` is empty, ``by`` explains why."""
+    """Stack traces and the name of the tool that collected them, or empty text and an error message."""
 
     text: str
     by: str
@@ -62,10 +62,10 @@ def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stac
 
 
 def dump(thread: int, number: int, path: str | Path, quiet_s: float = POLL_S) -> str:
-    """Signal a process or one of its threads, and return what it then appends to the regular file ``path``.
+    """Send a signal, and return the stack dump that its handler appends to the regular file ``path``.
 
-    ``thread`` is the process or thread ID, and ``number`` is the signal. The dump is complete once the signal
-    handler has returned and the file has not grown for ``quiet_s``.
+    The dump is considered complete once the handler has returned and the file has not grown for ``quiet_s``
+    seconds.
     """
     data = b""
     with suppress(OSError):  # the process has exited, or belongs to another user
@@ -85,7 +85,7 @@ def dump(thread: int, number: int, path: str | Path, quiet_s: float = POLL_S) ->
 
 
 def threads(pid: int) -> list[dict[str, Any]]:
-    """Return the kernel's view of each thread: its name, its state and the function that it sleeps in."""
+    """Return each thread's name, state and kernel wait channel (``wchan``), from /proc."""
     found = []
     with suppress(OSError):  # out of file descriptors
         for thread in sorted(proc.threads_of(pid))[:THREADS_COUNT_MAX]:
@@ -115,7 +115,7 @@ def _by_py_spy(tool: str, pid: int) -> str:
 
 
 def _output_of(command: list[str], timeout_s: float) -> str:
-    """Return a command's output, or "" if it fails. ``fork_lock`` is held only while the command starts."""
+    """Return a command's output, or "" if it fails."""
     null = subprocess.DEVNULL
     with fork_lock:
         process = subprocess.Popen(command, stdin=null, stdout=subprocess.PIPE, stderr=null)

@@ -1,12 +1,11 @@
-"""Requests health URLs on a thread pool, with a timeout for each whole request.
+"""Runs HTTP health checks on a thread pool.
 
-Only the status line matters. As in Kubernetes, 200 to 399 is healthy. Redirects and proxy settings are
-ignored, because the check must reach the worker itself.
+As in Kubernetes, a status from 200 to 399 is healthy. Redirects and proxy settings are ignored, because the
+check must reach the worker itself.
 
-``urllib`` applies its timeout per read, so a server that trickles bytes could hold a thread for hours. This
-module instead limits each socket operation to the time that remains until the request's deadline. A DNS
-lookup has no timeout and can block a thread. The pool therefore uses a limited number of daemon threads, and
-the health rules (the ``rules`` module) count an overdue request as failed.
+This module uses raw sockets to enforce one deadline for the whole request. ``urllib`` applies its timeout per
+read, so a server that trickles bytes could hold a thread for hours. A DNS lookup can still block past the
+deadline, so the threads are daemons, and the caller counts an overdue request as failed.
 """
 
 from __future__ import annotations
@@ -127,7 +126,7 @@ class _Request:
 
 
 class UrlChecks:
-    """The thread pool. Its threads call ``on_event(worker_id, event)`` when a request starts and ends."""
+    """A thread pool that calls ``on_event(worker_id, event)`` when a request starts and when it ends."""
 
     def __init__(self, on_event: OnEvent, threads_max: int = THREADS_MAX) -> None:
         self._on_event = on_event
@@ -139,10 +138,10 @@ class UrlChecks:
         self._closed = False
 
     def start(self, worker_id: str, number: int, url: str, timeout_s: float) -> None:
-        """Queue a request without blocking. ``number`` identifies the request in its events.
+        """Queue a request without blocking. The resulting events carry ``request_id``.
 
-        If no thread can be started, the request completes without a start event. It then counts as neither a
-        success nor a failure, and the next one is scheduled as usual.
+        If the pool has no threads and cannot start one, ``UrlCheckDone`` is emitted without a preceding
+        ``UrlCheckStarted``. The caller ignores such a result, so it does not count against the worker.
         """
         with self._changed:
             if self._requests:  # drop a queued request for the worker's previous process
@@ -158,7 +157,7 @@ class UrlChecks:
             except RuntimeError:  # the thread limit was reached
                 _log.warning("Could not start a health check thread for %s", url)
             if self._threads:
-                return  # an existing thread will take it
+                return  # an existing thread will run the request
             self._requests.pop()
         self._on_event(worker_id, UrlCheckDone(number, False, "could not start a health check thread"))
 
