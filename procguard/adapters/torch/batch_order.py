@@ -1,11 +1,9 @@
-"""Maps each batch to its samples, independently of which replica trains on it. Does no I/O.
+"""A deterministic sample order for elastic data loading, independent of the number of replicas.
 
-The epochs are concatenated into one endless sequence of samples, each epoch in its own order. The sequence is
-cut into equal *shares*: the samples that one replica trains on in one step. A step with n replicas takes the
-next n shares. The Manager's count of committed batches gives the number of shares that earlier steps used. No
-sample is skipped or repeated when replicas join, leave or heal, or when a step fails.
-
-A share may span two epochs, so every batch is full.
+The epochs are concatenated into one endless sequence of samples, which is cut into equal *shares*. A share is
+the data that one replica consumes in one step. For example, if 10 shares have been committed, a step with
+three replicas trains on shares 10, 11 and 12. No sample is skipped or repeated when replicas join or leave,
+or when a step fails. A share may span two epochs, so every batch is full.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 ORDERS_KEPT = 2
-"""Cache the current epoch's order and the next one's, because a batch may span both."""
+"""The number of epoch permutations to cache. A batch may span two epochs."""
 
 
 class Place(NamedTuple):
@@ -27,7 +25,7 @@ class Place(NamedTuple):
     share: int
     """The index of the share, counted from the start of the job."""
     part: int = 0
-    """The index of the batch within the step, with gradient accumulation."""
+    """The micro-batch index within the share, for gradient accumulation."""
 
 
 class BatchOrder(NamedTuple):
@@ -47,11 +45,10 @@ class BatchOrder(NamedTuple):
         return self.batch_size * self.batches_per_step * self.group_world_size
 
     def epochs_before(self, share: int) -> int:
-        """Return the number of epochs that are complete before this share."""
         return share * self.share_size // self.dataset_size
 
     def number(self, place: Place) -> int:
-        """Return the job-wide index of a batch."""
+        """Return the job-wide index of this rank's batch at ``place``."""
         return (place.share * self.group_world_size + self.group_rank) * self.batches_per_step + place.part
 
     def samples(
@@ -59,8 +56,9 @@ class BatchOrder(NamedTuple):
     ) -> list[int]:
         """Return the dataset indices of the batch at ``place``.
 
-        If given, ``of_epoch(epoch, first, end)`` returns the slice ``[first:end]`` of an epoch's sample
-        order, and replaces the built-in order.
+        Args:
+            epoch_slice: overrides the default order. ``epoch_slice(epoch, start, stop)`` must return that
+                slice of the epoch's dataset indices.
         """
         start, found = self.number(place) * self.batch_size, list[int]()
         while len(found) < self.batch_size:
@@ -70,7 +68,7 @@ class BatchOrder(NamedTuple):
         return found
 
     def after(self, place: Place, participants: int) -> Place:
-        """Return this process's next batch, assuming that the participants do not change."""
+        """Predict the position of this rank's next batch, given the number of participating replicas."""
         if place.part + 1 < self.batches_per_step:
             return Place(place.share, place.part + 1)
         return Place(place.share + participants)
@@ -84,17 +82,14 @@ class BatchOrder(NamedTuple):
 
 @lru_cache(maxsize=ORDERS_KEPT)
 def shuffled(size: int, seed: int, epoch: int) -> Any:
-    """Return the permutation of ``range(size)`` for an epoch."""
-    # Use RandomState, because replicas may run different NumPy versions. The output of the newer generators
-    # may change between versions.
+    # Replicas may run different NumPy versions, and only the legacy RandomState is stable across them.
     return np.random.RandomState([seed, epoch]).permutation(size)
 
 
 class ReadAhead:
-    """A batch sampler that makes a ``DataLoader`` prefetch, on the assumption that the quorum stays the same.
+    """An endless batch sampler that makes a ``DataLoader`` prefetch the batches this rank is likely to need.
 
-    The ``DataLoader`` returns batches in the order requested. If a batch is not the one that the caller needs
-    now, the caller stores it for later or drops it.
+    The prediction assumes that the set of replicas stays the same. After a misprediction, call ``seek``.
 
     Args:
         samples: returns the dataset indices of the batch at a position.
@@ -116,16 +111,15 @@ class ReadAhead:
             yield self._samples(place)
 
     def seek(self, wanted: Place, participants: int, kept: dict[Place, Any]) -> None:
-        """Continue prefetching at ``wanted``. Skip batches that are in flight or stored in ``kept``."""
+        """Continue prefetching from ``wanted``, skipping batches that are in flight or already cached."""
         self._participants = participants
         while wanted in self._in_flight or wanted in kept:
             wanted = self._after(wanted, participants)
         self._next = wanted
 
     def forget(self) -> None:
-        """Forget the batches in flight, which will not arrive."""
         self._in_flight.clear()
 
     def arrived(self) -> Place:
-        """Return the position of the batch that the ``DataLoader`` has just returned."""
+        """Return the position of the batch that the ``DataLoader`` has just yielded. Call once per batch."""
         return self._in_flight.popleft()

@@ -1,6 +1,10 @@
-"""Decides which batches of the job a rank takes in each step.
+"""Assigns batches to a rank in each training step. Used by the elastic data loaders.
 
-The step's quorum assigns the batches, so taking the first batch starts the step.
+The job's samples are cut into equal, consecutively numbered *shares*. Each replica normally trains on one
+share per step. With a fixed global batch size, it may get several shares or none.
+
+The assignment depends on the quorum (the replicas that take part in the step), so fetching the first batch
+starts the step. A step ends when it commits (its update is applied) or is discarded.
 """
 
 from __future__ import annotations
@@ -18,10 +22,10 @@ from procguard.errors import ProcGuardError, UsageError
 
 SEED_MAX = 2**32 - 1
 PLACEHOLDERS = 16
-"""The number of different placeholder batches.
+"""The number of placeholder batches to cycle through when a step is retried.
 
-A rank that skips a failing batch still needs a backward pass. It runs that pass on a *placeholder*: another
-batch, whose gradients are ignored. Each retry of the step uses the next placeholder.
+A rank that skips a bad batch must still run backward to join the all-reduce. It does so on a *placeholder*
+batch, whose gradients are ignored.
 """
 
 _log = logging.getLogger(__name__)
@@ -52,24 +56,20 @@ class Steps(Protocol):
 
 
 class BatchSchedule:
-    """Tracks the batches of the current step, independently of where their samples come from.
-
-    The samples are divided into consecutively numbered *shares*. A replica trains on one share per step. With
-    a fixed global batch, it may get several shares or none.
+    """Tracks this rank's batches in the current step. Between steps, it describes the previous step.
 
     Args:
-        data: text that describes the data beyond ``order``. It must be the same on all replicas.
+        data_description: extra text that identifies the data. It must be identical on all replicas.
 
     Attributes:
-        order: the dataset size, batch size, seed and other parameters of the sample order.
-        global_batch: how a fixed global batch is divided, or None if it grows with the number of replicas.
-        step_places: the positions of this rank's batches in the latest step.
-        step_shares: the share numbers of all replicas in the latest step.
-        own_shares: the share numbers of this replica in the latest step.
-        skips_bad_batches: leave out batches on which steps keep failing, instead of raising an error.
-        is_abandoned: the step in progress was abandoned, so taking the next batch starts a new step.
-        requested_epoch: the argument of ``set_epoch``, until the next loop over the data begins.
-        contributes: False if the batches of the latest step are placeholders whose gradients do not count.
+        global_batch: splits a fixed global batch among the replicas. None if the size is not fixed.
+        step_places: the positions of this rank's batches.
+        step_shares: the shares that all replicas together train on.
+        own_shares: the shares that this replica trains on.
+        skips_bad_batches: whether to skip a batch that repeatedly fails its step, instead of raising.
+        is_abandoned: whether the loop abandoned the current step. If so, the next fetch starts a new step.
+        requested_epoch: the argument of ``set_epoch``, kept until the next pass over the data begins.
+        contributes: False if this rank is running on placeholder batches.
     """
 
     def __init__(self, manager: Steps, order: BatchOrder, global_batch_size: int | None, data: str) -> None:
@@ -78,7 +78,7 @@ class BatchSchedule:
         self.manager = manager
         self.global_batch = None if global_batch_size is None else GlobalBatch.of(global_batch_size, order)
         loop_of(manager).data_ranks = order.group_world_size
-        # Replicas of different releases compare this text, so it must not change for the default options.
+        # Replicas on different releases compare this description, so keep its format stable.
         description = f"data: {order._replace(group_rank=0)}{data}"
         if global_batch_size is not None:
             description += f", global_batch_size={global_batch_size}"
@@ -90,11 +90,8 @@ class BatchSchedule:
         self.requested_epoch: int | None = None
         self.is_abandoned = False
         self._step = 0
-        """The Manager's ``steps_begun()`` when the latest step's batches were assigned."""
         self._taken = 0
-        """The number of batches that this rank has taken in the latest step."""
         self._committed_before = 0
-        """The number of batches that the job had committed before the latest step."""
 
     @property
     def epoch(self) -> int:
@@ -105,7 +102,7 @@ class BatchSchedule:
 
     @property
     def step_ends_epoch(self) -> bool:
-        """Whether the latest step contains an epoch's last sample. Valid once the step has taken a batch."""
+        """Whether the step contains the last sample of an epoch. Valid after the step's first fetch."""
         shares = self.step_shares
         return self.order.epochs_before(shares.stop) > self.order.epochs_before(shares.start)
 
@@ -116,29 +113,29 @@ class BatchSchedule:
 
     @property
     def batches_in_step(self) -> int:
-        """The number of batches that this rank takes in the latest step."""
+        """The number of batches assigned to this rank in the step."""
         return len(self.step_places)
 
     @property
     def batches_left(self) -> int:
-        """The number of batches that the latest step has yet to take."""
+        """The number of batches that this rank has yet to fetch in the step."""
         return len(self.step_places) - self._taken
 
     @property
     def has_all_batches(self) -> bool:
-        """Whether the latest step has taken all of its batches."""
+        """Whether this rank has fetched all of its batches for the step."""
         return not self.batches_left
 
     def places(self) -> Iterator[Place]:
         """Yield the positions of this rank's batches until the end of the epoch.
 
-        A replica that heals continues in its peers' epoch. If it heals at the end of a step, its training
-        loop may start iterating over the loader twice in that epoch.
+        A replica that heals (loads a peer's state) jumps to that peer's epoch. The iterator may then stop
+        early, in which case the next iterator yields the rest of that epoch.
         """
         epoch = self.epoch
         while self.is_serving_step() or self.epoch == epoch:
             place = self.take()
-            epoch = self.epoch  # the peers' epoch, if this replica has healed
+            epoch = self.epoch  # healing may have changed the epoch
             yield place
 
     def set_epoch(self, epoch: int) -> None:
@@ -146,19 +143,19 @@ class BatchSchedule:
         self.requested_epoch = epoch
 
     def end_updates(self) -> None:
-        """Commit the step if it has taken all its batches but only some of the optimizers have stepped."""
+        """Commit the step if all batches were fetched but some of several optimizers never stepped."""
         if self.has_all_batches:
             loop_of(self.manager).end_updates()
 
     def give_back(self) -> None:
-        """Serve this step's batches again."""
         self._taken = 0
 
     def begin(self) -> None:
         """Start a step if none is in progress, and assign its batches.
 
         Raises:
-            UsageError: the previous step skipped batches, or this step already has all of its batches.
+            UsageError: the previous step committed without fetching all of its batches, or the current step
+                has no batches left.
             QuorumTimeout: no quorum formed in time.
         """
         manager = self.manager
@@ -187,7 +184,7 @@ class BatchSchedule:
         return self.step_places[self._taken - 1]
 
     def after(self, place: Place, participants: int) -> Place:
-        """Predict this rank's batch after ``place``, assuming the same ``participants`` replicas remain."""
+        """Predict the position of this rank's next batch, given the number of participating replicas."""
         if self.global_batch is None:
             return self.order.after(place, participants)
         return Place(self.global_batch.after(place.share, participants))
@@ -197,10 +194,6 @@ class BatchSchedule:
         return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
 
     def is_serving_step(self) -> bool:
-        """Return whether a step is in progress and has taken a batch.
-
-        A step that has not taken a batch yet may belong to the next epoch.
-        """
         return self._taken > 0 and self.manager.is_in_step() and self.manager.steps_begun() == self._step
 
     def _enter_step(self) -> None:
@@ -239,7 +232,7 @@ class BatchSchedule:
         ]
 
     def _bad_batches(self) -> dict[int, str]:
-        """Return this step's batches that keep causing failures, as a map from batch number to reason."""
+        """Return this step's batches that have repeatedly caused failures, as ``{batch number: reason}``."""
         query = getattr(self.manager, "bad_batches", None)
         bad: dict[int, str] = {} if query is None else query(suspected=self.skips_bad_batches)
         if bad and not self.skips_bad_batches:

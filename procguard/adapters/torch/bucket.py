@@ -1,12 +1,12 @@
-"""Gradient buckets: gradients that are reduced together, as views of one reusable flat tensor.
+"""Gradient buckets for ProcGuard's DDP wrapper.
 
-The reduction works on the gradients in place, so a step allocates nothing of their size. After a reduction is
-aborted, its backend may keep writing for a while, so the gradients move to new, zeroed memory. The old memory
-is freed when the backend releases it. If the training loop keeps a gradient from an earlier backward pass,
-the bucket allocates a new flat tensor, so that the kept gradient is not overwritten.
+As with PyTorch's ``gradient_as_bucket_view=True``, gradients are views of a flat tensor that is reduced in
+place and reused across steps. The flat tensor is reallocated in two cases:
 
-A bucket recognizes its gradients by memory address, because user code may replace ``parameter.grad`` or its
-data.
+- A reduction was aborted, so the backend may still be writing to the tensor.
+- The training loop still holds a gradient from an earlier backward pass, which must not be overwritten.
+
+Gradients are identified by ``data_ptr``, because user code may replace ``parameter.grad`` or its data.
 """
 
 from __future__ import annotations
@@ -21,20 +21,19 @@ from procguard.client.checkpoint.shards import distributed_like, is_dtensor, loc
 from procguard.errors import UsageError
 
 LARGEST_BLOCK_BYTES = (32 << 20) - 8192
-"""The size of the block that ``keep_freed_memory`` allocates: under 32 MiB, including malloc's overhead."""
+"""Just under 32 MiB, to leave room for malloc's overhead. See ``keep_freed_memory``."""
 ALIGNMENT = 8
-"""``pad`` makes each rank's equal share of a bucket a multiple of this many elements.
-
-Kernels are fastest at multiples of 16 bytes.
-"""
+"""Per-rank chunks are padded to a multiple of this many elements. Kernels favor 16-byte alignment."""
 
 
 class Bucket:
     """Parameters of one dtype on one device, whose gradients are reduced together.
 
+    The flat tensor is laid out as ``[gradients | use counts | extras | padding]``.
+
     Args:
-        tracks_use: append one element per parameter, whose sum shows whether any rank had a gradient.
-        notes: the number of extra elements for the caller's own values, which are reduced with the gradients.
+        tracks_use: whether to count, for each parameter, the ranks that produced a gradient.
+        num_extras: the number of caller-defined scalars to reduce along with the gradients.
     """
 
     def __init__(self, parameters: Sequence[torch.Tensor], tracks_use: bool = False, notes: int = 0) -> None:
@@ -42,19 +41,18 @@ class Bucket:
         self._uses_at = sum(local(parameter).numel() for parameter in parameters)
         self._notes_at = self._uses_at + (len(parameters) if tracks_use else 0)
         self.size = self._end = self._notes_at + notes
-        """The number of elements. It may be increased before the first use, to add padding."""
+        """The number of elements in ``flat``. Increase it before the first use to add padding."""
         self._is_sharded = any(map(is_dtensor, parameters))
         self._unused: list[int] = []
         self._version: int | None = None
         """Version counter of ``flat`` when its reduction started."""
         self.flat: torch.Tensor | None = None
-        """Allocated on first use, and again if the training loop or an aborted reduction holds the memory."""
         self._parts: list[torch.Tensor] = []
         self._given: dict[int, weakref.ref[torch.Tensor]] = {}
-        """The gradient tensors that were assigned to the parameters, by index."""
+        """The views that were assigned to ``parameter.grad``, by parameter index."""
 
     def begin(self) -> None:
-        """Prepare for a backward pass. Abandon the memory if the training loop kept an earlier gradient."""
+        """Prepare for a backward pass."""
         self._unused, self._version = [], None
         for index, given in self._given.items():
             kept = given()
@@ -63,10 +61,10 @@ class Bucket:
                 return
 
     def take(self, index: int, scale: float, *, gives_frozen: bool = False) -> None:
-        """Copy a parameter's gradient into the bucket, multiplied by ``scale``, or zeros if it has none.
+        """Copy a parameter's gradient, times ``scale``, into the bucket and make ``grad`` a view of it.
 
-        ``parameter.grad`` then becomes a view of the bucket. A frozen parameter without a gradient keeps
-        ``grad=None``, so that optimizers skip it. With ``gives_frozen``, it gets the view too.
+        A missing gradient counts as zeros. A frozen parameter keeps ``grad=None`` so that optimizers skip it,
+        unless ``include_frozen`` is set.
         """
         parameter = self.parameters[index]
         gradient = parameter.grad
@@ -78,7 +76,7 @@ class Bucket:
         if self.flat is None:
             self._allocate()
         if is_dtensor(gradient) and gradient.placements != parameter.placements:
-            # Sequence parallelism leaves partial sums on the ranks.
+            # With sequence parallelism, each rank holds only a partial sum of the gradient.
             parameter.grad = gradient = gradient.redistribute(placements=parameter.placements)
         part, gradient = self._parts[index], local(gradient)
         is_in_place = gradient is not None and gradient.data_ptr() == part.data_ptr()
@@ -93,10 +91,10 @@ class Bucket:
             self._given[index] = weakref.ref(given)
 
     def operand(self, notes: Mapping[int, float]) -> torch.Tensor:
-        """Return the flat tensor to reduce. Call this after ``take`` has copied all gradients.
+        """Return the flat tensor to reduce. Call this after all gradients have been copied in.
 
-        ``notes`` gives the values of the extra elements by index. The other extra elements are set to
-        zero.
+        Args:
+            extras: the values of the extra scalars, by index. Omitted ones are zero.
         """
         assert self.flat is not None
         if self._version is None:
@@ -109,10 +107,10 @@ class Bucket:
                 for index in self._unused:
                     used[index].zero_()
             self._version = self.flat._version
-        return self.flat.data  # has its own version counter, so the reduction does not count as a write
+        # Return ``.data`` so that the reduction does not bump the version counter of ``flat``.
+        return self.flat.data
 
     def notes(self) -> torch.Tensor:
-        """Return the elements of the flat tensor that carry the caller's own values instead of gradients."""
         assert self.flat is not None
         return self.flat[self._notes_at : self._end]
 
@@ -134,23 +132,23 @@ class Bucket:
     def may_have_unused(self, *, contributed: bool) -> bool:
         """Return whether ``use_counts`` must be read to find parameters that no rank used.
 
-        That is unnecessary if this rank contributed a gradient for every parameter, or use is not tracked.
+        Args:
+            contributed: whether this rank's gradients were included in the reduction.
         """
         return self._notes_at > self._uses_at and (bool(self._unused) or not contributed)
 
     def drop_unused(self, use_counts: Sequence[float]) -> None:
-        """Remove the gradients of parameters that no rank used."""
         for parameter, count in zip(self.parameters, use_counts, strict=True):
             if not count:
                 parameter.grad = None
 
     def end(self) -> None:
-        """Let ``zero_grad`` free sharded gradients before the next forward pass, as it does under FSDP."""
+        """Drop the flat tensor, so that ``zero_grad`` frees sharded gradients as it does under FSDP."""
         if self._is_sharded:
             self.flat, self._parts = None, []
 
     def lose(self, flat: torch.Tensor) -> None:
-        """Abandon ``flat`` after its reduction was aborted, and replace the gradients in it with zeros."""
+        """Stop using ``flat`` after an aborted reduction. Its gradients become zeros in a new tensor."""
         if self.flat is flat:
             self.flat = self._version = None
         lost = flat.untyped_storage().data_ptr()
@@ -168,7 +166,7 @@ class Bucket:
         with torch.inference_mode(False):  # the tensor is reused later, outside inference mode
             self.flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
             self._parts = [
-                # Use the parameter's strides (such as channels last), with which optimizers are fastest.
+                # Optimizers are fastest if the gradient has the parameter's strides (e.g. channels last).
                 part.as_strided(parameter.size(), torch.empty_like(parameter, device="meta").stride())
                 for parameter, part in zip(shards, self.flat.split(sizes)[:-1], strict=True)
             ]
@@ -177,13 +175,12 @@ class Bucket:
 
 @cache
 def keep_freed_memory() -> None:
-    """Make glibc keep up to 64 MiB of freed memory.
+    """Make glibc cache up to 64 MiB of freed memory instead of returning it to the kernel.
 
-    Each gradient that autograd creates is freed once it is in its bucket. By default glibc returns those
-    pages to the kernel, which must zero them for the next gradient. That costs about a tenth of the step
-    time. glibc keeps more memory after a large block (up to 32 MiB) has been freed; see ``M_MMAP_THRESHOLD``
-    in mallopt(3). This function allocates and frees such a block. The block is never written, so it uses no
-    physical memory.
+    Every step allocates and frees temporary gradients, and the resulting page faults cost about 10% of the
+    step time. glibc raises its trim threshold when a large block (up to 32 MiB) is freed; see
+    ``M_MMAP_THRESHOLD`` in mallopt(3). This function therefore allocates and frees one such block, without
+    touching its pages.
     """
     torch.empty(LARGEST_BLOCK_BYTES, dtype=torch.uint8)
 
@@ -200,8 +197,6 @@ def buckets_of(
     Args:
         first_bytes: size of the first bucket, which is small so that communication starts early.
         cap_bytes: size of the other buckets. A larger parameter gets its own bucket.
-        notes: the number of extra elements in each bucket, for values that the caller reduces with the
-            gradients.
     """
     buckets: list[list[torch.Tensor]] = []
     free_bytes = 0.0
@@ -236,5 +231,5 @@ def _kind(parameter: torch.Tensor) -> tuple[torch.dtype, torch.device]:
 
 
 def layout_of(parameters: Sequence[torch.Tensor]) -> list[tuple[object, ...]]:
-    """Return the properties that buckets depend on, which calls such as ``module.to()`` may change."""
+    """Return each parameter's dtype, device and strides. If these change, the buckets must be rebuilt."""
     return [(parameter.dtype, parameter.device, parameter.stride()) for parameter in parameters]

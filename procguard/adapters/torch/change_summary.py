@@ -1,4 +1,4 @@
-"""Detects that an arbitrary value has changed, cheaply enough to do so in every step."""
+"""Cheap, approximate change detection for arbitrary Python values, fast enough to run in every step."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ SAMPLED_DEPTH = 3
 
 
 def summarize(value: Any, ignored: Container[int], depth: int = SAMPLED_DEPTH) -> Any:
-    """Return a value to compare with a later summary.
+    """Return a fingerprint of ``value``. If two fingerprints differ, the value has changed.
 
-    Only a few items of each container are included, and the contents of tensors are not read.
+    Only the first few items of each container are inspected, and tensor data is never read.
 
     Args:
-        ignored: the ``id`` of each tensor whose changes do not count.
+        ignored: the ``id()`` of each tensor to leave out.
     """
     if isinstance(value, (bool, int, float, str)):
-        return repr(value)  # NaN does not equal itself
+        return repr(value)  # compare as text, because NaN != NaN
     if isinstance(value, torch.Tensor):
         return None if id(value) in ignored else (id(value), None if value.is_inference() else value._version)
     if isinstance(value, nn.Module):

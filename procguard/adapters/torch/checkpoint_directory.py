@@ -1,4 +1,8 @@
-"""Checkpoint directories that appear only when complete, even if several replicas write the same one."""
+"""Atomic checkpoint directories for the trainer integrations.
+
+A checkpoint is written to a staging directory and then renamed, so several replicas can safely save to the
+same path.
+"""
 
 from __future__ import annotations
 
@@ -17,25 +21,25 @@ from procguard.client.manager import Manager
 
 MANAGER_FILE = "procguard_state.json"
 DATA_FILE = "procguard_data.json"
-"""The position in a stream. Map-style data needs only the Manager's counters."""
+"""The position of a streaming loader. Map-style datasets do not need this file."""
 
 
 @contextmanager
 def staged(
     manager: Manager, loader: ElasticLoader, target: Path, *, all_ranks: bool, merges: bool = False
 ) -> Iterator[Path]:
-    """Yield a directory to write to, and then move it to ``target``.
+    """Yield a staging directory to write a checkpoint to. On success, move it to ``target``.
 
     Args:
-        all_ranks: whether all ranks of the replica call this, rather than only one.
-        merges: keep files in ``target`` that are not part of the checkpoint. If such files exist, the
-            checkpoint's files are moved in one at a time, rather than as a whole directory.
+        all_ranks: True if every rank of the replica calls this function, False if only one does.
+        keep_other_files: preserve unrelated files in ``target``. If there are any, the checkpoint is moved
+            file by file, which is not atomic.
     """
     staging = target.parent / f".procguard-{manager.replica_id()}"
     leads = not all_ranks or dist.get_rank() == 0
     barrier = dist.barrier if all_ranks else lambda: None
     if leads:
-        shutil.rmtree(staging, ignore_errors=True)  # left over if this replica failed in an earlier write
+        shutil.rmtree(staging, ignore_errors=True)  # clean up after an interrupted save
     barrier()
     try:
         yield staging / target.name
@@ -71,13 +75,14 @@ def _publish(manager: Manager, loader: ElasticLoader, checkpoint: Path, target: 
         return
     names = os.listdir(checkpoint)
     if merges and target.is_dir() and not {*os.listdir(target)} <= {*names}:
-        for name in sorted(names, key=MANAGER_FILE.__eq__):  # the file that marks completion comes last
+        # MANAGER_FILE marks the checkpoint as complete, so move it last.
+        for name in sorted(names, key=MANAGER_FILE.__eq__):
             _replace(checkpoint / name, target / name)
         return
     try:
         _replace(checkpoint, target)
     except OSError:
-        if not is_complete(manager, target):  # otherwise another replica was faster
+        if not is_complete(manager, target):  # losing the race to another replica is not an error
             raise
 
 

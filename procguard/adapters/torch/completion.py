@@ -1,14 +1,15 @@
-"""Detects when PyTorch collectives complete, and when a backend can be destroyed.
+"""Waits for PyTorch collectives to complete, and destroys process group backends safely.
 
-A Python thread waits for each operation in short intervals. PyTorch's callbacks are not used, because they
-run on C++ threads that take the GIL, which aborts the process during interpreter shutdown ("terminate called
-without an active exception"). That case is common here: the survivors of a failure exit together, and each
-exit makes the other survivors' *abandoned* operations fail. An operation is abandoned if it is still pending
-when its backend is closed.
+A Python thread polls each operation. Future callbacks are avoided because they run on C++ threads, and taking
+the GIL there during interpreter shutdown aborts the process ("terminate called without an active exception").
+This would happen often: when ranks exit together, each exit fails the others' pending operations.
 
-A backend is kept alive until all its operations have completed, because its destructor waits for them (with
-Gloo, up to the operation's timeout, even after ``abort``). During interpreter shutdown, no backend is
-destroyed, and this module must not call a PyTorch function that releases the GIL.
+An operation that is still pending when its backend is closed is *abandoned*. The backend is kept alive until
+such operations finish, because its destructor would block on them (with Gloo, until their timeout, even after
+``abort``).
+
+During interpreter shutdown, no backend is destroyed, and this module must not call a PyTorch function that
+releases the GIL.
 """
 
 from __future__ import annotations
@@ -25,21 +26,18 @@ from typing import Any, NamedTuple
 from procguard.errors import without_frames
 
 WAIT_S = 0.05
-"""The longest single wait inside PyTorch, which may delay interpreter shutdown."""
+"""The timeout of each blocking call into PyTorch. Interpreter shutdown may be delayed by this much."""
 BRIEF_WAIT_S = 0.005
 """The timeout of ``wait_briefly``. It limits how long that function can delay an abort."""
 POLL_S_MIN, POLL_S_MAX = 0.00005, 0.001
 POLL_GROWTH = 1.2
-"""The growth factor of the polling interval.
-
-Polling adds at most a fifth to an operation's duration, and at most one millisecond.
-"""
+"""The backoff factor of the polling interval. Polling adds at most 20% latency, capped at ``POLL_S_MAX``."""
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
 STALL_S = 1.0
-"""How long a collective may run on a GPU before the rank is reported as waiting for its peers.
+"""After a collective has run on the GPU for this long, the rank counts as blocked on its peers.
 
-Shorter collectives are not reported, because they overlap with computation.
+Shorter collectives are assumed to overlap with computation.
 """
 
 _log = logging.getLogger(__name__)
@@ -47,7 +45,7 @@ _log = logging.getLogger(__name__)
 OnComplete = Callable[[Exception | None], None]
 """Receives an operation's error, or None on success. Two threads may call it concurrently."""
 Waiting = Callable[[], AbstractContextManager[None]]
-"""Returns a context manager inside which the rank is reported as waiting for its peers. Thread-safe."""
+"""Creates a context manager that marks the rank as blocked on its peers. Thread-safe."""
 
 
 class Operation(NamedTuple):
@@ -56,19 +54,18 @@ class Operation(NamedTuple):
     has_ended: Callable[[], bool]
     """Whether the operation has completed or failed. Must not release the GIL."""
     problem: Callable[[], Exception | None]
-    """Returns the error of a finished operation, or None."""
     on_complete: OnComplete
     is_free: Callable[[], bool]
-    """Whether the backend has released the tensors. Must not release the GIL.
+    """Whether the backend has released the operation's tensors. Must not release the GIL.
 
-    An operation that has timed out counts as ended before the backend releases its tensors.
+    After a timeout, this becomes true later than ``has_ended``.
     """
     wait: Callable[[float], None]
     """Blocks until the operation finishes, for at most the given number of seconds."""
     is_on_device: Callable[[], bool] = lambda: False
-    """Whether the GPU has reached the operation in its stream.
+    """Whether the GPU has finished the work queued before the operation.
 
-    From then on, any host call that waits for that GPU may block.
+    From then on, synchronizing with that GPU may block on the peers.
     """
 
 
@@ -117,11 +114,11 @@ class CompletionWatcher:
             left = [each for each in left if not each.is_free()]
             if self._is_closed or not self._await(operation) or not operation.is_free():
                 left.append(operation)
-            del operation  # release its tensors before waiting for the next one
+            del operation  # do not keep the operation's tensors alive while the queue is empty
         with interpreter_exit.delay():
             try:
                 self._abort()
-            except Exception:  # noqa: BLE001  # a PyTorch error from a backend that is no longer used
+            except Exception:  # noqa: BLE001 # the backend is being discarded anyway
                 _log.debug("aborting a torch backend failed", exc_info=True)
         with self._launching:
             left += filter(None, [self._launched.get() for _ in range(self._launched.qsize())])
@@ -141,7 +138,7 @@ class CompletionWatcher:
         return has_ended
 
     def _wait_until(self, operation: Operation, condition: Callable[[], bool]) -> bool:
-        """Return True when the operation ends, or False when the condition holds or the backend is closed."""
+        """Wait for an operation. Return False early if ``condition()`` is true or the backend is closed."""
         while not operation.has_ended():
             if self._is_closed or condition():
                 return False
@@ -151,10 +148,7 @@ class CompletionWatcher:
 
 
 def release_when(is_free: Callable[[], bool], held: list[Any]) -> None:
-    """Block until ``is_free()`` reports that a backend's abandoned operations have ended, then destroy it.
-
-    ``held`` contains the references that keep the backend alive. This function clears that list.
-    """
+    """Block until ``is_released()`` is true, and then destroy a backend by clearing ``backend_refs``."""
     while not is_free():
         time.sleep(ABANDONED_POLL_S)
     with interpreter_exit.delay():
@@ -173,7 +167,7 @@ def _report_result(operation: Operation) -> None:
 def wait_briefly(operation: Operation) -> None:
     """Wait briefly for an operation on the calling thread, and report its result if it finishes.
 
-    PyTorch then wakes the thread that needs the result directly, rather than through the watcher's thread.
+    For fast collectives, this avoids the latency of a handoff from the watcher's thread.
     """
     if not operation.has_ended():
         with interpreter_exit.delay():
@@ -183,7 +177,6 @@ def wait_briefly(operation: Operation) -> None:
 
 
 def poll_until(has_ended: Callable[[], bool], timeout_s: float) -> None:
-    """Poll ``has_ended`` at growing intervals, for at most ``timeout_s``."""
     deadline, pause_s = time.monotonic() + timeout_s, POLL_S_MIN
     while not has_ended() and time.monotonic() < deadline:
         time.sleep(pause_s)
@@ -191,7 +184,7 @@ def poll_until(has_ended: Callable[[], bool], timeout_s: float) -> None:
 
 
 class InterpreterExit:
-    """Coordinates this adapter's threads with interpreter shutdown."""
+    """Keeps background threads from calling into PyTorch during interpreter shutdown."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -219,14 +212,14 @@ class InterpreterExit:
                 self._changed.notify_all()
 
     def register(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` at the start of interpreter shutdown, before threads are blocked."""
+        """Run ``callback`` at the start of interpreter shutdown, while ``delay`` can still be entered."""
         self._callbacks[callback] = None
 
     def unregister(self, callback: Callable[[], None]) -> None:
         self._callbacks.pop(callback, None)
 
     def begin(self) -> None:
-        """Start the shutdown. ``atexit`` calls this once."""
+        """The ``atexit`` handler."""
         for callback in tuple(self._callbacks):
             callback()
         with self._changed:

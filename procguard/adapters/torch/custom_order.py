@@ -1,6 +1,6 @@
-"""Uses a custom sampler or batch sampler as the sample order of the whole job.
+"""Lets a user's sampler or batch sampler define the sample order of an elastic job.
 
-Every rank draws each epoch from the sampler with the same seed, so any rank can compute any batch.
+Every rank runs the sampler with the same seed and stores the whole epoch, so any rank can load any batch.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from procguard.errors import UsageError
 ENDLESS, LENGTH_MAX = 1 << 28, 1 << 32
 """Thresholds for ``len(sampler)``.
 
-``ENDLESS``: above this length, a ``RandomSampler`` with replacement is sampled on demand, not epoch by epoch.
-``LENGTH_MAX``: above this length, other samplers are rejected, because every rank holds an epoch in memory.
+A ``RandomSampler`` with replacement that is longer than ``LAZY_LENGTH_THRESHOLD`` is evaluated lazily, in
+blocks. Other samplers are limited to ``LENGTH_MAX``, because an epoch must fit in memory.
 """
 BLOCK = 1 << 12
 
@@ -30,22 +30,21 @@ BLOCK = 1 << 12
 class _Epoch(NamedTuple):
     indices: Any
     bounds: Any
-    """Start of each batch in ``indices``, followed by the end. None if the sampler yields single indices."""
+    """For a batch sampler, batch ``i`` is ``indices[bounds[i]:bounds[i + 1]]``. Otherwise None."""
 
     def checksum(self) -> int:
         return zlib.crc32(self.indices, 0 if self.bounds is None else zlib.crc32(self.bounds))
 
 
 class CustomOrder:
-    """The epochs that a sampler yields.
+    """Gives random access to a sampler's output in any epoch.
 
     Args:
-        batch_size: None if the sampler yields whole batches.
+        batch_size: None if ``sampler`` is a batch sampler.
 
     Attributes:
-        size: the number of samples in an epoch. For a batch sampler, the number of batches times
-            ``batch_size``.
-        batch_size: for a batch sampler, the size of its largest batch in the first epoch.
+        batch_size: for a batch sampler, the size of the largest batch in the first epoch.
+        size: the number of samples per epoch. For a batch sampler, this is ``len(sampler) * batch_size``.
 
     Raises:
         UsageError: the sampler is not reproducible, has no length, or already divides the data among ranks.
@@ -92,11 +91,9 @@ class CustomOrder:
         return f"{self._name} (first epoch {self._checksum:08x})"
 
     def reseed(self, seed: int) -> None:
-        """Draw all epochs from another seed."""
         self._seed, self._epochs = seed, {}
 
     def samples(self, order: BatchOrder, place: Place) -> list[int]:
-        """Return the dataset indices of a batch."""
         if not self._yields_batches:
             return order.samples(place, self._slice)
         epoch, batch = divmod(order.number(place), self._length)
@@ -145,7 +142,7 @@ class CustomOrder:
 
 
 def nested(sampler: Any) -> Iterator[Any]:
-    """Yield a sampler and those that it wraps."""
+    """Yield ``sampler``, followed by the samplers that it wraps."""
     while sampler is not None:
         yield sampler
         sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))

@@ -1,13 +1,14 @@
-"""``DistributedDataParallel``: averages gradients over all replicas, bucket by bucket, during ``backward``.
+"""A fault-tolerant ``DistributedDataParallel`` that averages gradients across replicas during ``backward``.
 
-It uses its own gradient hooks instead of PyTorch's DDP with a communication hook. PyTorch's DDP needs a
-working process group for its initial collectives, and it rebuilds its buckets after the first step, so a
-replica that heals later would still have the initial buckets. Here the buckets depend only on the parameters.
-All replicas reduce them in the same order, regardless of the order in which gradients arrive; see
-``launch_order``.
+A *replica* is a group of ranks that holds one copy of the model. A restarted replica *heals* by loading a
+peer's state. The Manager *commits* a step if it succeeded, and discards it otherwise.
 
-Errors that a peer can cause are never raised into autograd. They are reported to the Manager,
-``should_commit`` returns False, and the gradients of a bucket whose reduction failed are zeros.
+PyTorch's DDP with a communication hook would not work here. Its constructor needs a working process group. It
+also rebuilds its buckets after the first step, so a restarted replica would not match its peers. Here, the
+buckets depend only on the parameters, and all replicas reduce them in the same order.
+
+A peer's failure never raises inside autograd. Instead, the affected gradients are zeroed, and
+``should_commit`` returns False.
 """
 
 from __future__ import annotations
@@ -41,41 +42,37 @@ from procguard.errors import UsageError
 
 FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
-"""Both sizes match PyTorch's DDP. Large buckets amortize the cost of starting a reduction. The first bucket
-is small, so that its reduction overlaps with most of the backward pass.
-"""
+"""PyTorch's DDP defaults. The first bucket is small so that communication starts early."""
 BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
-"""``prepare`` shrinks the buckets to get ``BUCKETS_WANTED`` of them, but not below ``SMALL_BUCKET_MB``.
+"""``prepare`` shrinks buckets to reach ``TARGET_BUCKET_COUNT``, down to a size of ``SMALL_BUCKET_MB``.
 
-The last bucket is sent only after the backward pass, so it should be a small part of the model.
+The last bucket's all-reduce cannot overlap with backward, so it should be a small fraction of the model.
 """
 MEBIBYTE = 1 << 20
 _owners: Any = WeakTensorKeyDictionary()
-"""Maps each parameter to the wrapper that averages it, across all Managers. The wrapper is not stored as an
-attribute of the parameter, because it would then be pickled with the parameter.
-"""
+"""Maps each parameter to its wrapper. Not a parameter attribute, which would get pickled with it."""
 
 
 class WholeReplica(NamedTuple):
-    """Declares that all ranks of the replica hold one model and run their backward passes together.
+    """Options for a replica whose ranks all train one model and run backward in lockstep.
 
-    The wrapper can then learn the order of the buckets, drop the gradients of unused parameters, and exclude
-    the replica from a step if its gradients are not finite.
+    Passing this enables three features: reordering buckets by gradient arrival, setting ``grad=None`` on
+    unused parameters, and excluding a replica with non-finite gradients from the average.
     """
 
     local_group: Any
-    """The process group for averaging within the replica. None if PyTorch's DDP or FSDP averages there."""
+    """The process group for averaging within the replica. None if PyTorch's DDP or FSDP already does that."""
     overlaps: bool = True
-    """Whether buckets may be sent before the backward pass ends."""
+    """Whether to overlap communication with the backward pass."""
 
 
 class DistributedDataParallel(nn.Module):
-    """Averages each rank's gradients with the same rank of the other replicas during ``backward``.
+    """Averages gradients across replicas during ``backward``.
 
-    It does not average across the ranks of one replica, which may hold different parts of a model. Use
-    ``prepare`` for that. A trainable parameter that a backward pass does not reach gets a zero gradient.
-    ``Optimizer.step`` also averages batch norm statistics; other buffers stay local and are copied only by
-    healing.
+    Rank i averages with rank i of every other replica. The ranks within a replica may hold different parts of
+    a model and are not averaged; use ``prepare`` for that. A trainable parameter that a backward pass does
+    not reach gets a zero gradient. ``Optimizer.step`` also averages batch norm statistics; other buffers stay
+    local and are copied only by healing.
 
     Wrap the model with the same layers frozen on all replicas, including after a resume. You may freeze or
     unfreeze layers later, if all replicas do so before the same step. Unfreezing a layer that was initially
@@ -110,41 +107,36 @@ class DistributedDataParallel(nn.Module):
         self._local_group: Any = whole_replica.local_group if whole_replica else None
         self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
         parameters = list(module.parameters())
-        self._known = [weakref.ref(parameter) for parameter in parameters]  # all parameters at wrap time
+        self._known = [weakref.ref(parameter) for parameter in parameters]
         self._frozen = [weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad]
-        """The initially frozen parameters. Weak references let the model free a parameter that it drops."""
         self._reduced = [parameter for parameter in parameters if parameter.requires_grad]
-        """The parameters to average: those that were trainable when wrapped, and those trainable now.
+        """The parameters that were trainable at construction or are trainable now.
 
-        The set does not depend on earlier freezing and unfreezing, so a restarted replica has the same
-        buckets.
+        The set is independent of freezing history, so that a restarted replica builds the same buckets.
         """
         self._own_reduced()
         loop_of(manager).device = compute_device(self._reduced[0])
         self._layout: list[tuple[object, ...]] = []
         self._buckets: list[Bucket] = []
         self._places: dict[int, tuple[int, int]] = {}
-        """The bucket of each parameter, and its index there, by ``id``."""
+        """Maps ``id(parameter)`` to ``(bucket index, index within the bucket)``."""
         self._units = fsdp_units(module)
         self._order = LaunchOrder() if self._spans_replica else None
         self._reduction: Reduction | None = None
         self._finished: Reduction | None = None
-        """The last finished reduction. It may have postponed some work until just before the commit.
-
-        That work includes checking that the gradients are finite, and dropping those of unused parameters.
-        """
+        """Kept until the commit, because a reduction may defer checks that need a GPU sync."""
         self._backward = NO_BACKWARD
-        """The last backward pass that produced a gradient. Reset when its reduction ends."""
-        self._arrived: set[int] = set()  # IDs of the parameters that got a gradient since the last check
+        """The ID of the backward pass whose gradients are being reduced."""
+        self._arrived: set[int] = set()  # IDs of the parameters whose hook has fired in this step
         self._stale = _StaleGradients()
         self._torch_wrappers = ddp_modules(module)
         self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
-        """Whether a gradient is final when its hook runs. torch's DDP writes gradients after backward."""
+        """Whether to send buckets during backward. PyTorch's DDP prevents this by rewriting gradients."""
         self._ranks_verified = self._spans_replica
         self._reduced_in = 0
-        """The last step whose gradients were reduced. Steps that did not commit also get a number."""
+        """The value of ``manager.steps_begun()`` when the last reduction finished."""
         self._begun_in = 0
-        """The last step in which a reduction began."""
+        """The value of ``manager.steps_begun()`` when the last reduction started."""
         self._gave_gradients_to_frozen = False
         """Whether the last reduction also gave averaged gradients to frozen layers.
 
@@ -158,14 +150,14 @@ class DistributedDataParallel(nn.Module):
             self._finite = FiniteCheck(manager, spans_replica=self._spans_replica)
             description += " with on_nonfinite='exclude'" if self._finite.excludes else ""
         weakref.finalize(self, manager.require_alike(description)).atexit = False
-        ready = weakref.WeakMethod(self._ready)  # otherwise the model would keep this wrapper alive
+        ready = weakref.WeakMethod(self._ready)  # the hooks must not keep this wrapper alive
         for parameter in parameters:
             _hook(parameter, partial(_call, ready))
         loop_of(manager).add_model(manager, self)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the wrapped module."""
-        # During a backward pass, activation checkpointing is recomputing the activations.
+        # A forward call during backward is activation recomputation, so it must not abandon the reduction.
         if not torch.compiler.is_compiling() and current_backward() == NO_BACKWARD:
             self._before_forward()
         return self.module(*args, **kwargs)
@@ -197,27 +189,28 @@ class DistributedDataParallel(nn.Module):
         self._finish()
 
     def end_failed_step(self) -> None:
-        """Run the collectives that a failed step skipped, because the replica's other ranks wait for them."""
+        """Run the intra-replica collectives that a failed step skipped, so that other ranks do not hang."""
         if self._local_group is None or self._manager.errored() is None or self.has_reduced():
             return
         if self._begun_in != self._manager.steps_begun():
             self._abandon_reduction()
         elif self._reduction is None:
-            return  # a reduction began but is gone, so it is unknown which collectives have run
+            return  # the reduction was abandoned midway, so it is unknown which collectives remain
         self._backward = NO_BACKWARD
         self._finish()
 
     def check_before_commit(self) -> None:
-        """Do any work that the reduction postponed. The Manager calls this.
+        """Run the reduction's deferred checks. The Manager calls this.
 
-        Raises ``UsageError`` if the model has gradients that should have been averaged but were not.
+        Raises:
+            UsageError: the model has gradients that should have been averaged but were not.
         """
         self._conclude()
         self._check_parameters()
         self._check_ranks()
 
     def step_counted(self) -> None:
-        """Apply the averaged batch norm statistics after a commit. ``Optimizer.step`` calls this."""
+        """Post-commit callback from ``Optimizer.step``. Applies the averaged batch norm statistics."""
         if self.has_reduced():
             self._statistics.apply()
             if self._order is not None:
@@ -233,12 +226,12 @@ class DistributedDataParallel(nn.Module):
         return self._reduced_in == self._manager.steps_begun()
 
     def trained(self) -> bytes:
-        """Return each parameter's ``requires_grad`` as one byte."""
+        """Return the parameters' ``requires_grad`` flags, one byte each, for a healing peer to copy."""
         known = [reference() for reference in self._known]
         return bytes(parameter is not None and parameter.requires_grad for parameter in known)
 
     def train_those(self, trained: bytes) -> None:
-        """Set each parameter's ``requires_grad`` from a peer's flags. Drop frozen parameters' gradients."""
+        """Apply the ``requires_grad`` flags from a peer's ``trained()``. Frozen parameters lose ``grad``."""
         for reference, is_trained in zip(self._known, trained, strict=True):
             if (parameter := reference()) is not None:
                 parameter.requires_grad_(bool(is_trained))
@@ -256,17 +249,16 @@ class DistributedDataParallel(nn.Module):
         return not self._is_synchronizing
 
     def _ready(self, parameter: torch.Tensor) -> None:
-        """Handle a parameter's accumulated gradient. Autograd calls this during ``backward``."""
         self._stale.used(parameter)
         if self._is_accumulating():
             return
         if id(parameter) not in self._places and wrapper_of(parameter) not in (None, self):
-            return  # this wrapper treats the parameter as frozen, and another wrapper averages it
+            return  # another wrapper averages this parameter
         self._arrived.add(id(parameter))
         if self._backward != current_backward():
             if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
-                # This reduction is left over from an earlier step. ``_before_forward`` normally abandons it,
-                # but cannot in a compiled forward pass.
+                # Abandon an unfinished reduction from an earlier step. ``forward`` normally does this, but
+                # not under ``torch.compile``.
                 self._abandon_reduction()
             self._backward = current_backward()
             after_backward(self._backward_ended)
@@ -296,7 +288,7 @@ class DistributedDataParallel(nn.Module):
             finished.conclude()
 
     def _check_parameters(self) -> None:
-        """Reject a step whose gradients went to parameters that replaced the wrapped ones."""
+        """Raise if a parameter was replaced after wrapping, because its gradient would not be averaged."""
         arrived, self._arrived = self._arrived, set()
         if len(arrived) >= len(self._reduced):
             return
@@ -312,7 +304,7 @@ class DistributedDataParallel(nn.Module):
                 )
 
     def _check_ranks(self) -> None:
-        """Reject a step in which ranks trained the same model on different batches without averaging."""
+        """Raise if this replica's ranks get different batches but do not average their gradients."""
         ranks = loop_of(self._manager).data_ranks
         if ranks == 1 or self._ranks_verified:
             return
@@ -327,7 +319,6 @@ class DistributedDataParallel(nn.Module):
             )
 
     def _own_reduced(self) -> None:
-        """Register this wrapper as the only one that averages the trainable parameters."""
         if not self._reduced:
             raise UsageError(f"{type(self.module).__name__} has no parameter that requires a gradient")
         if any(wrapper_of(parameter) is not None for parameter in self._reduced):
@@ -340,12 +331,7 @@ class DistributedDataParallel(nn.Module):
             _owners[parameter] = weakref.ref(self)
 
     def _follow_unfrozen(self) -> None:
-        """Start or stop averaging initially frozen parameters whose ``requires_grad`` has changed.
-
-        Parameters that another wrapper averages are skipped.
-
-        The parameters stay in the model's order, because gradients arrive in the reverse of that order.
-        """
+        """Update ``_averaged`` after layers were frozen or unfrozen, preserving the model's order."""
         frozen = [parameter for reference in self._frozen if (parameter := reference()) is not None]
         changed = [each for each in frozen if each.requires_grad is not (id(each) in self._places)]
         changed = [each for each in changed if wrapper_of(each) in (None, self)]
@@ -402,7 +388,8 @@ class DistributedDataParallel(nn.Module):
             reduction.give_up()
 
     def _backward_ended(self) -> None:
-        if self._backward != NO_BACKWARD:  # every nested pass queues this callback, so act only once
+        # Each nested (reentrant) backward queues this callback, but it must run only once.
+        if self._backward != NO_BACKWARD:
             self._backward = NO_BACKWARD
             self._finish()
 
@@ -414,7 +401,8 @@ class DistributedDataParallel(nn.Module):
         if not self.has_reduced():
             self._stale.drop(self._reduced)
         reduction.finish()
-        if self._spans_replica and not self._torch_wrappers:  # torch's DDP writes gradients without hooks
+        # PyTorch's DDP sets gradients without firing hooks, so they would be mistaken for stale ones.
+        if self._spans_replica and not self._torch_wrappers:
             self._stale.reduced(self._reduced)
         self._finished = reduction
         self._gave_gradients_to_frozen = reduction.gives_frozen
@@ -422,10 +410,10 @@ class DistributedDataParallel(nn.Module):
 
 
 class _StaleGradients:
-    """Removes gradients that were created by a step that did not commit.
+    """Resets ``grad`` to None if it exists only because of a discarded step.
 
-    ``zero_grad(set_to_none=False)`` keeps them as zeros. Their parameters would then count as used, and
-    weight decay and momentum would change them.
+    ``zero_grad(set_to_none=False)`` would keep such a gradient as zeros. An unused parameter would then look
+    used, and weight decay and momentum would change it.
     """
 
     def __init__(self) -> None:
@@ -433,19 +421,16 @@ class _StaleGradients:
         self._uncommitted: set[int] = set()
 
     def used(self, parameter: torch.Tensor) -> None:
-        """Record that a backward pass has produced this parameter's gradient."""
         self._uncommitted.discard(id(parameter))
 
     def reduced(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Record that a reduction may have given each of these parameters a gradient."""
         self._uncommitted = set(map(id, parameters)) - self._committed
 
     def committed(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Record a commit. The gradients that exist now would also exist in single-process training."""
         self._committed, self._uncommitted = {id(each) for each in parameters if each.grad is not None}, set()
 
     def drop(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Remove the stale gradients. Call before a step's first reduction fills in missing gradients."""
+        """Reset the stale gradients. Call this before the step's first reduction finishes."""
         for parameter in parameters if self._uncommitted else ():
             if id(parameter) in self._uncommitted:
                 parameter.grad = None
@@ -459,11 +444,11 @@ def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:
 
 
 def _hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
-    """Call ``hook`` after each gradient of a parameter, even a frozen one, which may be trained later.
+    """Register a post-accumulate-grad hook, even on a frozen parameter, which may be unfrozen later.
 
-    PyTorch accepts the hook only while the parameter requires a gradient.
+    PyTorch rejects hooks on frozen parameters, so ``requires_grad`` is enabled temporarily.
     """
-    may_be_trained = parameter.is_floating_point() or parameter.is_complex()  # excludes quantized ones
+    may_be_trained = parameter.is_floating_point() or parameter.is_complex()  # skip quantized weights
     if may_be_trained and not parameter.is_inference():
         is_trained = parameter.requires_grad
         parameter.requires_grad_().register_post_accumulate_grad_hook(hook)

@@ -1,8 +1,8 @@
-"""Finds the schedulers and gradient scalers of the optimizers passed to ``prepare()``, and heals them.
+"""Makes LR schedulers and ``GradScaler`` objects fault tolerant without the script registering them.
 
-An optimizer does not know its schedulers, so they are looked up among the objects of the process. The
-training loop still steps the schedulers and scalers itself. If a step is discarded (not committed), this
-module undoes their updates. When a replica heals, it loads their state from a peer.
+An optimizer holds no reference to its schedulers, so they are discovered with ``gc.get_referrers``. The
+training loop keeps stepping them as usual. If a step is discarded rather than committed, this module rolls
+back their updates. When a replica heals (loads a peer's state), their state is transferred too.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ PLATEAU_FIELDS = ("best", "num_bad_epochs", "cooldown_counter")
 SEARCH_BACKOFF = 16
 """The backoff factor of the search for new schedulers.
 
-A learning rate change that no known scheduler made starts a search. Some loops set learning rates manually in
-every step, so the search runs only on the 1st, 16th, 256th, ... such change.
+An unexplained learning rate change may come from an undiscovered scheduler. But some loops set the rate
+manually in every step, so only the 1st, 16th, 256th, ... change triggers a search.
 """
 
 _log = logging.getLogger(__name__)
 
 
 class _Mark(NamedTuple):
-    """The schedulers and hyperparameters at one moment."""
+    """Scheduler state dicts and parameter group settings to roll back to."""
 
     schedulers: dict[str, Any]
     groups: list[dict[str, Any]]
     given_positions: list[Any]
-    """The ``last_epoch`` of each scheduler that the script passed to ``prepare()``."""
+    """The ``last_epoch`` of each scheduler in ``managed_schedulers``."""
 
 
 class DiscoveredState:
-    """One rank's schedulers and scalers.
+    """Tracks the schedulers and scalers discovered on this rank.
 
     Args:
-        given: the schedulers that were passed to ``prepare()`` and that ``optimizer.step()`` advances. Their
-            state is registered with the Manager separately.
+        managed_schedulers: the schedulers that were passed to ``prepare()``. ProcGuard already steps and
+            saves these, so discovery skips them.
 
     Attributes:
         wrappers: ProcGuard's optimizer wrappers. A scheduler may refer to a wrapper instead of its optimizer.
@@ -65,31 +65,28 @@ class DiscoveredState:
         self._scalers: list[Any] = []
         self.wrappers: list[Any] = []
         self._unclaimed: dict[str, Any] = {}
-        """Loaded states of objects that were not found yet."""
+        """State dicts from a peer or checkpoint, for schedulers and scalers that are not yet discovered."""
         self._mark: _Mark | None = None
         self._scaler_marks: list[Any] = []
-        # _undoes is set after a discarded step or a resume, when schedulers must be reset to _mark.
         self._undoes = self._has_stepped = False
         self._agreed: dict[str, int] = {}
         """Each scheduler's ``last_epoch`` when its state was last loaded or synchronized across replicas."""
-        # _changes counts the learning rate changes that no known scheduler made.
         self._changes, self._search_at = 0, 1
         manager.register_state_dict_fn(KEY, self._load, self._state)
         manager.loop_state = self
 
     def resumed(self) -> None:
-        """Record the resumed state, so that scheduler steps before the first training step are undone.
+        """Snapshot the schedulers after resuming from a checkpoint.
 
-        The checkpoint already includes those scheduler steps.
+        If the script steps them before training continues, those calls are rolled back, because the
+        checkpoint already includes them.
         """
         self._undoes, self._mark = True, self._marked()
 
     def state_replaced(self) -> None:
-        """Cancel any pending undo or load, because the script has loaded a checkpoint itself."""
+        """Drop the snapshot and pending state dicts, because newer state has been loaded."""
         self._mark, self._undoes, self._scaler_marks = None, False, []
         self._unclaimed.clear()
-
-    # --- the step -----------------------------------------------------------------------------------
 
     def before_step(self) -> None:
         """Bring the schedulers and scalers up to date before their state is sent to peers or saved."""
@@ -99,7 +96,7 @@ class DiscoveredState:
         self.agree()
 
     def step_began(self) -> None:
-        """Record the state to restore if this step is discarded."""
+        """Take a snapshot to roll back to if this step is discarded."""
         self._mark = self._marked()
 
     def step_ended(self, *, committed: bool) -> None:
@@ -113,7 +110,7 @@ class DiscoveredState:
                 del self._unclaimed[name]
 
     def undo(self) -> None:
-        """After a discarded step or a resume, revert what the loop has done to schedulers and scalers."""
+        """Roll back the schedulers and scalers after a discarded step or a resume. Otherwise, do nothing."""
         marks, self._scaler_marks = self._scaler_marks, []
         for scaler, state in zip(self._scalers, marks, strict=False):
             scaler.load_state_dict(state)
@@ -126,9 +123,9 @@ class DiscoveredState:
                 self._restore_groups(self._mark)
 
     def use_scaler(self, scaler: Any) -> None:
-        """Register the scaler that calls ``optimizer.step``, and load any state that is pending for it.
+        """Register the scaler that is stepping the optimizer, and load its pending state dict, if any.
 
-        If loading changes the scale, fail the current step, whose gradients used the old scale.
+        If the loss scale changes, the step is discarded, because its gradients used the old scale.
         """
         if not any(each is scaler for each in self._scalers):
             scale = scaler.get_scale()
@@ -137,7 +134,7 @@ class DiscoveredState:
                 self._manager.heal_again("its GradScaler had not been restored yet")
 
     def agree(self) -> None:
-        """Copy the first replica's ``ReduceLROnPlateau`` state to all replicas, whose metrics may differ."""
+        """Broadcast the first replica's ``ReduceLROnPlateau`` state, since metrics differ by replica."""
         for name, each in sorted(self._schedulers.items()):
             if not isinstance(each, ReduceLROnPlateau) or self._agreed.get(name, 0) == each.last_epoch:
                 continue
@@ -155,8 +152,6 @@ class DiscoveredState:
                 restore_group(group, {"lr": rate})
             each._last_lr = [copied(group["lr"]) for group in groups]
 
-    # --- the state ----------------------------------------------------------------------------------
-
     def _objects(self) -> dict[str, Any]:
         return dict(self._schedulers) | {f"scaler {i}": each for i, each in enumerate(self._scalers, 1)}
 
@@ -172,7 +167,7 @@ class DiscoveredState:
             self._claim(name, each)
 
     def _claim(self, name: str, each: Any) -> bool:
-        """Load the state that is pending for a scheduler or scaler. Return whether there was any."""
+        """Load the pending state dict for ``name`` into ``target``. Return False if there is none."""
         if name not in self._unclaimed:
             return False
         each.load_state_dict(self._unclaimed.pop(name))
@@ -199,10 +194,7 @@ class DiscoveredState:
         for group, values in zip(self._groups(), mark.groups, strict=False):
             restore_group(group, values)
 
-    # --- the search ---------------------------------------------------------------------------------
-
     def _may_have_new_scheduler(self) -> bool:
-        """Return whether to search again, because a learning rate changed and no known scheduler did that."""
         mark = self._mark
         if mark is None or mark.given_positions != [_position(each) for each in self._given]:
             return False
@@ -232,24 +224,22 @@ class DiscoveredState:
                 self._changes, self._search_at = 0, 1
                 if self._claim(name, each) and self._mark is not None:
                     self._mark.schedulers[name] = copied(each.state_dict())
-                    # The scheduler's constructor has reset the learning rates.
+                    # The new scheduler's constructor reset the learning rates, so restore them.
                     self._restore_groups(self._mark)
         if not self._scalers and "scaler 1" in self._unclaimed and len(scalers := _enabled_scalers()) == 1:
-            # If there are several scalers, ``use_scaler`` identifies the right one later.
+            # Adopt a scaler only if it is the only one. Otherwise, wait for ``use_scaler``.
             self._add_scaler(scalers[0])
 
     def acts_on_optimizer(self, scheduler: Any) -> bool:
-        """Return whether this scheduler acts on one of the prepared optimizers."""
         return self._index_of(scheduler) is not None
 
     def _index_of(self, candidate: Any) -> int | None:
-        """Return the index of the optimizer that a scheduler acts on."""
         target = getattr(candidate, "__dict__", {}).get("optimizer")
         target = getattr(target, "__dict__", {}).get("optim", target)  # unwrap ProcGuard's Optimizer
         return next((index for index, each in enumerate(self._optimizers) if each is target), None)
 
     def _named(self, schedulers: list[Any]) -> dict[str, Any]:
-        """Give each scheduler a name that is the same in every process. Nested schedulers are left out."""
+        """Key the schedulers by names that match across processes. Skip managed and nested schedulers."""
         inner = {
             id(part) for each in (*schedulers, *self._given) for part in vars(each).get("_schedulers", ())
         }
@@ -277,7 +267,7 @@ class DiscoveredState:
 
 
 def _referrers(optimizers: Sequence[Any]) -> list[Any]:
-    """Return the scheduler-like objects that have one of these optimizers as an attribute."""
+    """Return the scheduler-like objects that refer to any of the optimizers."""
     found = gc.get_referrers(*optimizers)
     if attributes := [each for each in found if type(each) is dict and "optimizer" in each]:
         found += gc.get_referrers(*attributes)

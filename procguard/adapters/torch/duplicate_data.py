@@ -1,4 +1,4 @@
-"""Warns if replicas that load their own data all train on the same batches."""
+"""Warns if all replicas train on identical batches, as when a script shards its data by ``RANK`` alone."""
 
 from __future__ import annotations
 
@@ -30,17 +30,16 @@ class DuplicateData:
         self._has_warned = False
 
     def saw_inputs(self, inputs: Any) -> None:
-        """Record the arguments of a forward pass."""
         if self._is_due():
             self._inputs += [_fingerprint(each) for each in tree_leaves(inputs) if _is_dense(each)]
 
     def saw_gradient(self, gradient: torch.Tensor | None) -> None:
-        """Record a gradient before it is averaged across replicas."""
+        """Record a local gradient, before it is averaged across replicas."""
         if self._is_due() and _is_dense(gradient):
             self._gradients.append(_fingerprint(gradient))
 
     def compare(self) -> None:
-        """Compare the fingerprints if a check is due. Call this on all replicas before the commit."""
+        """Compare the fingerprints across replicas. This is a collective; call it before every commit."""
         manager = self._manager
         if not self._is_due() or manager.errored() is not None or manager.num_participants() < 2:
             return
@@ -73,7 +72,7 @@ def _is_dense(value: Any) -> bool:
 
 
 def _fingerprint(tensor: Any) -> torch.Tensor:
-    """Weight a sample of the values by position, so that one-hot or permuted batches differ."""
+    """Return a position-weighted sum of a strided sample. A plain sum would ignore permutations."""
     values = local(tensor).detach().flatten()
     values = values[:: 1 + len(values) // 65521]
     values = (values.real if values.is_complex() else values).double()
