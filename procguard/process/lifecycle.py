@@ -1,25 +1,16 @@
-"""The state machine for one worker: takes events and ``now`` (monotonic seconds), and returns effects.
+"""The start/stop state machine of one worker process. Does no I/O.
 
-Commands are queued and run in order, so none is rejected as busy. Starting a running worker or stopping a
-stopped one succeeds immediately.
+The caller feeds it events with the current monotonic time, and performs the effects that it returns. Start
+and stop commands are idempotent and run in order.
 
-==========  =========================================  ====================================================
-stage       what is running                            what ends the stage
-==========  =========================================  ====================================================
-IDLE        nothing                                    a start
-WAITING     nothing; a start is scheduled              the end of the delay; a start; a stop (cancels it)
-RUNNING     the main process                           its exit; a stop
-STOPPING    the main process, after a stop request     its exit; the main process surviving SIGKILL
-CLEANUP     orphans of the main process, if any        the last orphan's exit; an orphan surviving SIGKILL
-UNKILLABLE  a process that survived SIGKILL            its exit
-==========  =========================================  ====================================================
+A worker has one *main process*. Descendants that outlive it are *orphans*. To stop a worker:
 
-A stop signals only the main process, so that it can shut down its children without seeing them crash.
-SIGKILL follows at the stop's deadline.
+1. Only the main process gets the stop signal, so that it can shut down its children cleanly.
+2. After the main process exits, the orphans get the stop signal too (it may have been a shell wrapper).
+3. Whatever is still alive after ``stop_timeout_s`` gets SIGKILL.
 
-Descendants that outlive the main process are called orphans. They get the same stop signal and deadline,
-because the main process may be just a shell wrapper. After a *crash*, orphans are killed immediately, because
-they may hold GPU memory or a port that the replacement needs. A start waits until all orphans have exited.
+If the main process exits on its own, orphans are killed immediately, because they may hold GPU memory or a
+port. A new start waits until all orphans have exited.
 """
 
 from __future__ import annotations
@@ -46,7 +37,15 @@ KILL_WAIT_S = 5.0
 
 
 class Stage(Enum):
-    """Lifecycle stages. See the table in the module docstring."""
+    """The internal state of a worker.
+
+    - ``IDLE``: nothing is running.
+    - ``WAITING``: a delayed start is scheduled.
+    - ``RUNNING``: the main process is running.
+    - ``STOPPING``: the main process was signaled and has not exited yet.
+    - ``CLEANUP``: the main process has exited, but orphans may remain.
+    - ``UNKILLABLE``: a process has survived SIGKILL.
+    """
 
     IDLE = auto()
     WAITING = auto()
@@ -61,7 +60,7 @@ class Stage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class StartRequested:
-    """A request to start the worker. ``command`` is a caller-chosen ID that ``CommandDone`` returns."""
+    """A request to start the worker. ``command`` is a request ID, which is echoed in ``CommandDone``."""
 
     command: int
     delay_s: float = 0.0
@@ -69,7 +68,7 @@ class StartRequested:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """A request to stop the worker. ``force`` sends SIGKILL immediately, even during an earlier stop."""
+    """A request to stop the worker. ``force`` sends SIGKILL immediately, even during a graceful stop."""
 
     command: int
     stop: Stop
@@ -79,12 +78,12 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class Spawned:
-    """``Spawn`` succeeded, or a running worker was adopted from a previous guard (supervisor process)."""
+    """The process was started, or was found still running after the supervisor restarted."""
 
 
 @dataclass(frozen=True, slots=True)
 class SpawnFailed:
-    """``Spawn`` failed."""
+    """The process could not be started. ``why`` is the error message."""
 
     why: str
 
@@ -101,7 +100,7 @@ class MainProcessExited:
 
 @dataclass(frozen=True, slots=True)
 class OrphansFound:
-    """The number of orphans left. Sent in response to ``EndOrphans``, and again after orphans exit."""
+    """Reports how many orphans remain. Sent in response to ``EndOrphans``, and whenever orphans exit."""
 
     count: int
 
@@ -161,12 +160,12 @@ class PublishUnkillable:
 
 @dataclass(frozen=True, slots=True)
 class CleanUp:
-    """Reap the main process and remove its records, now that all processes have exited."""
+    """All processes have exited. Reap the main process and delete the worker's on-disk process record."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandDone:
-    """A command completed. If a start failed, ``error`` is the message to raise to its caller."""
+    """A start or stop request has completed. If a start failed, ``error`` is the exception message."""
 
     command: int
     ok: bool
@@ -187,8 +186,6 @@ Effect = (
 
 
 class Lifecycle:
-    """One worker's state machine. ``stop_timeout_s`` is the time between the stop signal and SIGKILL."""
-
     def __init__(self, stop_timeout_s: float) -> None:
         self.stop_timeout_s = stop_timeout_s
         self.stage = Stage.IDLE
@@ -200,7 +197,6 @@ class Lifecycle:
         self._queue: deque[StartRequested | StopRequested] = deque()
         self._spawning: StartRequested | None = None
         self._stopping: list[int] = []
-        """IDs of the stop commands that are waiting for all processes to exit."""
         self._stop: Stop | None = None
         self._killed = False
         self._main_process_running = False
@@ -287,7 +283,7 @@ class Lifecycle:
             yield CommandDone(command.command, True)
         elif self.stage is Stage.UNKILLABLE:
             yield CommandDone(command.command, False)
-            yield self._kill_all()  # the process may have become killable
+            yield self._kill_all()  # retry SIGKILL on the stuck process
         else:
             self._stopping.append(command.command)
             if self.stage is Stage.RUNNING:
@@ -322,7 +318,7 @@ class Lifecycle:
         self.last_exit = not_started(why)
         self._idle_state = WorkerState.FAILED
         command, self._spawning = self._spawning.command, None
-        # No caller waits for a delayed start, so publish the error as a failed exit instead of raising it.
+        # No caller is waiting on a delayed start, so report its failure as an exit event.
         yield CommandDone(command, False, why) if command else PublishExit(self.last_exit)
 
     def _main_process_exited(self, event: MainProcessExited, now: float) -> Iterator[Effect]:

@@ -1,13 +1,19 @@
-"""A worker's log file, which is rotated in place by moving its oldest output to a backup.
+"""In-place rotation of a log file that a worker process keeps open.
 
-Rotation is lossless on file systems that can remove a range from the front of a file (ext4, XFS). Elsewhere
-the file is truncated, which loses any output written in the few microseconds between the last copy and the
-truncation.
+A rotation has three steps:
 
-Byte offsets stay valid across rotations and crashes. A rotation has three steps: copy the front of the file
-to a backup, overwrite the first bytes with a unique mark, and cut (remove) the front. After a crash, the mark
-shows whether the cut has happened. Comparing the file with the backup would not show that, because a log may
-repeat the same line.
+1. Copy the front of the file to a backup.
+2. Overwrite the first bytes of the file with a random marker.
+3. *Cut* (remove) the front of the file.
+
+If the supervisor crashes midway, the marker shows whether step 3 happened. Comparing the file with the backup
+would be ambiguous, because logs repeat lines.
+
+The cut is lossless where ``FALLOC_FL_COLLAPSE_RANGE`` is supported (ext4, XFS). Elsewhere the file is
+truncated, which can lose a few microseconds of output.
+
+A *log offset* counts from the first byte ever written, so it stays valid across rotations. A *run* is one
+execution of the worker; successive runs append to the same file.
 """
 
 from __future__ import annotations
@@ -42,36 +48,32 @@ CATCH_UP_ROUNDS_MAX = 100
 
 
 class LogFile:
-    """A rotating log file. Thread-safe; reads wait for a rotation in progress.
-
-    ``bytes_max`` and ``backups`` may be changed. The file is not rotated until they are set.
-    """
+    """A rotating log file. Thread-safe. Rotation is disabled until ``bytes_max`` is set."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.bytes_max: int | None = None
         self.backups = 0
         self.size_seen = 0
-        """The size at the last check, which ``LogFiles`` uses to estimate the growth rate."""
+        """The file size at the previous rotation check, used to estimate the growth rate."""
         self._lock = threading.Lock()
-        """Held for a whole rotation, so that readers wait for it."""
+        """Held for a whole rotation, and by readers."""
         self._run_lock = threading.Lock()
-        """Held only briefly, for example while the front of the file is removed."""
+        """Protects ``_run_start`` and ``_open_log``, so that starting a run need not wait for a rotation."""
         self._run_start = 0
-        """The position where the current run's output starts, or -N if its first N bytes were rotated out."""
+        """Where the current run's output begins in the file. Negative if that part was rotated out."""
         self._position: Position | None = None
         self._size_known = 0
-        """The last observed size. A smaller size means that another program truncated the file."""
         self._open_log: OpenLog | None = None
-        """Set while a worker writes to the file. Guarded by ``_run_lock``."""
+        """The file that the running worker has open, even if it was deleted or renamed."""
 
     def begin_run(self, descriptor: int | None, writer: tuple[int, int] | None = None) -> None:
-        """Mark the start of a worker's run.
+        """Mark the start of a run.
 
         Args:
-            descriptor: The descriptor that a newly started process will write to. If given, the file's
-                existing content belongs to earlier runs. If None, it belongs to this run.
-            writer: The PID of an adopted worker, and its descriptor for this file.
+            descriptor: For a new process, the file descriptor that it will write to. Existing content is then
+                attributed to earlier runs. None for a worker that is already running.
+            writer: For a worker that is already running, its ``(pid, fd)`` for this file.
         """
         self.end_run()
         with self._run_lock:
@@ -82,10 +84,7 @@ class LogFile:
                 )
 
     def end_run(self) -> None:
-        """Release the worker's file.
-
-        If the file was deleted or renamed, its remaining output is first moved to the configured path.
-        """
+        """Mark the end of a run. If the file was deleted or renamed, move its last output to ``path``."""
         with self._run_lock:
             detached = self._open_log is not None and not self._open_log.is_attached
         if detached:
@@ -97,9 +96,9 @@ class LogFile:
             self._open_log = None
 
     def tail(self, bytes_max: int, *, wait: bool = True) -> bytes:
-        """Return up to ``bytes_max`` of the last retained bytes of the current run's output.
+        """Return the last ``bytes_max`` bytes of the current run's output, or as many as are available.
 
-        During a rotation, ``wait=False`` returns no bytes instead of blocking.
+        With ``wait=False``, return ``b""`` instead of blocking on a rotation.
         """
         if not self._lock.acquire(blocking=wait):
             return b""
@@ -113,12 +112,16 @@ class LogFile:
             self._lock.release()
 
     def read(self, offset: int | None, bytes_max: int) -> LogPart:
-        """Read from ``offset``, skipping discarded bytes. With ``offset=None``, read the end of the log."""
+        """Read from a log offset, skipping any bytes that no longer exist. None reads the end of the log."""
         with self._lock:
             return read_part(self.path, self._settled(), offset, bytes_max)
 
     def advance(self, offset: int) -> None:
-        """If the log ends before ``offset``, assume it was recreated, and make ``offset`` its start."""
+        """Keep log offsets monotonic after the log was deleted and recreated.
+
+        ``offset`` is the log offset that a reader has already reached. If the log ends before that offset,
+        its bytes are renumbered to start there.
+        """
         with self._lock:
             if self._settled().start + size_of(self.path) < offset:
                 self._save_position(Position(offset, offset))
@@ -129,7 +132,7 @@ class LogFile:
             self._settled()
 
     def cut_front(self, *, keep: bool) -> None:
-        """Remove whole blocks from the front. With ``keep``, they become the newest backup.
+        """Rotate the file. With ``keep=False``, discard the removed output instead of backing it up.
 
         Raises:
             OSError: The file was not cut.
@@ -143,7 +146,7 @@ class LogFile:
                     copy(source, target, 0, whole)
                 self._mark(source)
                 self._cut_copied(source)
-                with contextlib.suppress(OSError):  # retried at the next check
+                with contextlib.suppress(OSError):  # ``settle`` retries the rename
                     self._name_backup()
             elif not keep and size >= BLOCK_BYTES:
                 self._mark(source, size // BLOCK_BYTES * BLOCK_BYTES)
@@ -152,26 +155,24 @@ class LogFile:
             self._follow_external_changes()
 
     def drop_unfinished_backup(self) -> None:
-        """Remove a backup that could not be written completely."""
         with contextlib.suppress(OSError):
             self._unfinished.unlink()
 
     def drop_oldest_backup(self) -> None:
-        """Remove the oldest backup to free disk space."""
         for number in range(self.backups, 0, -1):
             if backup(self.path, number).exists():
                 with contextlib.suppress(OSError):
                     backup(self.path, number).unlink()
                 return
 
-    # --- with ``_lock`` held
+    # --- The methods below require ``_lock`` ---
 
     @property
     def _unfinished(self) -> Path:
         return self.path.with_name(f"{self.path.name}.tmp")
 
     def _settled(self, *, is_final: bool = False) -> Position:
-        """Return the log's up-to-date offsets and rotation state. ``is_final`` means the run is ending."""
+        """Implements ``settle``. Pass ``is_final`` when the worker has exited."""
         if self._position is None:
             self._position = read_position(self.path)
         if self._position.stage is not Stage.IDLE:
@@ -180,20 +181,20 @@ class LogFile:
         return self._position
 
     def _follow_external_changes(self, *, is_final: bool = False) -> None:
-        """Keep offsets valid and output flowing after the file was truncated, deleted, or renamed."""
+        """Handle truncation, deletion or renaming of the file by another program, such as logrotate."""
         assert self._position is not None
         with self._run_lock:
             size, log = size_of(self.path), self._open_log
             detached = log if log is not None and not log.is_attached else None
             if detached is not None:
-                size = size_of(self.path)  # the first size may predate the deletion or rename
+                size = size_of(self.path)  # the earlier stat may have raced with a delete or rename
             elif log is not None:
                 log.mark_attached(size)
             if size < self._size_known:
                 self._save_position(self._position.after_cut(self._size_known, kept=False))
                 self._run_start = 0
             if detached is not None:
-                with contextlib.suppress(OSError):  # retried at the next check
+                with contextlib.suppress(OSError):  # ``settle`` retries the move
                     detached.move_output(0 if is_final else self.bytes_max or 0)
                 size = size_of(self.path)
             self._size_known = size
@@ -225,10 +226,7 @@ class LogFile:
             self._cut_copied(source)
 
     def _mark(self, source: int, cut: int = 0) -> None:
-        """Overwrite the file's first bytes with a unique mark. The caller makes any backup beforehand.
-
-        ``cut`` is the number of bytes that this rotation discards, or 0 if it keeps a backup.
-        """
+        """Write the marker. ``cut`` is the number of bytes to discard, or 0 if they are backed up."""
         assert self._position is not None
         mark = f"[{secrets.token_hex(16)}]\n"
         marking = self._position._replace(stage=Stage.MARKING, mark=mark, cut=cut)
@@ -253,7 +251,7 @@ class LogFile:
                 os.ftruncate(source, 0)
                 self._run_start -= size
         self._save_position(self._position.after_cut(size, kept=False))
-        self._run_start = max(0, self._run_start)  # the removed output has no backup
+        self._run_start = max(0, self._run_start)
 
     def _copy_rest_and_truncate(self, source: int, copied: int) -> int:
         with opened(self._unfinished, os.O_WRONLY) as target:
@@ -292,7 +290,7 @@ def copy(source: int, target: int, begin: int, size: int) -> None:
     end = begin + size
     while begin < end:
         sent = os.sendfile(target, source, begin, min(COPY_BYTES, end - begin))
-        if not sent:  # truncated by another program
+        if not sent:  # another program truncated the source
             return
         begin += sent
 

@@ -1,4 +1,4 @@
-"""A range of a worker's output, addressed by offsets that survive log rotation."""
+"""The result type for reading a worker's log by offset."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 
 class LogPart(NamedTuple):
-    """Bytes from a log. Offsets count from the first byte ever written, even if it was rotated out."""
+    """A chunk of a log. Offsets count from the first byte ever written, so they survive rotation."""
 
     offset: int
-    """The offset of ``content``. Greater than requested if older bytes were rotated out."""
+    """The offset of ``content``. It exceeds the requested offset if those bytes no longer exist."""
     content: bytes
     end: int
     """The offset of the current end of the log."""

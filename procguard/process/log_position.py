@@ -1,9 +1,11 @@
-"""Tracks the offset at which a rotated log file starts, counted from the first byte ever written.
+"""Persistent byte offsets for a rotating log, and reads that span its backups.
 
-``x.log`` holds the newest output, ``x.log.1`` the output before that, and so on. From the first rotation on,
-``.x.log.start`` stores the offset of the first byte of ``x.log``. A rotation cuts (removes) the front of
-``x.log``, and SIGKILL can interrupt it at any point. The stage of the rotation is therefore saved too, so
-that the next process that opens the log can finish the rotation.
+``x.log`` holds the newest output, ``x.log.1`` the output before that, and so on. Offsets count from the first
+byte ever written. The *position file*, ``.x.log.start``, stores the offset at which ``x.log`` begins.
+
+A rotation copies the front of ``x.log`` to a backup, overwrites the first bytes with a random marker, and
+then *cuts* (removes) the front. The position file also records this progress, so that an interrupted rotation
+can be finished after a crash.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from procguard.process.log_offsets import LogPart
 from procguard.system.files import opened
 
 _RECORD_BYTES = 256
-"""The size of the position file. It is small enough that SIGKILL cannot leave it partly written."""
+"""The fixed size of the position file. A write this small cannot be torn by SIGKILL."""
 
 
 class Stage(str, Enum):
@@ -26,27 +28,27 @@ class Stage(str, Enum):
 
     IDLE = "idle"
     MARKING = "marking"
-    """The file's first bytes may already have been overwritten with a unique mark (see ``log_file``)."""
+    """The marker is about to be written, or may have been written already."""
     MARKED = "marked"
-    """The mark was written. If the file still starts with it, the cut has not happened."""
+    """The marker was written. If the file still starts with it, the cut has not happened yet."""
     MOVING = "moving"
-    """The file was cut, but the new backup has not been renamed yet."""
+    """The cut is done, but the backup still has its temporary name."""
 
 
 class Position(NamedTuple):
-    """A log's offsets, counted from the first byte ever written, and its rotation state."""
+    """The contents of the position file."""
 
     start: int = 0
-    """The offset of the file's first byte."""
+    """The offset of the first byte of ``x.log``."""
     kept_from: int = 0
-    """The offset just past the last output that was cut without a backup. Reads never start before it."""
+    """The lowest offset that may be read. It advances when output is discarded without a backup."""
     stage: Stage = Stage.IDLE
     mark: str = ""
     cut: int = 0
-    """The number of bytes that the current rotation discards. It is 0 if the rotation keeps a backup."""
+    """The number of bytes that the rotation in progress will discard, or 0 if it makes a backup."""
 
     def after_cut(self, size: int, *, kept: bool) -> Position:
-        """Return the position after ``size`` bytes were removed from the front."""
+        """Return the position after cutting ``size`` bytes. ``kept`` means that they were backed up."""
         start = self.start + size
         return Position(start, self.kept_from if kept else start, Stage.MOVING if kept else Stage.IDLE)
 
@@ -70,7 +72,6 @@ def write_position(path: Path, position: Position) -> None:
 
 
 def position_file(path: Path) -> Path:
-    """Return the path of the position file, which is hidden so that it is not mistaken for a log."""
     return path.with_name(f".{path.name}.start")
 
 
@@ -93,7 +94,7 @@ def keep_as_backup(source: Path, path: Path, backups: int) -> None:
 
 
 def read_part(path: Path, position: Position, offset: int | None, bytes_max: int) -> LogPart:
-    """Read from ``offset``, or the last bytes if it is None, across the backups and the file."""
+    """Read up to ``bytes_max`` bytes of the log and its backups. ``offset=None`` reads the end."""
     end = position.start + size_of(path)
     wanted = end - bytes_max if offset is None else offset
     wanted = min(max(wanted, position.kept_from), end)

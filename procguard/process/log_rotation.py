@@ -1,13 +1,11 @@
-"""Log files for worker stdout and stderr, rotated by size.
+"""Size-based rotation of the workers' stdout and stderr files.
 
-A worker appends directly to its file (O_APPEND) instead of writing to a pipe. The guard therefore does no
-work per write, and cannot block the worker. Logging also continues if the guard is killed. However, rotation
-cannot rename the file, because the worker keeps it open. Instead, ``log_file`` copies the oldest part to
-``x.log.1`` and removes it in place.
+Workers append directly to their files instead of writing to a pipe, so the supervisor can never block them,
+and logging continues if it is killed. Because a worker keeps its file open, the file is rotated in place
+rather than renamed; see ``log_file``.
 
-Rotation has its own thread, so that copying tens of megabytes does not delay failure detection. It checks
-sizes every second, or more often if a file grows quickly. On a full disk it logs an error, deletes old
-backups, and discards rotated output. Workers keep running.
+Rotation runs on its own thread, so that large copies do not delay failure detection. If the disk is full, old
+output is discarded and the workers keep running.
 """
 
 from __future__ import annotations
@@ -35,9 +33,9 @@ JOIN_TIMEOUT_S = 10.0
 
 
 class LogFiles:
-    """The log files of all workers, and the rotation thread, which starts with the first file.
+    """Manages the log files of all workers.
 
-    Thread-safe. Opening a file does not wait for a rotation, but ``tail``, ``read`` and ``close`` do.
+    Thread-safe. ``tail``, ``read`` and ``close`` block during a rotation, but ``open`` does not.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -52,9 +50,9 @@ class LogFiles:
         """Log directories whose disk was full at the last check."""
 
     def open(self, path: Path, *, bytes_max: int, backups: int) -> int:
-        """Open a file for a worker's next process (a new *run*) to append to, and start rotating the file.
+        """Open a log file for a worker that is about to start, and begin rotating it.
 
-        The caller closes the returned descriptor.
+        The caller must close the returned file descriptor.
 
         Raises:
             UsageError: The file cannot be written.
@@ -84,9 +82,8 @@ class LogFiles:
         """Start rotating a file.
 
         Args:
-            descriptor: The descriptor that a newly started worker will write to. If given, the file's
-                existing content belongs to earlier runs of the worker.
-            writer: The PID of an adopted worker, and its descriptor for this file.
+            descriptor: For a new worker process, the file descriptor that it will write to.
+            writer: For a worker that is already running, its ``(pid, fd)`` for this file.
         """
         file = self._file(path)
         file.begin_run(descriptor, writer)
@@ -97,7 +94,7 @@ class LogFiles:
                 self._thread.start()
 
     def forward(self, path: Path, destination: Path | None) -> None:
-        """Copy the file's new output to a stream from now on. None stops forwarding."""
+        """Tee the file's new output to ``destination``, such as ``/dev/stdout``. None turns this off."""
         with self._lock:
             if destination is not None and destination not in self._forwarders:
                 self._forwarders[destination] = Forwarder(destination)
@@ -109,34 +106,32 @@ class LogFiles:
                 forwarder.remove(path)
 
     def end_run(self, path: Path) -> None:
-        """Record that the worker that wrote to the file has exited."""
+        """Call this when the worker that writes to ``path`` has exited."""
         if file := self._files.get(path):
             file.end_run()
 
     def remove(self, path: Path) -> None:
-        """Stop managing a file that is no longer written to."""
         self.end_run(path)
         self.forward(path, None)
         with self._lock:
             self._files.pop(path, None)
 
     def tail(self, path: Path, bytes_max: int, *, wait: bool = True) -> bytes:
-        """Return up to ``bytes_max`` of the last retained bytes of the current run's output.
+        """Return up to ``bytes_max`` bytes from the end of the output since the worker last started.
 
-        During a rotation, ``wait=False`` returns no bytes instead of blocking.
+        With ``wait=False``, return ``b""`` instead of blocking on a rotation.
         """
         return self._file(path).tail(bytes_max, wait=wait)
 
     def read(self, path: Path, offset: int | None, bytes_max: int) -> LogPart:
-        """Read from ``offset``, skipping discarded bytes. With ``offset=None``, read the end of the log."""
+        """Read from ``offset``, counted from the first byte ever written. None reads the end of the log."""
         return self._file(path).read(offset, bytes_max)
 
     def advance(self, path: Path, offset: int) -> None:
-        """If the log ends before ``offset``, assume it was recreated and number its bytes from ``offset``."""
+        """Keep offsets monotonic after the log was deleted and recreated. See ``LogFile.advance``."""
         self._file(path).advance(offset)
 
     def close(self) -> None:
-        """Stop the rotation thread, release the files, and flush the forwarders."""
         self._closing.set()
         if self._thread is not None:
             self._thread.join(JOIN_TIMEOUT_S)
@@ -204,7 +199,7 @@ class LogFiles:
             self._report(f"space {folder}", f"{folder}: the disk is full; worker output may be lost")
 
     def _report(self, about: str, text: str) -> None:
-        """Log an error at most once per minute for each ``about`` key."""
+        """Log ``text`` as an error, at most once per minute for each ``about`` key."""
         now = self._clock()
         if now >= self._next_report_at.get(about, now):
             self._next_report_at[about] = now + REPORT_INTERVAL_S
@@ -212,7 +207,7 @@ class LogFiles:
 
 
 def next_check_s(size: int, grown: int, elapsed_s: float, bytes_max: int) -> float:
-    """Return the seconds until a file's next size check, based on how fast it approaches ``bytes_max``."""
+    """Return the delay until the next size check of a file that grew by ``grown`` bytes in ``elapsed_s``."""
     if grown <= 0 or elapsed_s <= 0:
         return CHECK_INTERVAL_S
     room_s = max(0, bytes_max - size) / (grown / elapsed_s)

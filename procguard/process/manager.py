@@ -4,14 +4,15 @@
     manager.register_worker_config("w0", {"command": "python train.py"})
     manager.start_worker("w0")
 
-Methods may be called from any thread, and block until done unless documented otherwise. Commands for one
-worker run in order and are never rejected as busy. All work runs on one lazily started thread that waits on
-the workers' pidfds, so exits are detected immediately.
+Methods may be called from any thread, and block until done unless documented otherwise. Commands for the same
+worker are queued and run in order. A single event loop thread does the work, and detects exits immediately
+through pidfds.
 
 ``ProcessManager`` does not restart workers automatically, assign tasks, or check health. It installs no
-signal handlers and never waits for children that belong to the host program.
+signal handlers and never reaps the application's other child processes.
 
-To *adopt* a worker is to resume watching it after a restart of the *guard*, ProcGuard's process supervisor.
+The *guard* is ProcGuard's process supervisor. After a restart, it can *adopt* (resume managing) workers that
+are still running. An *orphan* is a descendant that outlives a worker's main process.
 """
 
 from __future__ import annotations
@@ -73,8 +74,10 @@ LOGS = "logs"
 TAIL_BYTES = 64 << 10
 ORPHANS_INTERVAL_S = 5.0
 LISTENERS_WAIT_S = 1.0
-"""How long ``close`` waits for the trainers' listeners (monitor processes) to report the trainers' exits to
-the lighthouse. The wait is limited because the lighthouse may be down.
+"""How long ``close`` waits for *listeners* to exit.
+
+A listener is a helper process that reports a trainer's exit to the lighthouse (the coordination server),
+which may be unreachable.
 """
 
 
@@ -99,7 +102,7 @@ class ProcessManager:
         self._closed = False
         self._made_context: WorkerContext | None = None
         try:
-            # Absolute, because a worker's working_dir may differ and this process may change directory.
+            # Use an absolute state_dir, because the working directory may differ or change.
             self.state_dir = Path(state_dir or tempfile.mkdtemp(prefix="procguard-")).absolute()
             self._book = RecordBook(self.state_dir)
         except OSError as error:
@@ -114,7 +117,8 @@ class ProcessManager:
 
         Args:
             worker_id: Unique name of the worker.
-            config: Worker settings, with the keys of a ``workers`` entry. ``worker_id`` is optional.
+            config: The same settings as in an entry under ``workers`` in the configuration file. The
+                ``worker_id`` key may be omitted.
 
         Raises:
             UsageError: A setting is invalid.
@@ -244,9 +248,10 @@ class ProcessManager:
         return started
 
     def kill_worker(self, worker_id: str, signal: str | int) -> bool:
-        """Send a signal to a worker's main process. A resulting exit does not count as a requested stop.
+        """Send a signal to a worker's main process.
 
-        Returns False if the worker is not running. Raises ``UsageError`` if the signal is invalid.
+        Unlike with :meth:`stop_worker`, a resulting exit is treated as unexpected. Returns False if the
+        worker is not running. Raises ``UsageError`` if the signal is invalid.
         """
         worker = self._worker(worker_id)
         number = signal_number(signal, "signal")
@@ -268,7 +273,7 @@ class ProcessManager:
         return self._made_context.log_files.full_directories if self._made_context else ()
 
     def tail(self, worker_id: str, bytes_max: int = TAIL_BYTES, stream: str = "stderr") -> bytes:
-        """Return up to ``bytes_max`` bytes from the end of the output of the worker's latest run."""
+        """Return the last ``bytes_max`` bytes of the worker's output since its latest start."""
         return self._context.log_files.tail(self._log_path(worker_id, stream), bytes_max)
 
     def read_log(
@@ -286,10 +291,10 @@ class ProcessManager:
         return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
 
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
-        """Keep the log's offsets from going backward after the log was deleted and recreated.
+        """Keep log offsets monotonic after the log was deleted and recreated.
 
-        ``offset`` is a position that the log is known to have reached. If the log now ends before that
-        position, its bytes are renumbered to start at ``offset``.
+        ``offset`` is the offset that a reader has already reached. If the log ends before that offset, its
+        bytes are renumbered to start there.
         """
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 
@@ -318,7 +323,7 @@ class ProcessManager:
         """Adopt unregistered workers that a previous guard with the same ``state_dir`` left running.
 
         Returns:
-            Their recorded settings by worker ID, which are sufficient only for stopping them.
+            A partial configuration per worker ID, sufficient to stop the worker but not to restart it.
         """
         unregistered = unregistered_workers(self._book, self._workers)
         for worker_id, config in unregistered.items():
@@ -355,16 +360,12 @@ class ProcessManager:
     ) -> None:
         self.close()
 
-    # --- on the loop's thread ---
-
     def _publish(self, event: WorkerEvent) -> None:
         for callback in tuple(self._subscribers):
             try:
                 callback(event)
             except Exception:  # noqa: BLE001 - log it and notify the remaining subscribers
                 _log.exception("A worker event subscriber raised an exception for %s", event)
-
-    # --- from other threads to the loop ---
 
     def _adopt_among(self, worker_ids: Collection[str]) -> list[str]:
         with self._lock:
@@ -376,7 +377,6 @@ class ProcessManager:
 
     @property
     def _context(self) -> WorkerContext:
-        """The state that all workers share, created on first use."""
         with self._lock:
             if self._made_context is None:
                 if self._closed:
@@ -429,7 +429,6 @@ class ProcessManager:
         return self._submit(call).result()
 
     def _run_on_loop(self, call: Callable[[], None]) -> None:
-        """Run ``call`` on the event loop's thread, serialized with all other work, and wait for it."""
 
         def run(future: Future[bool]) -> None:
             call()
@@ -449,7 +448,7 @@ class ProcessManager:
     def _begin_stop(
         self, stops: Mapping[Worker, Stop], force: bool, *, with_all: bool = False
     ) -> dict[str, Future[bool]]:
-        """Request the stops. ``with_all`` means that they are part of stopping all workers."""
+        """Submit stop requests without waiting. ``with_all`` is True when stopping all workers."""
 
         def ask(worker: Worker, stop: Stop) -> Callable[[Future[bool]], None]:
             def stop_one(future: Future[bool]) -> None:
@@ -487,21 +486,21 @@ def _was_stopped_with_all(worker: Worker) -> bool:
 
 
 class OrphanSweeper:
-    """Terminates and reaps the orphans of all workers, with one search per event loop iteration.
+    """Terminates and reaps the orphans of all workers. Runs on the event loop thread.
 
-    An orphan is a process that a worker's main process left behind. Runs on the event loop's thread.
+    Requests are batched, so that /proc is scanned at most once per event loop iteration.
     """
 
     def __init__(self, context: Callable[[], WorkerContext], workers: Callable[[], list[Worker]]) -> None:
         self._context, self._workers = context, workers
         self._requested: dict[Worker, bool] = {}
-        """Workers to sweep at the end of this event loop iteration, and whether to use SIGKILL."""
+        """Maps each worker with a pending request to whether its orphans should get SIGKILL."""
 
     def request(self, worker: Worker, kill: bool) -> None:
         self._requested[worker] = kill or self._requested.get(worker, False)
 
     def sweep(self) -> None:
-        """Run one search for all requested workers. Called at the end of each event loop iteration."""
+        """Process the pending requests. Called at the end of each event loop iteration."""
         requested, self._requested = self._requested, {}
         searches = {worker: search for worker in requested if (search := worker.orphan_search)}
         if requested:
@@ -515,6 +514,6 @@ class OrphanSweeper:
         context.loop.call_at("orphans", context.clock() + ORPHANS_INTERVAL_S, self.reap)
 
     def _managed_pids(self) -> list[int]:
-        """Return the PIDs of the workers' main processes and of the reaper process, which are not orphans."""
+        """Return the PIDs of the children that this manager started directly, which are not orphans."""
         main_pids = [worker.main_pid for worker in self._workers()]
         return [pid for pid in (*main_pids, self._context().reaper.pid) if pid is not None]

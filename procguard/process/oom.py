@@ -1,8 +1,8 @@
-"""Determines whether the OOM killer or a user sent a SIGKILL.
+"""Detects whether a worker's SIGKILL came from the OOM killer.
 
-Only root can read the kernel log that names the victim. Any user can read the kernel's count of OOM kills,
-either for the guard's cgroup, which includes its workers, or for the whole machine. A SIGKILL is therefore
-attributed to the OOM killer if that counter has risen since the previous check.
+The kernel log names the victim, but only root can read it. Instead, this module watches the ``oom_kill``
+counter of the supervisor's cgroup, or of the whole machine. A SIGKILL is attributed to the OOM killer if the
+counter has increased since the previous check.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ COUNTERS_BYTES_MAX = 64 << 10
 
 
 class OomWatch:
-    """Watches the first of ``files`` that has an OOM kill counter. Without one, it reports no kills.
+    """Watches the OOM kill counter in the first of ``files`` that has one.
 
-    Each exit event waits for this check, so the file stays open to keep the check fast (about 4 us).
+    The file is kept open so that a check takes only about 4 us and does not delay the handling of an exit.
     """
 
     def __init__(self, files: Sequence[Path] | None = None) -> None:
@@ -26,13 +26,12 @@ class OomWatch:
         self._seen = self._now()
 
     def close(self) -> None:
-        """Close the file."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
 
     def has_risen(self) -> bool:
-        """Whether the counter has risen since the previous call."""
+        """Return whether an OOM kill occurred since the previous call. False if no counter is available."""
         before, self._seen = self._seen, self._now()
         return self._seen > before
 

@@ -1,24 +1,23 @@
-"""Finds a worker's orphaned processes, and reaps those that were reparented to this process.
+"""Finds and reaps *orphans*: processes that a worker's main process has left behind.
 
-This process becomes a child *subreaper*, so any descendant that loses its parent becomes its child, even
-after changing its group or session. The search covers these descendants, or all of /proc for a worker that an
-earlier supervisor process started. A process belongs to a worker if it:
+The supervisor makes itself a subreaper (``PR_SET_CHILD_SUBREAPER``), so orphans are reparented to it. Each
+worker is started with a unique *token* in its environment. The token's prefix, the *key*, identifies the
+worker across restarts. A process belongs to a worker if it:
 
-- has one of the worker's start tokens (a unique ID per start) in its environment,
+- has a token with the worker's key,
 - is in the session of the worker's main process, or
 - descends from such a process.
 
-A trainer's listener (its monitor process) is spared despite its token, because it must report the trainer's
-exit to the lighthouse and then exits on its own. ``torch_shm_manager`` is spared because it removes shared
-memory. A process that matches none of the rules is also spared, because it may belong to the host program.
+The exception is a *listener*, a helper process that must outlive a trainer to report its exit to the
+lighthouse (the coordination server).
 
-The host program needs its own children's exit statuses, so nothing here waits for "any child". A zombie is
-reaped in only two cases. Either an earlier scan identified it as a worker's process, or its session is
-neither this process's session nor one that the zombie leads. The second case proves that the zombie was
-reparented, because a direct child is always in one of those two sessions.
+The application that embeds the supervisor may have children of its own, and their exit statuses must not be
+consumed. A zombie is therefore reaped only if it is known to be an orphan:
 
-An orphan that leads its own session and exits before any scan finds it matches neither case. It remains a
-zombie until this process exits.
+- an earlier scan saw it with a token, or
+- it is neither in the supervisor's session nor a session leader, which proves that it was reparented.
+
+As a result, an orphan that calls ``setsid`` and exits before any scan stays a zombie.
 """
 
 from __future__ import annotations
@@ -39,13 +38,15 @@ from procguard.wire.guard_messages import LISTENER, START_VARIABLE
 _log = logging.getLogger(__name__)
 
 EXEC_ATTEMPTS_MAX = 6
-"""How many times a search runs while some process has an empty environment, and so may be in exec."""
+"""The maximum number of attempts per search.
+
+A process's environment reads as empty during ``exec``, which hides its token, so the search is retried.
+"""
 LISTINGS_MAX = 10
-"""How many times one search may list processes. If a worker keeps forking, the next search finds the rest."""
+"""Limits rescans for newly forked processes, so that a search ends even if a worker keeps forking."""
 EXEC_PAUSE_S = 0.0005
-"""The pause between reads of an empty environment. A process's environment is briefly empty during exec."""
 WITHOUT_ENVIRONMENT_MAX = 10_000
-"""The size above which the cache of processes whose environment stayed empty is cleared."""
+"""The maximum size of the cache of processes that are known to have no environment."""
 LISTENERS_PAUSE_S = 0.01
 
 _KTHREADD = 2
@@ -56,13 +57,12 @@ _VARIABLE = START_VARIABLE.encode() + b"="
 
 @dataclass(frozen=True, slots=True)
 class OrphanSearch:
-    """Identifies a worker's processes.
+    """Identifies a worker whose orphans are to be found.
 
     Attributes:
-        key: The prefix that all of the worker's start tokens share, so that leftovers of earlier starts are
-            found too.
         pid, start_ticks: The PID and start time of the main process.
-        adopted: A previous guard started the worker, so its orphans are not reparented to this process.
+        adopted: Whether a previous supervisor process started the worker. If so, its orphans are not
+            reparented to this process, and all of /proc must be scanned.
     """
 
     key: str
@@ -73,20 +73,16 @@ class OrphanSearch:
 
 @dataclass(frozen=True, slots=True)
 class ProcessId:
-    """Identifies a process by its PID and start time, which guards against PID reuse."""
+    """A PID plus the process's start time, which protects against PID reuse."""
 
     pid: int
     start_ticks: int
 
 
-# --- start tokens ---
-
-
 def tokens_of(pid: int) -> tuple[str, ...] | None:
-    """Return the start tokens in a process's initial environment, or () if absent or unreadable.
+    """Return the tokens in a process's initial environment, or () if there are none or it is unreadable.
 
-    Returns None if the environment is empty. The process then either has no environment or is in the middle
-    of exec. During exec, the new environment appears shortly after the old program's descriptors are closed.
+    Return None if the whole environment is empty, which may mean that the process is in ``exec``.
     """
     content = read_entry(f"{pid}/environ")
     if not content:
@@ -98,16 +94,15 @@ def tokens_of(pid: int) -> tuple[str, ...] | None:
 
 
 def is_listener(tokens: tuple[str, ...] | None) -> bool:
-    """Whether the tokens identify a trainer's listener process, which must not be killed."""
     return tokens is not None and tokens[-1:] == (LISTENER,)
 
 
 TokenCarriers = dict[str, list[tuple[str, ProcessId]]]
-"""The live processes with their tokens, by token prefix, oldest first."""
+"""Maps each worker key to ``(token, process)`` pairs, oldest process first."""
 
 
 def find_by_token(keys: Collection[str]) -> TokenCarriers:
-    """Find all live processes on this machine that have a start token with one of the prefixes ``keys``."""
+    """Find all live processes on this machine that have a token with one of the given worker keys."""
     for _ in range(EXEC_ATTEMPTS_MAX):
         carriers: TokenCarriers = {}
         in_exec = False
@@ -124,9 +119,9 @@ def find_by_token(keys: Collection[str]) -> TokenCarriers:
 
 
 def wait_for_listeners(keys: Collection[str], timeout_s: float) -> None:
-    """Wait for the listeners of the workers in ``keys`` to notify the lighthouse and exit.
+    """Wait for the listeners of the given workers to exit.
 
-    If this process is a container's PID 1, exiting earlier would kill the listeners.
+    If this process is a container's PID 1, exiting first would kill them before they could report.
     """
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
@@ -134,9 +129,6 @@ def wait_for_listeners(keys: Collection[str], timeout_s: float) -> None:
         if not any(is_listener(tokens) and tokens[-2].startswith(tuple(keys)) for tokens in carried):
             return
         time.sleep(LISTENERS_PAUSE_S)
-
-
-# --- orphans ---
 
 
 class OrphanFinder:
@@ -148,7 +140,7 @@ class OrphanFinder:
         if not self.subreaper:
             _log.warning("Child subreapers are unavailable; scanning /proc for orphaned processes instead")
         self._orphans: dict[int, int] = {}
-        """Start times by PID, for reparented children that were seen alive with a worker's token."""
+        """Maps PID to start time for the live orphans that were reparented to this process."""
         self._without_environment: set[ProcessId] = set()
 
     def close(self) -> None:
@@ -159,10 +151,10 @@ class OrphanFinder:
     def find(
         self, searches: Collection[OrphanSearch], excluded: Collection[int]
     ) -> dict[str, list[ProcessId]]:
-        """Return the live processes of these workers, by key.
+        """Return the live processes of the given workers, by worker key.
 
         Args:
-            excluded: PIDs to skip along with their descendants: main processes and other direct children.
+            excluded: PIDs of the supervisor's own children. They and their descendants are skipped.
         """
         for _ in range(EXEC_ATTEMPTS_MAX):
             owners = _Owners(searches, self._without_environment)
@@ -200,7 +192,6 @@ class OrphanFinder:
                 self._note_or_reap(pid, stat)
 
     def _note_or_reap(self, pid: int, stat: ProcStat) -> None:
-        """Record or reap a child that ProcGuard did not start directly."""
         known = self._orphans.get(pid) == stat.start_ticks
         if stat.ended:
             if known or stat.session not in (pid, os.getsid(0)):
@@ -217,10 +208,7 @@ class OrphanFinder:
         return self._walk(excluded)
 
     def _walk(self, seen: set[int]) -> Iterator[tuple[int, ProcStat]]:
-        """Yield all descendants except those in ``seen``.
-
-        A process can be reparented during the walk, so direct children are listed until no new one appears.
-        """
+        """Yield all descendants not in ``seen``, including any that are reparented during the walk."""
         me = os.getpid()
         for _ in range(LISTINGS_MAX):
             pids = [pid for pid in children_of(me) or () if pid not in seen]
@@ -246,11 +234,11 @@ class _Owners:
         self, searches: Collection[OrphanSearch], without_environment: Collection[ProcessId]
     ) -> None:
         self.in_exec: set[ProcessId] = set()
-        """Processes with an empty environment that may be in exec."""
+        """Processes whose owner is unknown because they may be in the middle of ``exec``."""
         self._without_environment = without_environment
         self._keys = {search.key for search in searches}
-        # The session ID equals the main process's PID, which the kernel does not reuse while the session has
-        # members. If the PID now belongs to another process, the worker's session no longer exists.
+        # A worker's session ID is the PID of its main process. If that PID has been reused, the session is
+        # gone, because the kernel does not reuse the ID of a live session.
         self._sessions = {
             search.pid: search.key
             for search in searches
@@ -308,15 +296,18 @@ def _set_subreaper(on: bool) -> bool:
     return False
 
 
-# --- processes that remove shared memory after the last other process of a worker has exited ---
-# Killing them would leak the segments, and a segment with a fixed name would then block every restart.
+# The helper processes below unlink shared memory after a worker exits. Killing them would leak it, and a
+# leaked segment with a fixed name would make every restart fail.
 
 
 def is_resource_tracker(pid: int) -> bool:
-    """Whether this is the resource tracker of ``multiprocessing`` or loky, which exits after cleanup."""
+    """Return whether the process is the resource tracker of ``multiprocessing`` or loky."""
     return TRACKER.search(read_entry(f"{pid}/cmdline") or b"") is not None
 
 
 def is_torch_manager(pid: int) -> bool:
-    """Whether this is ``torch_shm_manager``. Restarts need not wait for it: its segment names are random."""
+    """Return whether the process is ``torch_shm_manager``, which orphan searches skip.
+
+    Its shared memory segments have random names, so a restart need not wait for their removal.
+    """
     return TORCH_MANAGER.match(read_entry(f"{pid}/cmdline") or b"") is not None

@@ -1,7 +1,4 @@
-"""A worker's ``pid_file``, which contains its current PID and a newline.
-
-The file is for external tools. The guard never relies on it.
-"""
+"""Writes a worker's PID and a newline to its configured ``pid_file``, for use by external tools only."""
 
 from __future__ import annotations
 
@@ -28,10 +25,10 @@ class PidFile:
         self._unfinished = path.with_name(f"{path.name}.tmp")
 
     def prepare(self) -> None:
-        """Check that the file can be written. A full disk is not an error here; ``write`` logs it.
+        """Check that the file is writable before the worker starts, by creating a temporary file.
 
         Raises:
-            UsageError: The file cannot be written.
+            UsageError: The file cannot be written, for any reason other than a full disk.
         """
         if self._path.is_dir():
             raise self._unusable("it is a directory")
@@ -57,7 +54,7 @@ class PidFile:
                 self._path.unlink()
 
     def withdraw(self) -> None:
-        """Undo ``prepare`` after a failed start."""
+        """Remove the temporary file from ``prepare`` if the worker failed to start."""
         with contextlib.suppress(OSError):
             self._unfinished.unlink()
 

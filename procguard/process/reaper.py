@@ -1,8 +1,10 @@
-"""Runs ``reaper_program``, which kills workers that must not outlive the guard.
+"""Manages the *reaper*, a watchdog process that kills workers if their supervisor dies.
 
-The guard starts the reaper process just before the first such worker. The reaper identifies each worker by a
-token in the worker's environment. If the reaper exits, the guard logs a warning, restarts the reaper and
-resends all tokens. If the guard dies before that restart, the workers keep running.
+This implements ``on_supervisor_death: kill``. The reaper runs ``reaper_program``, and recognizes each worker
+by a unique *token* in the worker's environment.
+
+The reaper is started on first use and restarted if it exits. If the supervisor dies while the reaper is down,
+the workers keep running.
 """
 
 from __future__ import annotations
@@ -25,12 +27,11 @@ _log = logging.getLogger(__name__)
 
 PROGRAM = Path(__file__).with_name("reaper_program.py")
 STARTS_MAX = 5
-"""The maximum number of times that the reaper is started."""
 QUIT_TIMEOUT_S = 2.0
 
 
 class Reaper:
-    """The handle of the reaper process. Use it only on the event loop's thread."""
+    """A handle to the reaper process. Use it only on the supervisor's event loop thread."""
 
     def __init__(self, loop: EventLoop) -> None:
         self._loop = loop
@@ -45,7 +46,7 @@ class Reaper:
         return self._process.pid if self._process else None
 
     def add(self, token: str) -> None:
-        """Have processes with this token killed if the guard dies. Call this before starting the process."""
+        """Register a worker's token with the reaper. Call this before starting the worker."""
         self._tokens[token[:KEY_LENGTH]] = token
         if self._process is None:
             self._start()
@@ -64,7 +65,7 @@ class Reaper:
             os.write(reaper.stdin.fileno(), f"{QUIT}\n".encode())
         try:
             reaper.wait(QUIT_TIMEOUT_S)
-        except subprocess.TimeoutExpired:  # the reaper is suspended
+        except subprocess.TimeoutExpired:  # e.g. the reaper was stopped by SIGSTOP
             reaper.kill()
             reaper.wait()
         _close_pipe(reaper)

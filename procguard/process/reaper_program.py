@@ -1,15 +1,15 @@
-"""``reaper_program.py PID START_TICKS``: kills workers that must not outlive their guard.
+"""A watchdog that kills workers when their supervisor, the *guard*, dies.
 
-The program waits on the guard's pidfd, which becomes readable however the guard exits. It then kills every
-process that has a registered token in its environment. If such a process is a session leader, its whole
-process group is killed too.
+Usage: ``reaper_program.py GUARD_PID GUARD_START_TICKS``
 
-A token is the unique ID of one start of a worker. Before each start, the guard registers the token by writing
-it to this program's stdin as one line. The line ``quit`` announces a graceful shutdown. End of file is not
-used as a signal, because a fork of the guard may hold the pipe open.
+Each worker has a unique *token* in its ``PROCGUARD_START`` environment variable. The guard writes these
+tokens to this program's stdin, one per line. When the guard exits, this program kills every process that has
+one of the tokens, along with its process group if it is a session leader.
 
-This file runs in isolated mode without site packages, so that it starts in 10 ms and uses little memory. It
-may import only the standard library.
+The line ``quit`` makes this program exit without killing anything. EOF is ignored, because a fork of the
+guard may hold the pipe open.
+
+This script runs with ``python -I -S`` for fast startup, so it may import only the standard library.
 """
 
 from __future__ import annotations
@@ -24,29 +24,28 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""A process whose ``PROCGUARD_START`` ends with this word is a trainer's listener (its monitor process).
-The reaper ignores a listener's tokens, because a listener exits after it reports the trainer's exit."""
+"""The suffix of ``PROCGUARD_START`` that marks a trainer's monitor process.
+
+That process is spared so that it can report the trainer's exit.
+"""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-"""The signals that a terminal or a scheduler sends to every process of a job. The reaper ignores them."""
+"""Signals that a terminal or scheduler may send to every process of a job. This program ignores them."""
 KEY_LENGTH = 16
-"""The length of the token prefix that identifies the worker. Only each worker's latest token is kept."""
+"""The length of the token prefix that identifies a worker. The rest differs for each start."""
 POLL_INTERVAL_MS = 50
-"""The polling interval without pidfds. This program cannot import psutil, so it reads /proc directly."""
+"""How often to check that the guard is alive if pidfds are unavailable."""
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
-"""Enough kill rounds (scans of /proc that kill what they find) for ten seconds. A process that survives this
-long is stuck in an uninterruptible system call."""
+"""Give up after this many scans of /proc (about ten seconds): the remaining processes are unkillable."""
 TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
-"""The command line of multiprocessing's resource tracker, which removes shared memory."""
+"""Matches the command line of multiprocessing's resource tracker."""
 TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")
-"""The command line of PyTorch's helper that removes shared memory. See ``procguard.process.orphans``."""
 CLEANER_ROUNDS = 250
-"""The number of kill rounds (five seconds) that skip the processes that remove shared memory."""
+"""The number of initial scans (about five seconds) that spare the processes matched by ``is_cleaner``."""
 
 
 def main(guard: int, start_ticks: int) -> None:
-    """Wait for the guard to exit, then kill its registered workers."""
     for number in SENT_TO_ALL:
         signal.signal(number, signal.SIG_IGN)
     tokens = await_end(guard, start_ticks)
@@ -67,7 +66,7 @@ def await_end(guard: int, start_ticks: int) -> set[str]:
     if pidfd is not None:
         poll.register(pidfd, select.POLLIN)
     while True:
-        # Check the guard before the pipe, so that everything it wrote before exiting is read.
+        # Check whether the guard is dead before draining stdin, so that its last tokens are not missed.
         dead = start_ticks_of(guard) != start_ticks
         dead = dead or pidfd in dict(poll.poll(POLL_INTERVAL_MS if pidfd is None else None))
         while 0 in {fd for fd, _ in poll.poll(0)}:
@@ -86,9 +85,9 @@ def await_end(guard: int, start_ticks: int) -> set[str]:
 
 
 def kill_all(tokens: set[str], groups: set[int], *, spares_cleaners: bool) -> bool:
-    """Kill each process that has one of ``tokens`` or is in one of ``groups``, and return whether any exist.
+    """Scan /proc once and kill each process that has one of ``tokens`` or is in one of ``groups``.
 
-    The process group of each session leader that is found is added to ``groups``.
+    Adds the process groups of matching session leaders to ``groups``. Returns whether any process matched.
     """
     me, found = os.getpid(), False
     for name in os.listdir("/proc"):
@@ -111,14 +110,14 @@ def kill_all(tokens: set[str], groups: set[int], *, spares_cleaners: bool) -> bo
 
 
 def is_cleaner(pid: int) -> bool:
-    """Whether the process is a helper that removes shared memory after a worker's other processes exit."""
+    """Return whether the process is a helper that unlinks shared memory after a worker exits."""
     with open(f"/proc/{pid}/cmdline", "rb") as file:
         command = file.read()
     return bool(TRACKER.search(command) or TORCH_MANAGER.match(command))
 
 
 def carries(pid: int, tokens: set[str]) -> bool:
-    """Whether one of these tokens is in the environment that the process was started with."""
+    """Return whether the process's initial environment contains one of ``tokens``."""
     with open(f"/proc/{pid}/environ", "rb") as file:
         content = file.read()
     for variable in content.split(b"\0") if VARIABLE in content else ():
@@ -137,7 +136,6 @@ def pidfd_open(pid: int) -> int | None:
 
 
 def kill(pid: int, pidfd: int | None) -> None:
-    """Send SIGKILL, through the pidfd if possible."""
     try:
         if pidfd is None:
             os.kill(pid, signal.SIGKILL)
@@ -147,7 +145,7 @@ def kill(pid: int, pidfd: int | None) -> None:
             call(424, pidfd, signal.SIGKILL, 0, 0)
     except ProcessLookupError:
         pass
-    except OSError:  # pidfd_send_signal is blocked
+    except OSError:  # pidfd_send_signal may be forbidden, e.g. by seccomp
         os.kill(pid, signal.SIGKILL)
 
 
@@ -162,7 +160,7 @@ def call(number: int, *arguments: int) -> int:
 
 
 def start_ticks_of(pid: int) -> int:
-    """When a process started, in clock ticks since boot; -1 when it has exited."""
+    """Return a process's start time in clock ticks since boot, or -1 if it has exited."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             content = file.read()
