@@ -1,7 +1,7 @@
 """``procguard slurm``: runs each replica group as a separate Slurm job, and resubmits it after a failure.
 
-Start with ``core``, which decides without I/O what to submit and cancel. ``commands`` wraps Slurm's commands,
-``runner`` performs the decisions, and ``cli`` is the command.
+``core`` is an I/O-free state machine that decides which jobs to submit and cancel. ``runner`` carries out
+those decisions through ``commands``, which wraps ``sbatch``, ``squeue`` and ``scancel``.
 """
 
 from __future__ import annotations

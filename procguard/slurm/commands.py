@@ -1,4 +1,4 @@
-"""``Slurm``: wraps the Slurm commands that the runner uses.
+"""Wraps the Slurm command-line tools for ``procguard slurm``.
 
 ``squeue`` is always available and lists jobs for a few minutes after they end (``MinJobAge``). ``sacct`` is
 used only for jobs that ``squeue`` no longer lists, because many clusters have accounting disabled.
@@ -18,9 +18,9 @@ from procguard.slurm.core import UNKNOWN, Job
 TIMEOUT_S = 60.0
 COLUMNS = {"JobID": 20, "Name": 300, "State": 30, "exit_code": 12, "NodeList": 2000}
 INHERITED_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
-"""The ``SLURM_*`` environment variables that Slurm commands inherit.
+"""The only ``SLURM_*`` environment variables that are passed to Slurm commands.
 
-All others are removed. If the runner is itself a Slurm job, they would affect the jobs that it submits.
+If this process itself runs in a Slurm job, the others would leak that job's settings into new jobs.
 """
 
 
@@ -47,16 +47,12 @@ class Slurm:
         if exclude:
             options.append(f"--exclude={','.join(exclude)}")
         answer = self._run(["sbatch", *options, *command], variables)
-        return int(answer.strip().partition(";")[0])  # the cluster's name may follow
+        return int(answer.strip().partition(";")[0])  # sbatch prints "JOB_ID" or "JOB_ID;CLUSTER"
 
     def jobs(self, known: Mapping[int, int] | None = None) -> list[Job]:
-        """Return the jobs that ``squeue`` lists, plus those in ``known`` that it no longer lists.
+        """Return the jobs that ``squeue`` lists, plus any other jobs in ``known``. Raises ``SlurmError``.
 
-        Args:
-            known: the replica index of each tracked job, by job ID.
-
-        Raises:
-            SlurmError: Slurm could not be queried.
+        ``known`` maps the ID of each previously seen job to its replica index.
         """
         columns = ",".join(f"{name}:{width}" for name, width in COLUMNS.items())
         answer = self._run(["squeue", "-h", "-a", "-t", "all", "-u", getpass.getuser(), "-O", columns])
@@ -67,7 +63,6 @@ class Slurm:
         ]
 
     def cancel(self, jobs: Sequence[int]) -> None:
-        """Cancel jobs. Raises ``SlurmError``."""
         self._run(["scancel", *map(str, jobs)])
 
     def _read(self, line: str) -> Job | None:
@@ -84,7 +79,7 @@ class Slurm:
     def _hosts(self, nodes: str, state: str) -> tuple[str, ...]:
         if "[" not in nodes:
             return tuple(nodes.split(",")) if nodes else ()
-        # The nodes of an active job are only displayed, so skip the scontrol call that expands the list.
+        # Skip the scontrol call that expands "node[1-4]": a running job's nodes are only used for display.
         if state in ("RUNNING", "COMPLETING"):
             return (nodes,)
         return tuple(self._run(["scontrol", "show", "hostnames", nodes]).split())

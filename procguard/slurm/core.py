@@ -1,16 +1,15 @@
-"""Decides when to submit each replica's job, and which nodes to exclude.
+"""Decides when to submit each replica's Slurm job, and which nodes to exclude.
 
-The *runner* is the process that submits and polls the Slurm jobs. A replica has one job at a time. When that
-job ends, the outcome determines what happens next:
+This is the I/O-free state machine of the *runner*, the process that submits and polls the jobs. Each replica
+has one job at a time. What happens next depends on how that job ends:
 
 - Success: training is complete, and no more jobs are submitted.
 - Exit code 2 (usage error) or 93 (do not retry), or cancellation: the replica is never restarted.
-- Time limit, early stop (exit code 143), preemption or node loss: the replica restarts, and no failure is
-  counted.
-- Anything else: the replica restarts with backoff, up to the policy's limit. Nodes that fail repeatedly are
-  excluded.
+- Time limit, graceful stop (exit code 143), preemption or node loss: the replica restarts without counting
+  against the restart limit.
+- Anything else: the replica restarts with backoff, up to the limit. Nodes that fail repeatedly are excluded.
 
-This module does no I/O and persists nothing. A restarted runner finds the jobs by name.
+Nothing is persisted. A restarted runner finds the jobs by name.
 """
 
 from __future__ import annotations
@@ -25,14 +24,12 @@ from procguard.process.restart_policy import RestartHistory, RestartPolicy, deci
 SUBMIT_RETRY_S = 60.0
 """Retry delay after ``sbatch`` fails, for example because the Slurm controller is unreachable."""
 NO_FAILURE = frozenset({"TIMEOUT", "PREEMPTED", "NODE_FAIL"})
-"""The final job states that do not count as a failure of the replica."""
 STOPPED = SIGNAL_BASE + 15
-"""The exit code of an unfinished replica that received SIGTERM or stopped ahead of its time limit."""
+"""The exit code of a graceful stop before training is complete, on SIGTERM or near the job's time limit."""
 STOPS = RestartPolicy(max_restarts=100, window_s=300.0, delay_s=10.0, delay_max_s=600.0)
-"""The restart policy for early stops.
+"""Throttles a replica that exits with ``STOPPED`` more than once in five minutes.
 
-A replica that ran for at least five minutes restarts immediately. Stops in quicker succession restart with
-backoff. With these delays, a replica never reaches ``max_restarts``.
+The delays are long enough that ``max_restarts`` is never reached.
 """
 UNKNOWN = "UNKNOWN"
 """The state of a job that Slurm no longer has a record of."""
@@ -40,11 +37,7 @@ ENDED = NO_FAILURE | {"BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED
 
 
 class Options(NamedTuple):
-    """Runner options.
-
-    A node is excluded after ``quarantine_after`` failures within the policy's restart window. With 0, nodes
-    are never excluded.
-    """
+    """A node is excluded after ``quarantine_after`` failures within ``policy.window_s``. 0 means never."""
 
     replicas: int
     policy: RestartPolicy
@@ -63,7 +56,7 @@ class Job:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the job is in a final state. A COMPLETING job may still hold its nodes."""
+        """Whether the job is in a final state. This excludes COMPLETING, in which it still holds nodes."""
         return self.state in ENDED or self.state == UNKNOWN
 
 
@@ -72,10 +65,7 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Polled:
-    """A poll's result: all jobs with the run's job name, and tracked jobs that Slurm no longer lists.
-
-    ``chance`` is a random number in [0, 1) for backoff jitter.
-    """
+    """The current state of the replicas' jobs. ``jitter`` is a random number in [0, 1) for the backoff."""
 
     jobs: Sequence[Job]
     chance: float = 0.0
@@ -83,23 +73,19 @@ class Polled:
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    """A ``Submit`` succeeded."""
-
     replica: int
     job: int
 
 
 @dataclass(frozen=True, slots=True)
 class SubmitFailed:
-    """A ``Submit`` failed."""
-
     replica: int
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class Signaled:
-    """The runner received a stop signal. If ``cancels`` is True, the runner cancels its jobs."""
+    """The runner received a stop signal, such as SIGTERM."""
 
     number: int
     cancels: bool
@@ -113,7 +99,7 @@ Event = Polled | Submitted | SubmitFailed | Signaled
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """Submit a job for this replica, and report ``Submitted`` or ``SubmitFailed``."""
+    """Submit a job that avoids the nodes in ``exclude``. Answered by ``Submitted`` or ``SubmitFailed``."""
 
     replica: int
     exclude: tuple[str, ...] = ()
@@ -121,22 +107,16 @@ class Submit:
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Cancel these jobs."""
-
     jobs: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """Log this message."""
-
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """Exit the runner with this status."""
-
     status: int
 
 
@@ -147,18 +127,14 @@ Effect = Submit | Cancel | Log | Exit
 class _Replica:
     index: int
     due: float | None = 0.0
-    """When to submit its next job. None if it has a job or will not get another."""
+    """When to submit the next job. None if the replica has a job or will not be restarted."""
     job: Job | None = None
     last: Job | None = None
-    """The most recently ended job."""
     restarts: RestartHistory = field(default_factory=RestartHistory)
     stops: RestartHistory = field(default_factory=RestartHistory)
-    """Restarts after early stops, which do not count as failures."""
 
 
 class RunnerCore:
-    """The runner's state machine for one training run."""
-
     def __init__(self, options: Options) -> None:
         self._options = options
         self._replicas = [_Replica(index) for index in range(options.replicas)]
@@ -167,11 +143,10 @@ class RunnerCore:
         self._quarantined: set[str] = set()
         self._has_polled = self._has_submitted = self._has_finished = False
         self._old: frozenset[int] = frozenset()
-        """The IDs of jobs from an earlier run that had the same name."""
 
     @property
     def running_jobs(self) -> dict[int, int]:
-        """The replica index of each job that is believed to be active, by job ID."""
+        """Maps the ID of each pending or running job to its replica index."""
         return {replica.job.id: replica.index for replica in self._replicas if replica.job}
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
@@ -190,7 +165,7 @@ class RunnerCore:
                 yield Log(f"Replica {event.replica} could not be submitted: {event.why}")
                 if self._has_submitted:
                     self._replicas[event.replica].due = now + SUBMIT_RETRY_S
-                else:  # no submission has succeeded, so the script or an option is wrong
+                else:  # the very first sbatch failed, which suggests a bad script or option
                     yield Exit(USAGE)
             case Signaled():
                 if event.cancels and self.running_jobs:
@@ -219,13 +194,13 @@ class RunnerCore:
                 if replica.due is not None:
                     yield Log(f"Replica {replica.index} is already running as job {job.id}")
                 replica.job, replica.due, self._has_submitted = job, None, True
-        # Handle ended jobs after all jobs are updated, because _ended checks which replicas still run.
+        # Update all replicas first, because ``_on_job_ended`` needs to know which ones are still running.
         for replica, job in ended:
             yield from self._ended(replica, job, now, event.chance)
         yield from self._start(now)
 
     def _start(self, now: float) -> Iterator[Effect]:
-        """Submit the replicas that are due, or exit if none is running or will run."""
+        """Submit the jobs whose ``submit_at`` has passed. Exit if no job is active or scheduled."""
         if self._has_finished:
             for replica in self._replicas:
                 replica.due = None
@@ -269,7 +244,7 @@ class RunnerCore:
             yield Log(f"{what} will restart in {delay_s:.0f} s: {how}")
 
     def _count_node_failure(self, job: Job, now: float) -> Iterator[Effect]:
-        """Count a failure against the job's nodes, but only while other replicas run.
+        """Count a job's failure against its nodes, but only if another replica is running.
 
         If all replicas fail, the nodes are unlikely to be the cause.
         """

@@ -1,7 +1,4 @@
-"""``Runner``: polls Slurm and submits the replicas' jobs until training ends.
-
-The ``core`` module decides when to submit a job.
-"""
+"""The main loop of ``procguard slurm``: polls Slurm, and submits the jobs that ``RunnerCore`` requests."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ _log = logging.getLogger(__name__)
 
 
 class Runner:
-    """Keeps a job alive for each replica.
+    """Keeps one Slurm job running per replica until training ends.
 
     Args:
         name: the prefix of the Slurm job names, which are ``NAME-0``, ``NAME-1`` and so on.
@@ -28,7 +25,7 @@ class Runner:
         variables: the environment for all replicas. Each also gets ``REPLICA_GROUP_ID`` and
             ``NUM_REPLICA_GROUPS``.
         interval_s: the polling interval.
-        cancels: cancel the jobs when the runner receives a stop signal.
+        cancel_on_exit: whether to cancel the jobs on Ctrl-C or SIGTERM.
     """
 
     def __init__(

@@ -1,5 +1,5 @@
-"""Snapshots in shared memory, and the checkpoints on disk that are written from them.
+"""Stores the training state as snapshots in shared memory, and writes them to disk as checkpoints.
 
-Nothing here imports PyTorch, so ``procguard-run`` can write a checkpoint after its trainers have crashed.
-``procguard.adapters.torch.checkpointing`` copies tensors in and out.
+Nothing here imports PyTorch, so the ``procguard-run`` launcher can write a checkpoint after the training
+processes have crashed. The PyTorch side is ``procguard.adapters.torch.checkpointing``.
 """

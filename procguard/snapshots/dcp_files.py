@@ -1,8 +1,7 @@
-"""Writes the files of ``torch.distributed.checkpoint`` (DCP) without PyTorch.
+"""Writes checkpoints in the ``torch.distributed.checkpoint`` (DCP) format without importing PyTorch.
 
-A data file is a sequence of ``torch.save`` archives, and ``.metadata`` is a pickle that records where each
-archive is. New PyTorch releases can still read files that were written in these two formats. ProcGuard only
-writes pickles, and never loads one.
+A data file is a sequence of ``torch.save`` archives, and ``.metadata`` is a pickle that records their
+offsets. PyTorch keeps both formats backward compatible. ProcGuard writes pickles, but never loads them.
 """
 
 from __future__ import annotations
@@ -23,22 +22,21 @@ _DCP = "torch.distributed.checkpoint"
 
 
 def data_file(rank: int) -> str:
-    """Return the name of the file with a rank's tensors."""
     return f"__{rank}_0.distcp"
 
 
 class Stored(NamedTuple):
-    """The fields of a ``Chunk`` that locate and verify it on disk."""
+    """The location and checksum of a chunk (a slice of a tensor) in a data file."""
 
     start: int
-    """The file offset of the chunk's data."""
+    """The file offset of the raw tensor bytes."""
     crc32: int
     record: tuple[int, int]
-    """The start and length of the archive that contains the chunk."""
+    """The offset and length of the enclosing ``torch.save`` archive."""
 
 
 def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryview]) -> Stored:
-    """Append a chunk as ``torch.save`` would."""
+    """Append a chunk to ``file`` as a ``torch.save`` archive. ``pieces`` yields its raw bytes."""
     storage = _Opcodes(
         _emit(("storage", _name("torch.storage", "UntypedStorage"), "0", "cpu", chunk.length))
         + pickle.BINPERSID
@@ -51,7 +49,7 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
     first = file.tell()
     with _archive(file, _pickled(tensor)) as archive:
         entry = zipfile.ZipInfo("archive/data/0")
-        entry.file_size = chunk.length  # selects ZIP64 if necessary
+        entry.file_size = chunk.length  # lets zipfile switch to ZIP64 for large tensors
         with archive.open(entry, "w") as data:
             start = file.tell()
             for piece in pieces:
@@ -60,10 +58,9 @@ def write_tensor(file: BinaryIO, chunk: Chunk, pieces: Iterable[bytes | memoryvi
 
 
 def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
-    """Write the values that are not tensors, and return the content of ``.metadata``.
+    """Write the non-tensor values to ``file``, and return the contents of ``.metadata``.
 
-    Each of ``parts`` is one rank's share of the snapshot. DCP has one value per key. If the ranks' values
-    differ, that of the lowest rank is written.
+    ``parts`` has one entry per rank. DCP stores one value per key, so the lowest rank wins if ranks disagree.
     """
     chunks = chunks_by_tensor(parts)
     described: dict[str, Any] = {}
@@ -75,7 +72,8 @@ def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
             key = value.key if isinstance(value, TensorNode) else joined
             if key in paths:
                 continue
-            paths[key] = path if key == joined else (key,)  # DCP rejects two paths with one key
+            # DCP rejects different paths that flatten to the same key.
+            paths[key] = path if key == joined else (key,)
             if isinstance(value, TensorNode):
                 held = chunks.get((key, value.group), [])
                 described[key] = _tensor_metadata(value, [chunk for _, chunk in held])
@@ -136,7 +134,7 @@ def _size(extents: Iterable[int]) -> _Opcodes:
     return _call("torch", "Size", tuple(extents))
 
 
-# The pickle module can only name classes that it can import, so these functions emit the opcodes.
+# ``pickle.dumps`` would have to import PyTorch's classes, so the helpers below emit pickle opcodes directly.
 
 
 @dataclass(frozen=True)
@@ -166,7 +164,7 @@ def _emit(value: Any) -> bytes:
         return pickle.MARK + b"".join(map(_emit, value)) + pickle.LIST
     if isinstance(value, dict):
         return pickle.MARK + b"".join(_emit(key) + _emit(each) for key, each in value.items()) + pickle.DICT
-    return pickle.dumps(value, _PROTOCOL)[2:-1]  # without the protocol and STOP
+    return pickle.dumps(value, _PROTOCOL)[2:-1]  # strip the PROTO header and the STOP opcode
 
 
 def _pickled(value: _Opcodes) -> bytes:

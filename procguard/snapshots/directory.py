@@ -1,10 +1,8 @@
-"""A checkpoint directory: staging, atomic publication, verification and retention.
+"""Manages a checkpoint directory: staging, atomic publication, verification and retention.
 
-Each rank's part of a checkpoint is first written to a staging directory, by the rank or by its launcher. The
-writer that finds all parts there publishes the checkpoint by renaming that directory. Writers therefore need
-no connection to each other.
-
-A part consists of a data file with *chunks* (slices of tensors), and an index file that lists those chunks.
+A checkpoint has one *part* per rank: a data file of *chunks* (tensor slices), and an index file that lists
+them. Each part is written to a staging directory, by its rank or by that rank's launcher. The writer that
+finds all parts there publishes the checkpoint by renaming the directory, so writers never communicate.
 """
 
 from __future__ import annotations
@@ -33,12 +31,12 @@ MANIFEST = "manifest.json"
 STAGING = ".procguard-staging"
 ABANDONED_AFTER_S = 3600.0
 SYNC_BYTES = 256 << 20
-"""Sync after this many bytes, so that a write to a slow disk shows regular progress."""
+"""Call ``fsync`` after this many bytes, so that a slow disk makes steady progress instead of looking hung."""
 _PUBLISHED = re.compile(r"step-(\d{9,})\.dcp")
 _STAGED = re.compile(r"(\d+)-(.*)")
 
 ReadChunk = Callable[[Chunk], Iterable[bytes | memoryview]]
-"""Yields the bytes of a chunk. An exception, even after the last piece, cancels the write."""
+"""Yields a chunk's bytes. It may raise at any point, even after the last byte, to abort the write."""
 
 
 class _Manifest(msgspec.Struct):
@@ -50,10 +48,9 @@ class _Manifest(msgspec.Struct):
 
 
 class _Sealed(msgspec.Struct):
-    """The manifest with its checksum.
+    """Wraps the manifest with its checksum.
 
-    This outer format is the same in every release, so that a newer manifest is not mistaken for a corrupt
-    one.
+    Never change this format: older releases rely on it to tell a newer manifest from a corrupt one.
     """
 
     crc32: int
@@ -68,7 +65,6 @@ class CheckpointDirectory:
         self._staging = path / STAGING
 
     def place(self, step: int) -> Path:
-        """Return the directory of a step's checkpoint."""
         return self.path / f"step-{step:09d}.dcp"
 
     def steps(self) -> list[int]:
@@ -77,7 +73,6 @@ class CheckpointDirectory:
         return sorted((int(match[1]) for match in matches if match), reverse=True)
 
     def has_reached(self, step: int) -> bool:
-        """Return whether this step or a later one is published."""
         return max(self.steps(), default=-1) >= step
 
     def read(self, step: int) -> tuple[list[Part], float]:
@@ -107,16 +102,13 @@ class CheckpointDirectory:
         return parts, manifest.time
 
     def set_aside(self, step: int) -> None:
-        """Rename a damaged checkpoint, so that its step can be saved again and retention ignores it."""
+        """Rename a damaged checkpoint, so that it no longer counts as published and can be rewritten."""
         place = self.place(step)
         with suppress(FileNotFoundError):  # another replica has already renamed it
             place.rename(place.with_name(f"{place.name}.damaged-{uuid4().hex[:8]}"))
 
     def stage(self, part: Part, read: ReadChunk) -> None:
-        """Write and sync one part, except for chunks that another node writes.
-
-        The part is not visible before ``publish``.
-        """
+        """Durably write one part to the staging directory, skipping chunks that another node will write."""
         staged = self._staged(part)
         if (staged / _index_file(part.rank)).exists():
             return
@@ -135,7 +127,7 @@ class CheckpointDirectory:
     def publish(self, part: Part, keep: int, ranks: Collection[int] | None = None) -> bool:
         """Publish the checkpoint that ``part`` belongs to, if all its parts are staged.
 
-        Returns whether this step or a later one is now published.
+        Returns whether a checkpoint of this step or a later one now exists.
 
         Args:
             keep: the number of checkpoints to retain.
@@ -169,12 +161,13 @@ class CheckpointDirectory:
                 self.stage(part, read)
             return self.publish(part, keep, ranks)
         except OSError:
-            if self.has_reached(part.step):  # another writer has published, and removed the staged files
+            # Another writer may have published this step and deleted the staging directory.
+            if self.has_reached(part.step):
                 return True
             raise
 
     def activity(self, step: int) -> list[tuple[str, int]]:
-        """Return a value that changes while any writer works on this step."""
+        """Return the names and mtimes of a step's staging files. A change shows that a writer is active."""
         found = []
         for name in sorted(_names(self._staging)):
             if name.startswith(f"{step}-"):
@@ -183,22 +176,23 @@ class CheckpointDirectory:
         return found
 
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
-        """Delete the unpublished files of steps before ``before_step``.
+        """Delete leftover staging files of steps before ``before_step``.
 
-        A staged file or directory is named after its step and the ID of the state snapshot being written. It
-        is deleted only if that ID starts with ``prefix``, or if it has not changed for ``ABANDONED_AFTER_S``.
+        Files whose snapshot ID starts with ``prefix`` are deleted immediately. Other files may still be in
+        use, and are deleted only after ``ABANDONED_AFTER_S`` without a change.
         """
         for name in _names(self._staging):
             if (match := _STAGED.fullmatch(name)) and int(match[1]) < before_step:
                 path = self._staging / name
-                with suppress(OSError):  # another writer is deleting it too
+                with suppress(OSError):  # another writer may be deleting the same files
                     if match[2].startswith(prefix) or time.time() - path.stat().st_mtime > ABANDONED_AFTER_S:
                         shutil.rmtree(path) if path.is_dir() else path.unlink()
 
     def _retain(self, keep: int) -> None:
         steps = self.steps()
         for step in steps[keep:]:
-            with suppress(FileNotFoundError):  # move it first, so a half-deleted checkpoint is not visible
+            # Rename before deleting, so that readers never see a half-deleted checkpoint.
+            with suppress(FileNotFoundError):
                 self.place(step).rename(self._staging / f"{step}-expired-{uuid4().hex}")
         self.remove_staged(steps[0] + 1)
 
@@ -207,10 +201,7 @@ class CheckpointDirectory:
 
     @contextmanager
     def _new_file(self, path: Path) -> Iterator[BinaryIO]:
-        """Create a file atomically, from a temporary file outside its directory.
-
-        A rank and its launcher may write the same file concurrently.
-        """
+        """Create a file atomically, because a rank and its launcher may write the same file concurrently."""
         temporary = self._staging / f"{path.parent.name}.{uuid4().hex}.tmp"
         try:
             with _SyncedFile(temporary) as file:

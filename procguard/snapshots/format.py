@@ -1,6 +1,7 @@
-"""The records that describe a snapshot or a checkpoint. ``docs/reference/checkpoint-format.md`` defines them.
+"""The metadata format of snapshots (in memory) and checkpoints (on disk).
 
-Later releases must read what is written here. Add only fields with defaults, or increment ``FORMAT``.
+``docs/reference/checkpoint-format.md`` specifies it. Later releases must be able to read it, so add only
+fields with defaults, or increment ``FORMAT``.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Damaged(CheckpointError):
 
 
 class Job(Struct, frozen=True):
-    """Identifies a running job by its name and the addresses of its lighthouse (``places``).
+    """Identifies a running job. ``places`` lists the addresses of its lighthouse (coordination server).
 
     Replicas may know different addresses for one lighthouse, so a single common address counts as a match.
     """
@@ -44,26 +45,26 @@ class Chunk(Struct, frozen=True, omit_defaults=True):
 
     key: str
     group: int
-    """The lowest rank that has any part of the tensor.
+    """The lowest rank that holds any slice of the tensor.
 
-    A tensor is identified by ``(key, group)``, because other ranks may use ``key`` for a different tensor.
+    Together with ``key``, it identifies the tensor, because two ranks may use one key for different tensors.
     """
     dtype: str
     offsets: tuple[int, ...]
     sizes: tuple[int, ...]
     start: int
-    """The byte offset at which the chunk's data is stored."""
+    """The byte offset of the chunk's data."""
     length: int
-    """The size of the chunk's data in bytes."""
+    """The size in bytes."""
     is_spare: bool = False
-    """Whether this copy is redundant, because another node writes the chunk to disk. Set only in memory."""
+    """In a snapshot, True if this rank need not write the chunk to disk, because another node does."""
     crc32: int = 0
     record: tuple[int, int] = (0, 0)
-    """The start and length of the ``torch.save`` archive that contains the chunk. Set only on disk."""
+    """In a checkpoint, the offset and length of the ``torch.save`` archive that contains the chunk."""
 
 
 class Part(Struct, frozen=True):
-    """One rank's share of a snapshot."""
+    """The portion of a snapshot or checkpoint that one rank holds."""
 
     snapshot: str
     """The snapshot's unique ID, which is identical on all ranks."""
@@ -72,25 +73,25 @@ class Part(Struct, frozen=True):
     ranks: int
     replica: str
     is_symmetric: bool
-    """Whether all ranks train the same model, so that any rank can load ``state``. Pipeline stages do not."""
+    """Whether all ranks train the same model, so that any rank can load ``state``. False for pipelines."""
     state: Any
-    """The state with references in place of its tensors; see ``decode``."""
+    """The state dict, encoded as JSON lists of the form ``[tag, *fields]``. Tensor data is in ``chunks``."""
     chunks: tuple[Chunk, ...]
 
 
 class TensorNode(NamedTuple):
-    """The fields that follow the tag ``"tensor"`` in ``Part.state``."""
+    """The placeholder for a tensor in ``Part.state``, where it is encoded as ``["tensor", *fields]``."""
 
     key: str
     group: int
     dtype: str
     shape: list[int]
     sharding: list[int | None] | None
-    """For a DTensor, the tensor dimension that each mesh dimension shards, or None where it replicates."""
+    """A DTensor's placement on each mesh dimension: ``d`` for ``Shard(d)``, None for ``Replicate()``."""
 
 
 def decode(node: Any, load: Any) -> Any:
-    """Rebuild a state from its saved form. ``load(tag, fields)`` rebuilds each tensor or NumPy value."""
+    """Decode ``Part.state``. The callback ``load(tag, fields)`` decodes each tensor or NumPy value."""
     if not isinstance(node, list):
         return node
     tag, *fields = node
@@ -108,7 +109,7 @@ def decode(node: Any, load: Any) -> Any:
 
 
 def skeleton(part: Part) -> Any:
-    """Return a part's state with arrays replaced by ``TensorNode``, and NumPy scalars by Python numbers."""
+    """Decode ``part.state`` without loading tensor data: each tensor or array becomes a ``TensorNode``."""
 
     def load(tag: str, fields: list[Any]) -> Any:
         return TensorNode(*fields) if tag == "tensor" else decode(fields[0], load)
@@ -117,7 +118,7 @@ def skeleton(part: Part) -> Any:
 
 
 def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
-    """Flatten a state with ``TensorNode`` in place of tensors, as ``torch.distributed.checkpoint`` would."""
+    """Flatten a result of ``skeleton`` into (path, value) pairs, as ``torch.distributed.checkpoint`` does."""
     if isinstance(value, dict):
         for key, each in value.items():
             yield from leaves(each, (*path, str(key)))
@@ -131,8 +132,7 @@ def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
 def _is_container(value: Any, has_mappings: bool = True) -> bool:
     """Whether ``torch.distributed.checkpoint`` flattens the value instead of storing it as one object.
 
-    A list is flattened if it contains tensors or mappings. A tuple is flattened only if it contains tensors.
-    ``has_mappings`` is False inside a tuple, where a mapping without tensors does not count.
+    Anything that contains a tensor is flattened. So are dicts and lists of dicts, except inside a tuple.
     """
     if isinstance(value, TensorNode):
         return True
@@ -144,7 +144,7 @@ def _is_container(value: Any, has_mappings: bool = True) -> bool:
 
 
 def chunks_by_tensor(parts: Iterable[Part]) -> dict[tuple[str, int], list[tuple[int, Chunk]]]:
-    """Return the distinct chunks of each ``(key, group)``, with the rank whose part holds them."""
+    """Map each tensor's ``(key, group)`` to its ``(rank, chunk)`` pairs, without duplicate chunks."""
     found: dict[tuple[str, int], dict[tuple[int, ...], tuple[int, Chunk]]] = {}
     for part in parts:
         for chunk in part.chunks:
@@ -153,7 +153,7 @@ def chunks_by_tensor(parts: Iterable[Part]) -> dict[tuple[str, int], list[tuple[
 
 
 def missing_tensor(parts: list[Part]) -> str | None:
-    """Return the key of a tensor that the parts refer to and do not hold completely, if there is one."""
+    """Return the key of a tensor whose chunks do not cover it completely, or None if all are complete."""
     sizes = {
         tensor: sum(prod(chunk.sizes) for _, chunk in chunks)
         for tensor, chunks in chunks_by_tensor(parts).items()

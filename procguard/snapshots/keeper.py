@@ -1,15 +1,16 @@
-"""``SnapshotKeeper``: holds a node's snapshots in ``procguard-run``, and persists them if trainers cannot.
+"""Keeps a node's snapshots alive when its trainers (worker processes) crash, and writes them to disk.
 
-A *snapshot* is an in-memory checkpoint. A *slot* is a shared memory buffer for one snapshot of one rank.
+A *snapshot* is an in-memory checkpoint. A *slot* is a shared memory buffer for one snapshot of one rank. The
+*keeper* owns the slots, and runs in the ``procguard-run`` launcher.
 
-Trainers connect to a Unix socket in a private directory and receive the descriptors of the slots. From then
-on they write to the slots without involving the keeper. Each message is a small JSON object:
+Trainers receive the slots' file descriptors over a Unix socket, and then write to the slots directly. The
+messages are JSON:
 
     keeper:   {"protocol": 1, "node": ID}
     trainer:  {"directory": PATH, "ranks": N}
-    keeper:   N times {}, each with the descriptors of one local rank
-    trainer:  {"stopped": true}   the trainer exits because a stop was requested
-    keeper:   {"restart": true}   the SIGTERM that follows is not a preemption
+    keeper:   {}                  sent N times, each with one local rank's file descriptors attached
+    trainer:  {"stopped": true}   this trainer is exiting because a stop was requested
+    keeper:   {"restart": true}   the next SIGTERM is for a restart, not a preemption
 """
 
 from __future__ import annotations
@@ -38,21 +39,18 @@ PROTOCOL = 1
 MESSAGE_BYTES_MAX = 1 << 16
 CONNECT_TIMEOUT_S = 60.0
 GRACE_S = 3.0
-"""How long the keeper waits for trainers to exit, and for other nodes to write their checkpoint parts."""
+"""How long to wait for trainers to exit. Also how long to wait for other nodes to finish a checkpoint."""
 STALL_S = 60.0
-"""The keeper abandons the last checkpoint if writing it makes no progress for this long."""
+"""``close`` abandons the final checkpoint if the write makes no progress for this long."""
 POLL_S = 0.05
 
 _log = logging.getLogger(__name__)
 
 
 class SnapshotKeeper:
-    """Runs in the agent (``procguard-run``).
+    """Serves slots to the trainers on this node. It allocates no memory until a trainer connects.
 
-    The keeper holds no memory until a trainer with a ``checkpoint_dir`` connects.
-
-    Attributes:
-        stop_requested: whether a trainer has announced that it exits on request.
+    ``stop_requested`` becomes True when a trainer sends the ``stopped`` message.
     """
 
     def __init__(self) -> None:
@@ -70,7 +68,7 @@ class SnapshotKeeper:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The environment variables that hold the keeper's socket path. Recreates the socket if deleted."""
+        """The environment that tells trainers the socket path. Recreates the socket if it was deleted."""
         if self._path and not os.path.exists(self._path):
             self._listen()
         return {VARIABLE: self._path}
@@ -94,7 +92,7 @@ class SnapshotKeeper:
         threading.Thread(target=self._accept, args=(server,), name="procguard-snapshots", daemon=True).start()
 
     def before_workers_stop(self, *, is_final: bool) -> None:
-        """Call before signaling the workers. If they will not restart, begin to write the newest snapshot."""
+        """Call before signaling the trainers. ``is_final`` means that they will not be restarted."""
         if is_final:
             self._begin_writing()
             return
@@ -103,7 +101,7 @@ class SnapshotKeeper:
                 _send(connection, {"restart": True})
 
     def close(self) -> None:
-        """Write the newest snapshot unless it is on disk, and free the memory."""
+        """Write the newest snapshot to disk unless it is already there, and free the slots."""
         self._closing.set()
         self._progress()
         writer = self._begin_writing()
@@ -146,10 +144,9 @@ class SnapshotKeeper:
         return self._writer
 
     def _write_all(self) -> None:
-        """Write the newest snapshots to disk once ``close`` is called.
+        """Write the newest snapshots to disk when ``close`` is called.
 
-        Hung workers delay ``close`` until they are killed. If ``close`` is not called within ``GRACE_S``, the
-        snapshots are therefore written twice: after ``GRACE_S``, and again when ``close`` is called.
+        Hung trainers can delay ``close``, so also write them early if it is not called within ``GRACE_S``.
         """
         is_last = self._closing.wait(GRACE_S)
         while True:
@@ -157,7 +154,7 @@ class SnapshotKeeper:
                 try:
                     self._write(CheckpointDirectory(path), snapshots_in(slots))
                 except Overwritten:
-                    pass  # the workers are still training, and will save a newer step
+                    pass  # a running trainer is replacing this snapshot with a newer one
                 except (OSError, ProcGuardError) as error:
                     _log.error("Could not write the newest snapshot to %s: %s", path, error)
             if is_last:
@@ -168,7 +165,7 @@ class SnapshotKeeper:
         if not snapshots or directory.has_reached(snapshots[0].step):
             return
         check_owner(directory.path, snapshots[0].contents.job)
-        # Try older snapshots too, because another node may have only the second newest.
+        # All nodes must write the same step. Fall back to older snapshots, in case another node is behind.
         if not any(each.write(directory, self._progress) for each in snapshots):
             time.sleep(GRACE_S)
             is_saved = directory.has_reached(min(each.step for each in snapshots))
@@ -182,7 +179,7 @@ class SnapshotKeeper:
 
 
 class KeeperLink:
-    """A trainer's connection to the keeper of its node. Raises ``OSError`` if there is none."""
+    """A trainer's connection to its node's keeper. Raises ``OSError`` if the keeper is unreachable."""
 
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -201,7 +198,7 @@ class KeeperLink:
     def slots(self, directory: Path, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
         """Return the slots of each rank on this node.
 
-        ``on_restart`` is called on another thread when the agent is about to stop the workers for a restart.
+        ``on_restart`` is called on another thread before the launcher stops the trainers to restart them.
         """
         _send(self._socket, {"directory": str(directory), "ranks": ranks})
         slots = [[Slot(each) for each in _receive(self._socket)[1]] for _ in range(ranks)]
@@ -212,7 +209,7 @@ class KeeperLink:
         return slots
 
     def announce_stop(self) -> None:
-        """Notify the agent that this trainer exits on request and must not be restarted."""
+        """Tell the launcher that this trainer is exiting on request and must not be restarted."""
         with suppress(OSError):
             _send(self._socket, {"stopped": True})
 

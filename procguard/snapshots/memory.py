@@ -1,4 +1,4 @@
-"""Computes how much memory snapshots may use without causing an out-of-memory kill."""
+"""Computes how much memory snapshots (in-memory checkpoints) may use without triggering the OOM killer."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 RESERVE = 0.1
-"""The fraction of each memory limit (of the machine or of a cgroup) that snapshots must leave free."""
+"""The fraction of the machine's memory, and of each cgroup limit, that snapshots must leave free."""
 _CGROUP_FILES = {
     "": (("memory.max", "memory.high"), "memory.current", ("active_file", "inactive_file")),
     "memory": (
@@ -20,11 +20,10 @@ _CGROUP_FILES = {
 
 
 def spare_bytes(processes: int = 1, root: Path = Path("/")) -> int:
-    """Return the free bytes under the tightest of the machine's and the cgroups' limits.
+    """Return how many more bytes snapshots may allocate under the tightest machine or cgroup limit.
 
-    Args:
-        processes: the number of trainers on this node. Memory is set aside so that each trainer can return
-            to its peak usage. The calling process's peak and current usage serve as the estimate.
+    ``processes`` is the number of training processes on this node. The result leaves room for each of them to
+    grow back to its peak RSS, assuming that they all use as much memory as the calling process.
     """
     machine, own = _numbers(root / "proc/meminfo"), _numbers(root / "proc/self/status")
     limits = [(machine["MemTotal"] << 10, machine["MemAvailable"] << 10), *_cgroup_limits(root)]
@@ -43,7 +42,7 @@ def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
             own = Path(name.lstrip("/"))
             for group in (root / "sys/fs/cgroup" / controller / each for each in (own, *own.parents)):
                 for file in limits:
-                    with suppress(OSError, ValueError):  # not visible in this container, or "max"
+                    with suppress(OSError, ValueError):  # cgroup not mounted here, or no limit ("max")
                         limit, stat = int((group / file).read_text()), _numbers(group / "memory.stat")
                         used = int((group / usage).read_text()) - sum(stat.get(each, 0) for each in caches)
                         yield limit, limit - used

@@ -1,8 +1,8 @@
-"""Keeps two running jobs out of one checkpoint directory.
+"""Prevents two running jobs from using the same checkpoint directory.
 
-Each replica creates an owner file that contains the job's name, and locks that file. The kernel releases the
-lock when the process exits, so a crash leaves no stale lock. POSIX locks work on NFS, and forked data loaders
-do not inherit them.
+Each replica creates an *owner file* that identifies its job, and holds a POSIX lock on it. The kernel
+releases the lock when the process exits, so an unlocked file is stale. POSIX locks also work on NFS, and
+forked DataLoader workers do not inherit them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ os.register_at_fork(after_in_child=_held.clear)
 
 
 def check_owner(directory: Path, job: Job) -> list[Path]:
-    """Return the files of owners that have exited. Raises ``UsageError`` if another job is running."""
+    """Raise ``UsageError`` if another running job uses ``directory``. Return the stale owner files."""
     stale = []
     for path in (directory / OWNERS).glob("*.json"):
         if (owner := _held.get(path) or _running_owner(path)) is None:
@@ -52,12 +52,13 @@ def check_owner(directory: Path, job: Job) -> list[Path]:
 
 
 class Ownership:
-    """Marks a directory as used by a job until ``close``. Raises ``UsageError`` or ``OSError``."""
+    """Holds an owner file until ``close``. Raises ``UsageError`` if another job uses the directory."""
 
     def __init__(self, directory: Path, job: Job) -> None:
         self._path = directory / OWNERS / f"{uuid4().hex}.json"
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        unlisted = self._path.with_suffix(".new")  # an unlocked .json file would look stale
+        # Use a temporary name until the file is locked, or other processes would delete it as stale.
+        unlisted = self._path.with_suffix(".new")
         self._file = unlisted.open("xb", buffering=0)
         owner = _held[self._path] = _Owner(job, socket.gethostname(), os.getpid())
         try:

@@ -2,9 +2,9 @@
 
 A snapshot is a copy of the training state in shared memory. A checkpoint is a copy on disk.
 
-After each step, every rank casts a ``Vote``, and all ranks act on the maximum of each field. A rank votes
-only after it has finished copying the previous snapshot. The newest snapshot is therefore complete on all
-ranks before any rank overwrites the second newest.
+After each step, the ranks all-reduce their ``Vote`` with a logical OR, so they all make the same decision. A
+rank votes only after it has finished copying its previous snapshot. This guarantees that the newest snapshot
+is complete on all ranks before any rank overwrites an older one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from math import inf
 from typing import NamedTuple
 
 OVERHEAD = 0.03
-"""The fraction of training time that snapshots may cost."""
+"""The fraction of training time that may be spent on snapshots."""
 RETRY_S = 60.0
 COSTS_KEPT = 3
 
@@ -24,15 +24,14 @@ class Vote(NamedTuple):
     """A rank's input to the snapshot decision after a step."""
 
     is_early: bool = False
-    """No snapshot is due: it would exceed ``OVERHEAD``, or ``snapshot_every`` does not select this step."""
+    """True if a snapshot would exceed ``OVERHEAD``, or ``snapshot_every`` excludes this step."""
     wants_checkpoint: bool = False
     is_writing: bool = False
     """This rank is still writing a checkpoint to disk."""
     copy_failed: bool = False
     lacks_memory: bool = False
-    """This rank had too little memory for the last snapshot."""
+    """This rank ran out of memory for its last snapshot."""
     stops: bool = False
-    """This rank votes to stop training."""
     is_discarded: bool = False
     """The step did not commit on this rank, so the other fields are meaningless."""
 
@@ -41,20 +40,20 @@ class Plan(NamedTuple):
     """What all ranks do at a step boundary."""
 
     release: int | None = None
-    """A buffer to free."""
     copy_to: int | None = None
+    """The buffer that receives a new snapshot. None takes no snapshot."""
     writes: bool = False
-    """Whether to write a checkpoint. It is read from buffer ``copy_to`` if set, else from live tensors."""
+    """If True, write a checkpoint from the buffer ``copy_to``, or from the live tensors if it is None."""
 
 
 class Schedule:
-    """One rank's schedule.
+    """The snapshot and checkpoint schedule of one rank.
 
     Args:
-        buffers: the buffer numbers, beginning with the one to overwrite first.
-        snapshot_every: the number of steps between snapshots. With None, the interval adapts to the cost of
-            a snapshot. With 0, snapshots are taken only for checkpoints.
-        saved_at: when the newest checkpoint was written, or the job started.
+        buffers: the indices of the snapshot buffers, oldest first.
+        snapshot_every: the number of steps between snapshots. If None, snapshots are as frequent as
+            ``OVERHEAD`` allows. If 0, they are taken only for checkpoints.
+        saved_at: when the newest checkpoint was written, or else when the job started.
     """
 
     def __init__(
@@ -68,7 +67,6 @@ class Schedule:
         self._snapshot_every, self._checkpoint_every = snapshot_every, checkpoint_every
         self._unallocated = set(buffers)
         self._pinned: int | None = None
-        """The buffer that some rank may still be writing to disk."""
         self._last = Plan()
         self._costs: deque[float] = deque(maxlen=COSTS_KEPT)
         self._voted_at = self._copied_at = saved_at
@@ -80,11 +78,10 @@ class Schedule:
         return every.total_seconds() if isinstance(every, timedelta) else inf
 
     def measured(self, cost_s: float) -> None:
-        """Record the training time that the last snapshot cost."""
+        """Record how much training time the last snapshot took."""
         self._costs.append(cost_s)
 
     def request_checkpoint(self) -> None:
-        """Write a checkpoint as soon as possible."""
         self._due_at = -inf
 
     def write_failed(self, now: float) -> None:
@@ -92,10 +89,9 @@ class Schedule:
         self._due_at = min(self._due_at, now + RETRY_S)
 
     def vote(self, step: int, now: float, *, leads: bool) -> Vote:
-        """Return a vote in which only ``is_early`` and ``wants_checkpoint`` are filled in.
+        """Fill in ``skip_snapshot`` and ``wants_checkpoint``. The caller sets the other fields.
 
-        Args:
-            leads: whether this replica is the one that writes the job's checkpoints.
+        ``is_writer`` is whether this replica is the one that writes the job's checkpoints.
         """
         self._voted_at = now
         if isinstance(self._checkpoint_every, int) and step % self._checkpoint_every == 0:
@@ -108,11 +104,12 @@ class Schedule:
         return Vote(is_early, leads and now >= self._due_at)
 
     def decide(self, agreed: Vote) -> Plan:
-        """Return the plan for the combined votes of all ranks."""
+        """Return the plan, given the all-reduced vote."""
         last, release = self._last, None
         if last.copy_to is not None and (agreed.copy_failed or agreed.lacks_memory):
             self.buffers.remove(last.copy_to)
-            if agreed.lacks_memory:  # also drop the unallocated buffers, which would not fit either
+            # Out of memory: also stop using the buffers that have not been allocated yet.
+            if agreed.lacks_memory:
                 release = last.copy_to
                 self.buffers = [each for each in self.buffers if each not in self._unallocated]
                 self._unallocated.clear()

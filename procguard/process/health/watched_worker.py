@@ -1,4 +1,4 @@
-"""The monitor's data about one worker, other than its health: process, history, and status text."""
+"""What the health monitor records about each supervised worker: its process, restarts and resource usage."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from procguard.process.health.process_tree import ProcessTree
 HISTORY_COUNT_MAX = 20
 """The number of recent processes that a failure report lists."""
 STACK_SIGNALS_MAX = 16
-"""The maximum number of processes per worker that may register a signal for dumping their stacks."""
+"""Caps how many of a worker's processes can register a signal that triggers a stack dump."""
 CPU_WINDOW_S_MIN = 1.0
-"""The minimum window for measuring CPU usage, regardless of how often it is queried."""
+"""CPU usage is averaged over at least this long, so that frequent queries still get accurate values."""
 
 
 class WorkerUsage(NamedTuple):
-    """A worker's total CPU usage (percent of one CPU, or None in its first second) and resident memory."""
+    """A worker's total usage. ``cpu_percent`` is 100 per busy core, and None during the first second."""
 
     cpu_percent: float | None
     rss_bytes: int
@@ -37,7 +37,7 @@ class _Measurement:
 
 
 class WatchedWorker:
-    """One worker. Not thread-safe: the monitor's lock guards it."""
+    """The record of one worker. Not thread-safe: hold the monitor's lock."""
 
     def __init__(self, config: WorkerConfig) -> None:
         self.config = config
@@ -46,21 +46,18 @@ class WatchedWorker:
         self.tree: ProcessTree | None = None
         self.pidfd: int | None = None
         self.status_text: str | None = None
-        """The worker's last ``STATUS=`` text."""
+        """The last ``STATUS=`` text that the worker sent through ``sd_notify``."""
         self.published_status: object = None
-        """The status that was last published."""
+        """Lets the monitor detect whether the worker's status has changed since it was last reported."""
         self._exit: Exit | None = None
         self._history: deque[dict[str, Any]] = deque(maxlen=HISTORY_COUNT_MAX)
         self._stack_signals: dict[int, int] = {}
-        """By PID, the signal that makes the process dump its stacks."""
+        """Maps a PID to the signal that makes that process dump its stacks."""
         self._unsupported: set[str] = set()
-        """The unsupported ``sd_notify`` fields that the worker has sent so far."""
+        """The unsupported ``sd_notify`` fields seen so far."""
         self._measurements: deque[_Measurement] = deque(maxlen=2)
-        """The last two measurements, at least ``CPU_WINDOW_S_MIN`` apart so that frequent queries stay
-        accurate."""
 
     def process_started(self, pid: int | None, at: float) -> None:
-        """Record the start of a new process."""
         self.pid, self.alive, self.status_text, self._exit = pid, True, None, None
         self._measurements.clear()
         self._stack_signals.clear()
@@ -68,21 +65,18 @@ class WatchedWorker:
 
     @property
     def running_pid(self) -> int | None:
-        """The PID of the running process, or None."""
         return self.pid if self.alive else None
 
     def process(self) -> ProcessStart | None:
-        """Return the running process and its start time, or None."""
         return None if self.running_pid is None else ProcessStart(self.running_pid, self._started_at())
 
     def process_ended(self, ended: ProcessExit, at: float) -> None:
-        """Record the exit of the process."""
         self.alive, self._exit = False, ended.exit
         if self._history:
             self._history[-1].update(ended_at=at, text=ended.event.text)
 
     def release(self) -> None:
-        """Close the handles to the process."""
+        """Close the pidfd and the process tree's file descriptors."""
         if self.tree is not None:
             self.tree.close()
         if self.pidfd is not None:
@@ -90,17 +84,12 @@ class WatchedWorker:
         self.tree = self.pidfd = None
 
     def sample(self, whole_tree: bool) -> Usage | None:
-        """Return the usage so far, or None if it cannot be read."""
+        """Return the cumulative CPU time and the current memory usage, or None if they cannot be read."""
         if self.tree is None:
             return None
         return self.tree.usage() if whole_tree else self.tree.root_usage()
 
     def usage(self, now: float) -> WorkerUsage | None:
-        """Return the memory and CPU usage.
-
-        CPU usage is averaged over the time since an earlier measurement, which must be at least
-        ``CPU_WINDOW_S_MIN`` old.
-        """
         usage = self.sample(whole_tree=True)
         if usage is None:
             return None
@@ -116,10 +105,7 @@ class WatchedWorker:
         return WorkerUsage(cpu_s * 100.0 / (now - before.at), usage.memory_bytes)
 
     def notified(self, datagram: Datagram) -> bool:
-        """Store a datagram's status text and stack dump signal.
-
-        Return True if the datagram has an unsupported field that this worker has not sent before.
-        """
+        """Handle an ``sd_notify`` message. Return True if it has an unsupported field not seen before."""
         if datagram.status is not None:
             self.status_text = datagram.status
         if datagram.stack_signal is not None and len(self._stack_signals) < STACK_SIGNALS_MAX:
@@ -129,14 +115,14 @@ class WatchedWorker:
         return bool(new)
 
     def is_same_process(self, failure: FailureDetails) -> bool:
-        """Whether no other process has been started since this failure."""
+        """Whether the process that failed is still the worker's most recent process."""
         return failure.pid == self.pid and failure.started_at == self._started_at()
 
     def _started_at(self) -> float | None:
         return self._history[-1]["started_at"] if self._history else None
 
     def failure(self, reason: Failed, at: float) -> FailureDetails:
-        """Return the details of a failure, from the worker's current state."""
+        """Build a failure report for the worker's most recent process."""
         return FailureDetails(
             worker_id=self.config.worker_id,
             reason=reason,

@@ -1,8 +1,4 @@
-"""``LogFollower``: polls a growing log and returns each byte once, in whole lines if required.
-
-``procguard logs``, the agent's console, the guard's ``Forwarder`` and the log uploads of ``procguard-worker``
-all use it. They differ only in the function that reads the log, and in where they write the result.
-"""
+"""``LogFollower``: tails a growing log, like ``tail -f``, with optional line buffering."""
 
 from __future__ import annotations
 
@@ -19,24 +15,23 @@ WARNING_INTERVAL_S = 60.0
 """The minimum interval between warnings about skipped output."""
 
 ReadLog = Callable[[int, int], LogPart]
-"""Takes an offset and a maximum size."""
+"""``read(offset, max_bytes)`` returns a range of a log."""
 
 
 def sequential(read: Callable[[int], bytes | None]) -> ReadLog:
-    """Adapt a nonblocking source that keeps its own position, such as a pipe."""
+    """Turn a nonblocking ``read(max_bytes)`` of an unseekable stream, such as a pipe, into a ``ReadLog``."""
     return lambda offset, size: LogPart(offset, content := read(size) or b"", offset + len(content))
 
 
 class LogFollower:
-    """Follows one log. Output that is rotated out before it is read is skipped with a warning.
+    """Tails one log. If log rotation discards unread output, it logs a warning and skips ahead.
 
     Args:
         name: Identifies the log in warnings.
         chunk_bytes: The size of each read. A longer line may be returned in pieces.
-        hold_s: How long to wait for the rest of an incomplete line. Waiting keeps the output of several logs
-            from being mixed within one line.
-        renew_hold: Restart the ``hold_s`` timer whenever the line grows.
-        line_ends: The bytes that each terminate a line.
+        hold_s: How long to buffer an incomplete line, so that lines from different logs do not interleave.
+        renew_hold: Restart the ``hold_s`` timer whenever the incomplete line grows.
+        line_ends: Any one of these bytes terminates a line.
     """
 
     def __init__(
@@ -50,16 +45,16 @@ class LogFollower:
         line_ends: bytes = b"\n",
     ) -> None:
         self.offset = 0
-        """The offset of the next byte to return. Assign it only while no line is held back."""
+        """The offset of the next byte to return. Do not set it while an incomplete line is buffered."""
         self.end = 0
-        """The offset of the log's end at the last read."""
+        """The log's end offset, as of the last read."""
         self._name, self._read, self._chunk_bytes = name, read, chunk_bytes
         self._hold_s, self._renew_hold, self._line_ends = hold_s, renew_hold, line_ends
         self._held, self._held_since = b"", 0.0
         self._skipped_bytes, self._warn_at = 0, -inf
 
     def poll(self, *, flush: bool = False) -> bytes:
-        """Return the next output, or no bytes if there is none. ``flush`` releases an unterminated line."""
+        """Return new output, or ``b""`` if there is none. With ``flush``, include an incomplete line."""
         while content := self._read_next():
             if self._renew_hold or not self._held:
                 self._held_since = time.monotonic()

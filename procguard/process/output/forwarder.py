@@ -1,7 +1,7 @@
-"""Copies worker logs to a stream: the guard's stdout or stderr, a named pipe, or a terminal.
+"""Copies workers' log files to a stream, such as stdout, a named pipe or a terminal.
 
-The log files act as the buffer, so a slow or missing reader delays only this thread. Each log's offset is
-saved next to it, and a restarted guard resumes from there.
+Workers write only to their log files, so a slow or missing reader never blocks them. The forwarded offset is
+saved next to each log, so that forwarding resumes there after the supervisor restarts.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ CHUNK_BYTES = 64 << 10
 PARTIAL_LINE_S = 1.0
 """How long an unfinished line is held back, so that lines from different workers do not interleave."""
 STALL_S = 1.0
-"""How long ``close`` keeps trying to write to a destination that accepts no data."""
+"""``close`` gives up once the destination has accepted no data for this long."""
 CLOSE_TIMEOUT_S = 10.0
 
 ReadLog = Callable[[int | None, int], LogPart]
-"""Reads a log, given a byte offset and a maximum size. With the offset None, it reads the end of the log."""
+"""``read(offset, max_bytes)`` returns a range of a log, or its tail if ``offset`` is None."""
 
 
 class _Source:
@@ -43,7 +43,7 @@ class _Source:
         self.offset_file = path.with_name(f".{path.name}.forwarded")
         self.follower = LogFollower(path, self._read_up_to_end, CHUNK_BYTES, hold_s=PARTIAL_LINE_S)
         self.unwritten = b""
-        """Output that the follower has returned and the destination has not accepted yet."""
+        """Output that has been read from the log, but not yet written to the destination."""
         self.follower.offset = read(None, 0).end
         with contextlib.suppress(OSError, ValueError):
             self.follower.offset = min(self.follower.offset, int(self.offset_file.read_text()))
@@ -61,7 +61,7 @@ class _Source:
             contextlib.suppress(OSError),
             open(os.open(self.offset_file, os.O_WRONLY | os.O_CREAT, 0o644), "w") as file,
         ):
-            file.write(f"{offset:20d}")  # in place, which also works on a full disk
+            file.write(f"{offset:20d}")  # a fixed-width overwrite succeeds even on a full disk
 
 
 class Forwarder:
@@ -79,7 +79,7 @@ class Forwarder:
         self._thread.start()
 
     def add(self, path: Path, read: ReadLog) -> None:
-        """Forward a log from its saved offset, or from its current end if it has none."""
+        """Start forwarding a log from its saved offset, or from its current end if no offset was saved."""
         with self._lock:
             if source := self._sources.get(path):
                 source.read, source.end = read, None
@@ -87,13 +87,13 @@ class Forwarder:
                 self._sources[path] = _Source(path, read)
 
     def remove(self, path: Path) -> None:
-        """Forward what the log contains now, and nothing after that."""
+        """Stop forwarding a log once its current contents have been forwarded."""
         with self._lock:
             if (source := self._sources.get(path)) and source.end is None:
                 source.end = source.read(None, 0).end
 
     def close(self) -> None:
-        """Forward the remaining output for as long as the reader accepts it, up to ``CLOSE_TIMEOUT_S``."""
+        """Flush the remaining output and stop. Waits for about ``CLOSE_TIMEOUT_S`` at most."""
         self._closing.set()
         written, deadline = -1, time.monotonic() + CLOSE_TIMEOUT_S
         while written != self._written and time.monotonic() < deadline:
@@ -113,7 +113,7 @@ class Forwarder:
                     )
                 self._failing = True
                 if self._fd is not None and not is_at_path(self._fd, self._destination):
-                    self._disconnect()  # the reader replaced its named pipe
+                    self._disconnect()  # the named pipe was deleted or replaced, so reopen it
             if written == self._written:
                 if closing:
                     break

@@ -1,8 +1,7 @@
-"""The file that a running worker writes to, tracked by descriptor because its path can change.
+"""Recovers a worker's output after its log file was deleted or renamed, as by ``rm`` or ``logrotate``.
 
-A worker cannot be made to reopen its output. After ``rm`` or ``logrotate`` it keeps writing to the deleted or
-renamed file, which is called *detached* here. This module moves new output from the detached file to the
-configured path.
+A worker cannot be told to reopen its log, so it keeps writing to the old, *detached* file. This module holds
+that file open, and moves its new output to a new file at the configured log path.
 """
 
 from __future__ import annotations
@@ -25,14 +24,11 @@ _DETACHED_SUFFIX = r"([.-][\d-]+)?( \(deleted\))?"
 
 
 class OpenLog:
-    """A descriptor for the file that a worker writes to. Not thread-safe.
+    """An open descriptor of the file that a worker writes to. Not thread-safe.
 
     Args:
-        path: The configured location of the log.
-        source: A path that currently opens the worker's file.
-
-    Raises:
-        OSError: ``source`` cannot be opened.
+        path: The configured log path.
+        source: The path to open: ``path`` itself, or ``/proc/PID/fd/N`` if the file is already detached.
     """
 
     def __init__(self, path: Path, source: Path) -> None:
@@ -40,42 +36,41 @@ class OpenLog:
         self._fd = os.open(source, os.O_RDWR | os.O_NONBLOCK)
         status = os.fstat(self._fd)
         self.delivered = status.st_size if status.st_nlink else 0
-        """The position up to which the file's content has reached the configured path."""
+        """The offset of the first byte that still has to be copied to the configured log path."""
         self._archived: int | None = None
-        """The file's size when it was detached, or None. A renamed file is never shrunk below this size."""
+        """None while attached. A renamed file is never shrunk below this size, to preserve old output."""
         own(self)
 
     @classmethod
     def of_process(cls, path: Path, pid: int, fd: int) -> OpenLog:
-        """Find the log of an adopted worker, even if it was detached while no guard was running."""
+        """Open the log of a worker that is already running, even if the file is detached."""
         link = Path(f"/proc/{pid}/fd/{fd}")
         with contextlib.suppress(OSError):
-            # Matches "x.log (deleted)" and "x.log.1", but not a file that the worker opened itself.
+            # Accept "x.log (deleted)" and "x.log.1", but not an unrelated file that the worker redirected to.
             if re.fullmatch(re.escape(os.path.realpath(path)) + _DETACHED_SUFFIX, os.readlink(link)):
                 return cls(path, link)
         return cls(path, path)
 
     @property
     def is_attached(self) -> bool:
-        """Whether the configured path still names this file."""
+        """Whether the configured log path still refers to this file."""
         return is_at_path(self._fd, self._path)
 
     def mark_attached(self, size: int) -> None:
-        """Record that the file was seen at the configured path with this size."""
+        """Record that the file is still at the configured log path, and has this size."""
         self.delivered, self._archived = size, None
 
     def move_output(self, slack_bytes: int) -> None:
-        """Append new output to the configured path, and shrink the detached file.
+        """Copy new output from the detached file to the configured log path, and shrink the detached file.
 
-        Args:
-            slack_bytes: How much new output may accumulate in the detached file before it is shrunk. Some
-                file systems can shrink a file only by truncating it, which may lose output.
+        Some file systems can shrink a file only by truncating it, which may lose concurrent writes. The file
+        is therefore truncated only after it has grown by more than ``slack_bytes``.
         """
         status = os.fstat(self._fd)
         if self._archived is None:
             _log.warning("%s was deleted or renamed; new output continues at the same path", self._path)
             self._archived = self.delivered
-        if status.st_size < self.delivered:  # truncated by another program
+        if status.st_size < self.delivered:  # another program truncated the file
             self.delivered = self._archived = 0
         keep = self._archived if status.st_nlink else 0
         self._copy()
@@ -87,7 +82,6 @@ class OpenLog:
             self._shrink(keep, is_final=slack_bytes == 0)
 
     def close(self) -> None:
-        """Release the descriptor."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
@@ -97,18 +91,18 @@ class OpenLog:
         blocks = (self.delivered - start - 1) // BLOCK_BYTES * BLOCK_BYTES
         if not is_final and blocks > 0 and collapse_range(self._fd, start, blocks):
             self.delivered -= blocks
-        elif self._copy() or keep == 0:  # do not truncate a renamed file if its output was not copied
+        elif self._copy() or keep == 0:  # never truncate a renamed file after a failed copy
             os.ftruncate(self._fd, keep)
             self.delivered = keep
 
     def _copy(self) -> bool:
-        """Append new output to the configured path. Return False if that fails, as on a full disk."""
+        """Append new output to the configured log path. Return False on errors, such as a full disk."""
         if os.fstat(self._fd).st_size <= self.delivered:
             return True
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             with self._path.open("ab", buffering=0) as target:
-                for _ in range(2):  # the second pass takes what was written during the first
+                for _ in range(2):  # the second pass copies output that arrived during the first
                     end = os.fstat(self._fd).st_size
                     while self.delivered < end and (chunk := os.pread(self._fd, COPY_BYTES, self.delivered)):
                         self.delivered += target.write(chunk)
