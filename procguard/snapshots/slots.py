@@ -1,8 +1,10 @@
-"""Snapshot buffers: anonymous in-memory files that exist as long as any process holds them open.
+"""Shared-memory buffers for snapshots (in-memory checkpoints) that survive a trainer crash.
 
-Each buffer, called a *slot*, holds one rank's *part* of a snapshot. A slot has a header page, the bytes of
-the tensor slices (*chunks*), and an index. The trainer clears the header before it copies its state into the
-slot, and sets the header afterward. A crash in between therefore leaves an empty slot.
+Each buffer, called a *slot*, is a memfd that both the trainer and the ``procguard-run`` agent hold open. It
+stores one rank's *part* of a snapshot: a header page, the tensor shards (*chunks*), and a JSON index.
+
+The trainer clears the header before copying into a slot, and writes it last, which *seals* the slot. A crash
+during the copy therefore leaves an empty slot rather than a corrupt one.
 """
 
 from __future__ import annotations
@@ -25,10 +27,7 @@ DATA_START = 4096
 PIECE_BYTES = 4 << 20
 GROWTH_BYTES = 64 << 20
 RESUMES_MAX = 2
-"""The limit on how often a trainer may resume from a snapshot without then completing a step.
-
-A snapshot that reaches the limit is suspected of crashing the trainer.
-"""
+"""After this many resumes without a completed step, a snapshot is suspected of crashing the trainer."""
 _HEADER = struct.Struct("<QQ16s")
 """The start and length of the index, and an ID that changes whenever the slot is rewritten."""
 _RESUMES = struct.Struct("<Q")
@@ -39,29 +38,29 @@ class Overwritten(CheckpointError):
 
 
 class Index(msgspec.Struct, frozen=True):
-    """A rank's part of a snapshot, and the settings that the agent needs to write that part to disk."""
+    """A slot's metadata, including the settings that the agent needs to write it out as a checkpoint."""
 
     part: Part
     neighbors: tuple[int, ...]
-    """The ranks on this node, among which replicated tensors are divided."""
+    """The ranks on this node. Each stores only some of the replicated tensors."""
     job: Job
     keep: int
     """The number of checkpoints to keep on disk."""
 
 
 class Slot:
-    """One buffer of one rank. Only that rank writes to it."""
+    """One snapshot buffer. Only the rank that owns it writes to it."""
 
     def __init__(self, descriptor: int | None = None) -> None:
         self.descriptor = os.memfd_create("procguard-snapshot") if descriptor is None else descriptor
 
     def reserve(self, size: int, spare_bytes: Callable[[], int]) -> None:
-        """Allocate ``size`` bytes now, because running out of memory during a copy would cause SIGBUS.
+        """Preallocate ``size`` bytes, because running out of memory during a copy would cause SIGBUS.
 
-        ``spare_bytes`` returns how much more memory may be used. Raises ``MemoryError`` if it is too little.
+        Raises ``MemoryError`` if the allocation does not fit in the free memory that ``spare_bytes`` reports.
         """
         while (present := os.fstat(self.descriptor).st_size) < size:
-            # Check in every iteration, because other processes allocate memory concurrently.
+            # Recheck free memory in every iteration, because other processes allocate concurrently.
             if size - present > (spare := spare_bytes()):
                 raise MemoryError(f"it needs {size >> 20} MiB, and {max(0, spare) >> 20} MiB are spare")
             try:
@@ -81,7 +80,7 @@ class Slot:
         os.pwrite(self.descriptor, _HEADER.pack(start, len(content), os.urandom(16)), 0)
 
     def content(self) -> Held | None:
-        """Return the complete part in this slot, if there is one."""
+        """Read the slot's metadata. Returns None if the slot is empty or being written."""
         header = self.header()
         if len(header) < _HEADER.size or not any(header):
             return None
@@ -96,7 +95,7 @@ class Slot:
 
     @property
     def resumes(self) -> int:
-        """How often a trainer has resumed from this slot without completing a step."""
+        """The number of resumes from this slot since a step was last completed."""
         content = os.pread(self.descriptor, _RESUMES.size, _HEADER.size)
         return int.from_bytes(content, "little")
 
@@ -113,14 +112,14 @@ class Slot:
 
 
 class Held(NamedTuple):
-    """A complete part in a slot."""
+    """A read handle for a sealed slot. ``header`` is kept to detect concurrent overwrites."""
 
     slot: Slot
     header: bytes
     contents: Index
 
     def read(self, chunk: Chunk) -> Iterator[bytes]:
-        """Yield the bytes of a chunk. Raises ``Overwritten``."""
+        """Yield the bytes of a chunk. Raises ``Overwritten`` if the slot is reused meanwhile."""
         for done in range(0, chunk.length, PIECE_BYTES):
             piece = os.pread(self.slot.descriptor, min(PIECE_BYTES, chunk.length - done), chunk.start + done)
             if self.slot.header() != self.header:
@@ -129,7 +128,7 @@ class Held(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The parts of one snapshot that a node holds, by rank."""
+    """This node's parts of one snapshot."""
 
     name: str
     step: int
@@ -160,7 +159,7 @@ class Snapshot(NamedTuple):
     def write_alone(
         self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None
     ) -> bool:
-        """Write a checkpoint without the other nodes, which works if no tensor is sharded across nodes."""
+        """Write a full checkpoint from this node alone. Returns False if other nodes' shards are needed."""
         if not self.contents.part.is_symmetric or missing_tensor(self.parts):
             return False
         name, done = f"{self.name}-from-{min(self.held)}", False

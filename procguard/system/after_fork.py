@@ -1,10 +1,10 @@
-"""Closes registered descriptors in forked children.
+"""Closes registered file descriptors in forked children.
 
-A fork copies every descriptor regardless of ``O_CLOEXEC``, and a DataLoader worker can live for hours. Its
-copy would keep a socket open after the parent closes it or exits, so the peer would never see end of file.
+``O_CLOEXEC`` does not help when a child never calls exec, like a DataLoader worker. Such a child would keep
+the parent's sockets open, so peers would not see EOF when the parent closes them or exits.
 
-A fork can still happen between creating a descriptor and registering it with ``own``. Code must therefore not
-rely on a close alone: use a pidfd to detect an exit, and shut sockets down explicitly.
+This is best effort, because a fork can happen between creating a descriptor and registering it. Callers
+should still call ``shutdown`` on sockets, and use a pidfd to detect process exits.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _owned: weakref.WeakSet[Closable] = weakref.WeakSet()
 
 
 def own(closable: C) -> C:
-    """Have forked children close their copy of ``closable``. There is no need to unregister it."""
+    """Register ``closable`` through a weak reference, and return it."""
     _owned.add(closable)
     return closable
 

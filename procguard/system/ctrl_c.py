@@ -1,10 +1,8 @@
 """Makes Ctrl-C during startup exit silently with status 130.
 
-By default, a SIGINT during an import prints a traceback or gets lost. The console scripts therefore import
-their command's module under a handler that exits immediately. A module that runs with ``python -m`` calls
-``quiet_start`` before its other imports.
-
-Ctrl-C before the handler is installed still prints a traceback, so this module imports almost nothing.
+By default, a SIGINT during an import prints a traceback or is swallowed. Entry points therefore call
+``quiet_start`` before their other imports. This module imports almost nothing, so that the handler is
+installed as early as possible.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ _IMPORT = "<frozen importlib._bootstrap>"
 
 
 def quiet_start() -> None:
-    """Make Ctrl-C exit immediately, unless SIGINT is ignored, as with ``&`` in a script."""
+    """Make Ctrl-C exit immediately. Does nothing if SIGINT is ignored, as in a shell's background job."""
     _replace(signal.default_int_handler, _exit_now)
 
 
@@ -32,7 +30,7 @@ def as_ever() -> None:
 
 
 class Working:
-    """A context in which Ctrl-C raises KeyboardInterrupt, so that a command can clean up.
+    """Wraps a command's main work. Inside it, Ctrl-C raises KeyboardInterrupt so that cleanup code runs.
 
     An uncaught KeyboardInterrupt becomes exit status 130. During an import, Ctrl-C still exits immediately,
     because the import could swallow the exception.

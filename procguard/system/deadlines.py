@@ -1,8 +1,7 @@
-"""Keyed deadlines that are postponed far more often than they expire. The caller supplies the time.
+"""A min-heap of deadlines, optimized for heartbeat timeouts that are renewed often and rarely expire.
 
-Heartbeats postpone a deadline ten times per second, so postponing must not cost a heap operation. Each key's
-heap entry keeps its old time, and is updated only when that time arrives. ``next()`` may therefore return a
-time before the first real deadline, but never a time after it.
+Postponing a deadline is O(1), because its heap entry is updated lazily when the old deadline is reached. As a
+result, ``next()`` may cause a spurious early wakeup, but never a late one. The caller supplies the time.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ from typing import Generic, TypeVar
 K = TypeVar("K", bound=Hashable)
 
 STALE_MAX = 1_000
-"""How many stale heap entries are tolerated, in addition to one per live deadline."""
+"""The heap is compacted when its size exceeds twice the number of deadlines plus this slack."""
 
 
 class Deadlines(Generic[K]):
-    """Points in time by key, in seconds on the caller's monotonic clock."""
+    """One deadline per key, in seconds on the caller's monotonic clock."""
 
     def __init__(self) -> None:
         self._ends: dict[K, float] = {}
@@ -33,13 +32,11 @@ class Deadlines(Generic[K]):
         return key in self._ends
 
     def set(self, key: K, ends_at: float) -> None:
-        """Set or replace the deadline of ``key``."""
         self._ends[key] = ends_at
         if self._queued.get(key, inf) > ends_at:
             self._push(key, ends_at)
 
     def remove(self, key: K) -> None:
-        """Remove the deadline, if any. Its heap entry is dropped lazily."""
         self._ends.pop(key, None)
         if len(self._heap) > 2 * len(self._ends) + STALE_MAX:
             self._drop_stale()
@@ -74,7 +71,6 @@ class Deadlines(Generic[K]):
             self._drop_stale()
 
     def _drop_stale(self) -> None:
-        """Drop the heap entries of removed keys, and entries that were replaced by an earlier deadline."""
         self._queued = {key: when for key, when in self._queued.items() if key in self._ends}
         self._heap = [entry for entry in self._heap if self._queued.get(entry[2]) == entry[0]]
         heapq.heapify(self._heap)
@@ -88,7 +84,6 @@ class Timeouts(Deadlines[K]):
         self._lengths: dict[K, float] = {}
 
     def start(self, key: K, now: float, length_s: float) -> None:
-        """Start or restart the timeout of ``key``."""
         self._lengths[key] = length_s
         self.set(key, now + length_s)
 
@@ -97,29 +92,27 @@ class Timeouts(Deadlines[K]):
         self._ends[key] = now + self._lengths[key]
 
     def prolong_all(self, now: float, lost_s: float) -> None:
-        """Extend every timeout after the caller has stalled for ``lost_s`` seconds.
+        """Compensate all timeouts for a stall of this process, during which it could not see heartbeats.
 
-        Each timeout gains twice ``lost_s``, but its remaining time never exceeds its full duration. If the
-        timeouts were reset instead, frequent short stalls could keep a long timeout from ever expiring.
+        Adds ``2 * stalled_s`` to each timeout, capped at a full renewal. Simply renewing them all would let
+        frequent short stalls keep a long timeout from ever expiring.
         """
         for key, ends_at in self._ends.items():
             self._ends[key] = min(ends_at + 2 * lost_s, now + self._lengths[key])
 
     def remove(self, key: K) -> None:
-        """Cancel the timeout, if it is running."""
         if key in self._ends:
             del self._lengths[key]
             super().remove(key)
 
 
 class Suspensions:
-    """Detects periods in which a polling loop did not run, so that it can extend its deadline."""
+    """Detects that a polling loop was suspended, as by SIGSTOP, so that it can extend its timeout."""
 
     def __init__(self, now: float, turn_s_max: float = 5.0) -> None:
         self._last_iteration_at, self.turn_s_max = now, turn_s_max
-        # A gap between two iterations counts as a suspension if it is longer than ``turn_s_max``.
 
     def since_last(self, now: float) -> float:
-        """Record an iteration. Returns how long the loop was suspended since the previous one, or 0."""
+        """Call once per iteration. Returns the time since the last call if above ``threshold_s``, else 0."""
         gap_s, self._last_iteration_at = now - self._last_iteration_at, now
         return gap_s if gap_s > self.turn_s_max else 0.0

@@ -1,10 +1,14 @@
-"""A single-threaded event loop for descriptors, deadlines, and calls from other threads.
+"""A single-threaded event loop for file descriptors, timers, and callbacks from other threads.
 
-Code on the loop needs no locks. Each iteration (a *turn*) handles ready descriptors first, then calls, then
-deadlines. A process's crash is therefore seen before a concurrent request to stop it. ``end_of_turn`` runs
-last. Use it to do expensive work, such as a scan of /proc, once for all events of the turn.
+Each iteration (a *turn*) runs, in this order:
 
-Callbacks must never block. The loop does not handle signals, which belong to the host program's main thread.
+1. Callbacks of readable descriptors. These come first so that a child's crash is seen before a concurrent
+   request to stop that child.
+2. Callbacks queued by ``call_soon`` and ``submit``.
+3. Expired timers.
+4. ``end_of_turn``, which can batch expensive work such as scanning /proc.
+
+Callbacks need no locks, but must never block. Signal handling is left to the application's main thread.
 """
 
 from __future__ import annotations
@@ -29,13 +33,7 @@ Call = Callable[[], None]
 
 
 class EventLoop:
-    """Starts its thread immediately. Call ``close`` to stop it.
-
-    Args:
-        name: The thread's name.
-        end_of_turn: Called after each turn.
-        clock: Returns monotonic time in seconds.
-    """
+    """Runs on its own thread from construction until ``close``. ``clock`` returns monotonic seconds."""
 
     def __init__(self, name: str, end_of_turn: Call, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -63,9 +61,9 @@ class EventLoop:
         return True
 
     def submit(self, call: Callable[[Future[bool]], None]) -> Future[bool]:
-        """Schedule a call that receives a future and sets its result.
+        """Schedule ``call(future)`` and return the future. ``call`` is responsible for setting its result.
 
-        If the call raises, the future gets the exception. If the loop is closed, the result is False.
+        If ``call`` raises, the future gets the exception. If the loop is closed, the result is False.
         """
         future: Future[bool] = Future()
 
@@ -87,7 +85,6 @@ class EventLoop:
         return threading.current_thread() is self._thread
 
     def add_reader(self, fd: int, call: Call) -> None:
-        """Run ``call`` whenever ``fd`` is readable, until ``remove_reader`` is called."""
         self._readers[fd] = call
         self._poll.register(fd, select.EPOLLIN)
 
@@ -114,10 +111,9 @@ class EventLoop:
     # --- from the loop's thread ---
 
     def call_at(self, key: Hashable, deadline: float, call: Call) -> None:
-        """Run ``call`` once at ``deadline``, in monotonic seconds.
+        """Run ``call`` once at ``deadline``, replacing any timer with the same key.
 
-        This replaces any call that is scheduled under the same key. A deadline of ``inf`` only cancels that
-        call.
+        Pass ``inf`` to cancel.
         """
         if deadline < inf:
             self._due[key] = (deadline, call)
@@ -144,7 +140,7 @@ class EventLoop:
             self._run_one(call)
         now = self._clock()
         for key, due in list(self._due.items()):
-            if due[0] <= now and self._due.get(key) is due:  # not rescheduled by an earlier callback
+            if due[0] <= now and self._due.get(key) is due:  # skip a timer that an earlier callback replaced
                 del self._due[key]
                 self._run_one(due[1])
         self._run_one(self._end_of_turn)

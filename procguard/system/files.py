@@ -34,8 +34,8 @@ def replace_file(
 
     Args:
         mode: The permissions of the new file.
-        sync: Flush the content before renaming, so that a power failure leaves the old or the new content.
-        sync_folder: Also flush the rename, so that a power failure leaves the new content.
+        sync: ``fsync`` the file before renaming it, so that a power failure cannot corrupt it.
+        sync_folder: Also ``fsync`` the directory, to make the rename durable.
 
     Raises:
         OSError: The write failed. Unless only the final directory flush failed, the old content remains.
@@ -86,13 +86,9 @@ def _descriptor_link(path: str | Path) -> re.Match[str] | None:
 
 
 def open_for_appending(path: Path, mode: int = 0o644, *, create: bool = True) -> int:
-    """Open a file or stream for output.
-
-    Raises:
-        OSError: It cannot be opened. A named pipe without a reader fails with ``ENXIO``.
-    """
+    """Open a file or stream for output. Raises ``OSError``, with ``ENXIO`` for a FIFO without a reader."""
     if (descriptor := own_descriptor(path)) is not None:
-        return os.dup(descriptor)  # reopening fails for a socket (journald) and for another user's pipe
+        return os.dup(descriptor)  # sockets and other users' pipes cannot be reopened by path
     flags = os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY
     if create:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -114,7 +110,6 @@ def write_some(descriptor: int, content: bytes | memoryview) -> int:
 
 
 def write_all(descriptor: int, content: bytes) -> None:
-    """Write all of ``content``. Raises ``OSError``."""
     rest = memoryview(content)
     while rest:
         rest = rest[write_some(descriptor, rest) :]
@@ -134,7 +129,7 @@ def is_disk_full(path: Path) -> bool:
         usage = os.statvfs(path)
     except OSError:
         return False
-    # A full disk rarely has exactly zero blocks free: every failed write or deleted record releases a few.
+    # Use a threshold rather than zero, because failed writes and deletions keep freeing a few blocks.
     no_blocks = usage.f_bavail * usage.f_frsize < _FULL_BELOW_BYTES and usage.f_bavail < usage.f_blocks / 10
     return no_blocks or (usage.f_files > 0 and usage.f_favail == 0)
 
@@ -146,7 +141,7 @@ def lock_file(path: Path, mode: int = 0o600) -> int:
         Locked: Another process holds the lock.
         OSError: The file cannot be opened or locked.
     """
-    # Do not block on a FIFO at this path, or truncate the target of a symlink.
+    # O_NONBLOCK avoids hanging on a FIFO, and O_NOFOLLOW avoids truncating a symlink's target.
     lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW, mode)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

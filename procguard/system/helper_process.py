@@ -55,7 +55,7 @@ class HelperProcess:
         wrapper = [sys.executable, "-I", "-S", "-c", _EXEC_WITH_PDEATHSIG, str(os.getpid())]
         self._command, self._options = [*wrapper, sys.executable, "-m", module, *arguments], options
         self._closed = threading.Event()
-        # The kernel kills the helper when the *thread* that started it exits, so only this thread starts it.
+        # PR_SET_PDEATHSIG fires when the parent *thread* exits, so spawn from a dedicated, long-lived thread.
         self._thread = JobThread("procguard-helper")
         try:
             self._thread.submit(self._start).result()
@@ -77,10 +77,10 @@ class HelperProcess:
                 earliest = time.monotonic() + RESTART_INTERVAL_S
                 try:
                     self._start()
-                except OSError as error:  # the next iteration retries
+                except OSError as error:
                     _log.warning("Failed to restart %s: %s", name, error)
                     continue
-                if self._closed.is_set():  # close() may have signaled the previous process
+                if self._closed.is_set():  # close() raced with this restart
                     return
                 _log.warning("Restarted %s, which %s", name, describe_exit(code))
 
@@ -93,7 +93,7 @@ class HelperProcess:
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(STOP_TIMEOUT_S)
         self.process.kill()
-        self._thread.close(STOP_TIMEOUT_S)  # this also kills a process that was restarted meanwhile
+        self._thread.close(STOP_TIMEOUT_S)  # kills any just-restarted helper, via PDEATHSIG
         self.process.wait()
 
     def _start(self) -> None:

@@ -27,7 +27,6 @@ def local_interfaces() -> Interfaces:
 
 
 def interface_of(address: str, interfaces: Interfaces) -> str | None:
-    """Return the name of the interface that has this address."""
     return next((name for name, addresses in interfaces.items() if address in addresses), None)
 
 

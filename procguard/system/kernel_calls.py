@@ -1,8 +1,8 @@
-"""System calls that Python exposes only if its build machine supported them.
+"""Portable wrappers for Linux system calls. Use them instead of the equivalents in ``os`` and ``signal``.
 
-uv and conda build Python on old systems, so ``os`` may lack calls that the running kernel has. This module
-then calls libc. If the kernel lacks pidfds or a sandbox blocks them, the ``pidfd_`` functions fall back to
-``polled_pidfd``. Always use these functions instead of the equivalents in ``os`` and ``signal``.
+uv and conda build Python on old systems, so ``os`` may lack calls that the running kernel supports. In that
+case, the wrappers call libc through ctypes. If the kernel lacks pidfds or a sandbox blocks them, the
+``polled_pidfd`` module emulates them with pipes.
 """
 
 from __future__ import annotations
@@ -20,17 +20,15 @@ if TYPE_CHECKING:
     from procguard.system.polled_pidfd import PolledProcess, Poller
 
 P_PIDFD: int = getattr(os, "P_PIDFD", 3)
-"""For ``os.waitid``."""
 _MFD_CLOEXEC = 1
 _FALLOC_FL_COLLAPSE_RANGE = 0x08
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-# System call numbers. Calls as new as these two have the same number on all architectures.
+# These system call numbers are the same on all architectures.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
 
 
 def memfd_create(name: str) -> int:
-    """Create an anonymous memory file that can be shared by passing its descriptor."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
@@ -53,12 +51,11 @@ def pidfd_open(pid: int) -> int:
 
 
 def pidfd_from_parent(pidfd: int) -> int:
-    """Make an inherited pidfd that refers to the parent process usable in this process, and return it."""
+    """Adopt an inherited pidfd that refers to our parent. An emulated pidfd is reopened in place."""
     if _is_substitute(pidfd):
         with contextlib.suppress(ProcessLookupError):
             reopened = _poller().open(os.getppid())
-            # If the inherited descriptor is readable, the parent has already exited, and getppid() returned
-            # the PID of another process.
+            # A readable pidfd means that the parent has exited, so getppid() returned an unrelated process.
             if not select.select([pidfd], [], [], 0)[0]:
                 os.dup2(reopened, pidfd, inheritable=False)
             os.close(reopened)
@@ -66,7 +63,7 @@ def pidfd_from_parent(pidfd: int) -> int:
 
 
 def pidfd_wait(pidfd: int, options: int) -> os.waitid_result | None:
-    """``os.waitid`` for the process of a pidfd."""
+    """Like ``os.waitid(P_PIDFD, ...)``, but also accepts an emulated pidfd."""
     if (process := polled_process(pidfd)) is None:
         return os.waitid(P_PIDFD, pidfd, options)
     if not process.exists():
@@ -75,7 +72,7 @@ def pidfd_wait(pidfd: int, options: int) -> os.waitid_result | None:
 
 
 def polled_process(pidfd: int) -> PolledProcess | None:
-    """Return the process that a descriptor from ``polled_pidfd`` refers to, or None for a real pidfd."""
+    """Return the process behind an emulated pidfd, or None for a native pidfd."""
     return _poller().find(os.fstat(pidfd).st_ino) if _is_substitute(pidfd) else None
 
 
@@ -120,7 +117,6 @@ def _native_pidfd_open(pid: int) -> int:
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
-    """Send a signal to the process of a pidfd."""
     if (process := polled_process(pidfd)) is not None:
         if not process.exists():
             raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))

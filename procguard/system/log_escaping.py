@@ -1,4 +1,4 @@
-"""Escapes control characters in log messages, which can quote IDs and errors from peers."""
+"""Escapes control characters in log messages, which can contain untrusted text from peers."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from procguard.system.text import printable
 def escape_log_messages(*prefixes: str) -> None:
     """Escape the messages of all loggers whose names start with one of the prefixes.
 
-    A trainer's handlers and formatters belong to the application, and a logger's filters do not apply to its
-    children. This function therefore wraps the log record factory. Records of other loggers are not changed.
+    This wraps the log record factory. A formatter would not work because the application owns the handlers,
+    and a filter would not apply to child loggers.
     """
     make_record = logging.getLogRecordFactory()
 

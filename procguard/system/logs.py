@@ -29,7 +29,7 @@ LAST_LINES_S = 1.0
 
 
 class TextLines(logging.Formatter):
-    """``2026-11-20 09:56:03.512 WARNING Replica 2 failed: killed by SIGKILL ...`` in local time."""
+    """Plain text with local timestamps: ``2026-11-20 09:56:03.512 WARNING Replica 2 failed ...``."""
 
     def format(self, record: logging.LogRecord) -> str:
         when = datetime.fromtimestamp(record.created).isoformat(" ", "milliseconds")
@@ -68,7 +68,6 @@ class LineWriter(logging.Handler):
         self._thread.start()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Called by ``logging``, under this object's lock."""
         if self._lost and self._put(self._gap()):
             self._lost = 0
         if not self._put(record):
@@ -86,7 +85,7 @@ class LineWriter(logging.Handler):
         return True
 
     def close(self) -> None:
-        """Wait a bounded time for the queued lines to be written."""
+        """Flush the queued lines, with a timeout."""
         with contextlib.suppress(Full):
             self._lines.put(None, timeout=LAST_LINES_S)
             self._thread.join(LAST_LINES_S)
@@ -134,7 +133,7 @@ def written_log(style: str, level: str, fd: int = 2, path: str | None = None) ->
 def log_file(path: str | None) -> Iterator[int]:
     """Yield a descriptor for the log file at ``path``, or for stderr if it is None.
 
-    A new file is readable only by its owner, because a guard's log may contain the API token.
+    A new file is readable only by its owner, because logs may contain an API token.
 
     Raises:
         StateError: The file cannot be written.
@@ -144,7 +143,7 @@ def log_file(path: str | None) -> Iterator[int]:
         return
     try:
         if own_descriptor(path) is None and Path(path).is_fifo() and os.access(path, os.R_OK):
-            fd = os.open(path, os.O_RDWR)  # lets the FIFO's reader attach later, or restart
+            fd = os.open(path, os.O_RDWR)  # O_RDWR lets a FIFO's reader attach late or restart
         else:
             fd = open_for_appending(Path(path), LOG_FILE_MODE)
     except OSError as error:

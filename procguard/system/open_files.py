@@ -7,13 +7,13 @@ import resource
 from contextlib import suppress
 
 _inherited: list[int] = []
-"""The soft limit before it was first raised. Empty until then."""
+"""Holds the original soft limit once ``raise_limit`` has changed it."""
 
 
 def raise_limit(wanted: int) -> int:
     """Raise the soft limit to ``wanted``, but not above the hard limit, and return the resulting limit.
 
-    A soft limit that already exceeds ``wanted`` is kept.
+    Never lowers the limit.
 
     Programs that use ``select`` break above 1,024 descriptors, so call ``restore_limit`` for each child.
     """
@@ -32,11 +32,7 @@ def raise_limit(wanted: int) -> int:
 def count_open(fd: int) -> int:
     """Estimate the number of open files from the lowest free descriptor number.
 
-    Args:
-        fd: Any open descriptor, which is duplicated to find that number.
-
-    Raises:
-        OSError: No descriptor is free.
+    ``fd`` can be any open descriptor. Raises ``OSError`` if no descriptor is free.
     """
     free = os.dup(fd)
     os.close(free)

@@ -23,7 +23,7 @@ def _parse_range(text: str) -> range:
 
 def candidate_ports(port: int = 0) -> Sequence[int]:
     """Return the ports to try: ``port`` if nonzero, else ``PROCGUARD_PORT_RANGE``, else 0 (any free port)."""
-    from procguard.env import Variable  # imported lazily, because most monitor processes never need it
+    from procguard.env import Variable  # imported lazily to keep startup fast
 
     ports = None if port else Variable(VARIABLE, _parse_range).read(os.environ)
     return ports if isinstance(ports, range) else [port]
@@ -60,7 +60,7 @@ def _listen(address: str, port: int, backlog: int) -> socket.socket:
     if not 0 <= port <= PORT_MAX:
         raise OverflowError(f"a port must be between 0 and {PORT_MAX}")
     if not address and socket.has_dualstack_ipv6():
-        with suppress(OSError):  # IPv6 may be disabled; a port that is in use fails again below
+        with suppress(OSError):  # IPv6 may be disabled, so fall back to IPv4 on any error
             return socket.create_server(
                 ("", port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True
             )

@@ -1,4 +1,4 @@
-"""A pidfd substitute for gVisor, kernels before 5.4, and seccomp profiles that block pidfds.
+"""Emulates pidfds for gVisor, kernels before 5.4, and seccomp profiles that block pidfds.
 
 The caller receives the read end of a pipe, and polls and closes it like a pidfd. One thread checks the
 processes with psutil. When a process has exited, the thread writes a byte to that process's pipe.
@@ -23,7 +23,7 @@ POLL_INTERVAL_S = 0.05
 
 
 class PolledProcess:
-    """The process behind one substitute descriptor."""
+    """The process behind one emulated pidfd."""
 
     def __init__(self, process: psutil.Process, write_fd: int) -> None:
         self.pid = process.pid
@@ -32,7 +32,7 @@ class PolledProcess:
         self._process = process
 
     def exists(self) -> bool:
-        """Whether the PID still belongs to this process, which may be a zombie."""
+        """Whether the process is running or a zombie. False if its PID was reused."""
         return self._process.is_running()
 
     def has_exited(self) -> bool:
@@ -43,12 +43,12 @@ class PolledProcess:
             return self._process.status() == psutil.STATUS_ZOMBIE and self._process.num_threads() <= 1
         except psutil.NoSuchProcess:
             return True
-        except (psutil.Error, OSError):  # for example, out of descriptors: that is no evidence of an exit
+        except (psutil.Error, OSError):  # an error such as EMFILE does not mean that the process exited
             return False
 
 
 class Poller:
-    """Polls all watched processes on one thread, which runs only while a substitute descriptor is open."""
+    """Polls all watched processes on one thread, which runs only while an emulated pidfd is open."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -57,7 +57,7 @@ class Poller:
         os.register_at_fork(after_in_child=self._reset)
 
     def log_fallback(self, reason: OSError) -> None:
-        """Log that polling is in use. Only the first call logs."""
+        """Warn once that pidfds are being emulated."""
         if not self._logged:
             self._logged = True
             _log.warning(

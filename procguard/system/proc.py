@@ -23,13 +23,13 @@ from dataclasses import dataclass
 from procguard.system.kernel_calls import pidfd_open, pidfd_send_signal, polled_process
 
 PF_EXITING = 0x4
-"""Flag of a task that has begun to exit (linux/sched.h); set before its robust mutexes are released."""
+"""The kernel sets this task flag at the very start of process exit (linux/sched.h)."""
 
 _FIRST_FIELD = 3  # the first field after the command name, which may contain spaces and parentheses
 _PARENT, _SESSION, _FLAGS, _THREADS, _START_TIME, _RSS, _START_CODE, _EXIT_STATUS = (
     number - _FIRST_FIELD for number in (4, 6, 9, 20, 22, 24, 26, 52)
 )
-_CPU_TIMES = slice(14 - _FIRST_FIELD, 18 - _FIRST_FIELD)  # of the process and of its reaped children
+_CPU_TIMES = slice(14 - _FIRST_FIELD, 18 - _FIRST_FIELD)  # utime, stime, cutime, cstime
 _START_CODE_HIDDEN = b"1"
 _STAT_BYTES_MAX = 1024
 _STATUS_BYTES_MAX = 8192
@@ -38,7 +38,7 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 _OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 
-# ioctl PIDFD_GET_INFO with struct pidfd_info (linux/pidfd.h); since Linux 6.15 it has the exit status.
+# The PIDFD_GET_INFO ioctl and struct pidfd_info (linux/pidfd.h). Reports exit statuses since Linux 6.15.
 _PIDFD_GET_INFO = 0xC040FF0B
 _PIDFD_INFO = struct.Struct("=QQ11Ii")
 _PIDFD_INFO_EXIT = 1 << 3
@@ -53,9 +53,9 @@ _NAMESPACES = 1 << 28
 
 @dataclass(frozen=True, slots=True)
 class ProcStat:
-    """One reading of ``/proc/PID/stat``. ``letter`` and ``flags`` describe the thread group leader.
+    """Parsed ``/proc/PID/stat``. ``state_code`` and ``flags`` describe the main thread.
 
-    ``start_ticks`` is in clock ticks since boot. With the PID and boot ID, it identifies a process uniquely.
+    ``start_ticks`` is the start time, in clock ticks since boot.
     """
 
     letter: str
@@ -70,7 +70,7 @@ class ProcStat:
 
     @property
     def exiting(self) -> bool:
-        """Whether the thread group leader has irreversibly begun to exit."""
+        """Whether the main thread has irreversibly begun to exit."""
         return bool(self.flags & PF_EXITING) or self.letter in "ZX"
 
     @property
@@ -80,9 +80,8 @@ class ProcStat:
 
 
 def parse_stat(content: bytes) -> ProcStat:
-    """Parse the content of ``/proc/PID/stat``."""
     fields = _fields(content)
-    # gVisor reports 0 for both the start time and the exit status, which must not pass for a clean exit.
+    # gVisor always reports 0 as the start time and exit status. Do not mistake that for a clean exit.
     hidden = fields[_START_CODE] == _START_CODE_HIDDEN or fields[_START_TIME] == b"0"
     return ProcStat(
         letter=fields[0].decode("ascii"),
@@ -124,11 +123,11 @@ def state_of(pid: int) -> str:
 
 
 class ProcEntry:
-    """Holds open the /proc files of a pidfd's process, which guards against PID reuse.
+    """Keeps a process's /proc files open, which makes reads fast (under 10 us) and safe from PID reuse.
 
-    Rereading is cheap: 6 us for ``stat`` and 8 us for ``status``. The PID comes from the pidfd, so that it is
-    valid in the PID namespace of this /proc. Raises ``ProcessLookupError`` if the process was reaped, or
-    another ``OSError`` if /proc does not show it.
+    The PID is taken from ``pidfd``, so it is correct even if /proc belongs to another PID namespace. The
+    constructor raises ``ProcessLookupError`` if the process was reaped, or another ``OSError`` if it is not
+    visible in /proc.
     """
 
     def __init__(self, pidfd: int) -> None:
@@ -150,9 +149,9 @@ class ProcEntry:
         return parse_core_dumping(os.pread(self._status_fd, _STATUS_BYTES_MAX, 0))
 
     def may_leave_core(self) -> bool:
-        """Whether the process's limit allows a core file. True if unknown.
+        """Whether ``RLIMIT_CORE`` is nonzero. True if unknown.
 
-        The kernel briefly reports "dumping" even when the limit is zero.
+        ``core_dumping`` can briefly be True even if core dumps are disabled.
         """
         try:
             return resource.prlimit(self.pid, resource.RLIMIT_CORE)[0] != 0
@@ -164,15 +163,12 @@ class ProcEntry:
 
 
 def parse_core_dumping(content: bytes) -> bool:
-    """Whether ``/proc/PID/status`` says that a core dump is being written (Linux 4.15 and later do)."""
+    """Parse the ``CoreDumping`` field of ``/proc/PID/status``, available since Linux 4.15."""
     return b"\nCoreDumping:\t1\n" in content
 
 
 def catches(pid: int, signal_number: int, mask: bytes = b"SigCgt") -> bool:
-    """Whether the signal is in the given signal mask of ``/proc/PID/status``.
-
-    The default mask, ``SigCgt``, holds the signals for which the process has a handler.
-    """
+    """Test a signal mask in ``/proc/PID/status``. The default mask lists the signals that have a handler."""
     for line in (read_entry(f"{pid}/status") or b"").splitlines():
         name, _, value = line.partition(b":")
         if name == mask:
@@ -181,7 +177,6 @@ def catches(pid: int, signal_number: int, mask: bytes = b"SigCgt") -> bool:
 
 
 def all_pids() -> Iterator[int]:
-    """Return the PIDs of all processes in /proc."""
     return (int(name) for name in os.listdir("/proc") if name.isdigit())
 
 
@@ -238,9 +233,9 @@ def pid_namespace() -> int:
 
 
 def process_name(pid: int) -> str:
-    """Return a name that no other live process has.
+    """Return a unique name for a process: ``HOST-PID``, or ``HOST-NAMESPACE-PID`` in a container.
 
-    Containers can share both a host name and PIDs, so in a container the name includes the PID namespace.
+    The PID namespace is needed because two containers can have the same hostname and the same PIDs.
     """
     namespace = pid_namespace()
     inside = f"{namespace % _NAMESPACES}-" if namespace not in (0, _FIRST_PID_NAMESPACE) else ""

@@ -1,9 +1,7 @@
-"""Hang detection shared by the lighthouse, ``procguard-run`` and the guard (the process supervisor).
+"""Building blocks for hang detection, shared by ProcGuard's coordination server and process supervisors.
 
-Times are monotonic seconds.
-
-A ``Watchdog`` measures how long a *world* has been idle: the ranks of a replica, the workers of a node, or
-the processes of a guard's worker. A ``Pace`` learns a timeout from step times. Neither performs I/O.
+``Watchdog`` measures how long a group of ranks has made no progress. ``StepTimeEstimator`` derives a hang
+timeout from observed step times. Neither performs I/O, and all times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -15,25 +13,23 @@ from itertools import combinations
 from statistics import median
 
 FIRST_STEPS = 3
-"""The number of warm-up steps after a start. They may be slow, for example while caches fill."""
+"""This many steps after each (re)start are allowed to be slow, for example while caches fill."""
 STEP_TIMES, GAP_TIMES = 10.0, 2.0
-"""The factors that give the learned timeout.
-
-The timeout is at least ``STEP_TIMES`` times the median step time. It is also at least ``GAP_TIMES`` times the
-longest recurring gap between steps.
-"""
+"""Safety factors for the hang timeout. See ``StepTimeEstimator.timeout_s``."""
 LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
 PERIODS_MISSED_MAX = 3
-"""The number of periods after which a recurring gap between steps is forgotten, unless it occurs again.
+"""A recurring gap is forgotten after this many periods without a recurrence.
 
-A gap is long if it exceeds ``LONG_GAP_S``, as an evaluation may. Any two long gaps count as one recurring
-gap, with the duration of the shorter one. Its period is the time between the two.
+For example, if evaluations ran every 10 minutes, they stop affecting the timeout 30 minutes after the last.
 """
 SAMPLE_S, SAMPLES_MAX = 1.0, 31
 
 
 class Signal(Enum):
-    """The events of a ``Watchdog``. ``WAIT``, ``PAUSE``, ``RESUME`` and ``LEAVE`` apply to a single rank."""
+    """Input events for a ``Watchdog``.
+
+    ``WAIT``, ``PAUSE``, ``RESUME`` and ``LEAVE`` apply to a single rank.
+    """
 
     ARM = auto()
     """Records progress and enables the timeout."""
@@ -44,7 +40,7 @@ class Signal(Enum):
     PAUSE = auto()
     RESUME = auto()
     LEAVE = auto()
-    """The rank has exited, or does not report its waits."""
+    """Stop tracking the rank: it has exited, or it cannot report when it is waiting for peers."""
 
 
 class Watchdog:
@@ -57,14 +53,13 @@ class Watchdog:
 
     def __init__(self, now: float) -> None:
         self.is_armed = False
-        """Whether a supervisor may act on ``idle_s``."""
+        """Whether the timeout is enforced."""
         self._ranks: set[Hashable] = set()
         self._waiting: set[Hashable] = set()
         self._paused: set[Hashable] = set()
         self._idle_since = self._waiting_since = now
 
     def step(self, signal: Signal, now: float, rank: Hashable = None) -> None:
-        """Process one event."""
         if signal is Signal.PROGRESS or signal is Signal.ARM:
             self._idle_since = max(self._idle_since, now)
             self.is_armed |= signal is Signal.ARM
@@ -80,7 +75,7 @@ class Watchdog:
             (self._paused.add if signal is Signal.PAUSE else self._paused.discard)(rank)
 
     def skip(self, seconds: float, now: float) -> None:
-        """Do not count ``seconds`` as idle, because the caller was suspended or could not receive reports."""
+        """Exclude ``seconds`` from the idle time, for a period in which progress could not be observed."""
         self._idle_since = min(now, self._idle_since + seconds)
         self._waiting_since = min(now, self._waiting_since + seconds)
 
@@ -91,11 +86,9 @@ class Watchdog:
 
     @property
     def is_held(self) -> bool:
-        """Whether the idle timer is suspended, because a rank is paused or all ranks are waiting."""
         return bool(self._paused) or self.is_waiting
 
     def idle_s(self, now: float) -> float:
-        """Return the time without progress."""
         return 0.0 if self.is_held else now - self._idle_since
 
     def waited_s(self, now: float) -> float:
@@ -103,14 +96,15 @@ class Watchdog:
         return now - self._waiting_since if self.is_waiting else 0.0
 
     def deadline(self, timeout_s: float) -> float | None:
-        """Return when the world counts as hung, or None if that cannot happen without another event."""
+        """Return when the timeout expires, or None while the watchdog is disarmed or suspended."""
         return self._idle_since + timeout_s if self.is_armed and not self.is_held else None
 
 
 class Pace:
-    """Estimates a job's step time and its recurring long gaps, such as evaluations.
+    """Estimates a job's step time, and the length of recurring gaps between steps, such as evaluations.
 
-    Do not pass the duration of a hang to ``observe``.
+    A gap counts as recurring once two gaps longer than ``LONG_GAP_S`` have been seen. The shorter of the two
+    is used as its length, so that a single outlier cannot inflate the timeout.
     """
 
     def __init__(self) -> None:
@@ -119,13 +113,13 @@ class Pace:
         self._step_times: deque[float] = deque(maxlen=SAMPLES_MAX)
         self._sample_s, self._sample_steps = 0.0, 0
         self._long_gaps: deque[tuple[float, float]] = deque(maxlen=LONG_GAPS_MAX)
-        """The end time and the duration of each long gap. End times are values of ``observed_s``."""
-        self._regular_s = 0.0  # the duration of the longest recurring gap
+        """``(end, duration)`` pairs, where ``end`` is the value of ``observed_s`` when the gap ended."""
+        self._regular_s = 0.0
 
     def observe(self, gap_s: float, steps: int, *, is_first: bool = False) -> None:
         """Record that ``steps`` steps were completed in ``gap_s`` seconds.
 
-        ``is_first`` marks the warm-up steps after a start, which never count as long gaps.
+        Do not include hangs, which would inflate the timeout. Warm-up steps never count as recurring gaps.
         """
         self.steps += steps
         self.observed_s += gap_s
@@ -134,11 +128,11 @@ class Pace:
             if gap_s > LONG_GAP_S:
                 self._long_gaps.append((self.observed_s, gap_s))
         if steps and self._step_times and gap_s > STEP_TIMES * self._step_times[-1] * steps + SAMPLE_S:
-            self._add_sample(gap_s / steps)  # an outlier gets its own sample, which the median ignores
+            self._add_sample(gap_s / steps)  # keep an outlier out of the running average
             return
         self._sample_s += gap_s
         self._sample_steps += steps
-        # Average over at least SAMPLE_S, because report times are too coarse to measure one short step.
+        # Average over at least SAMPLE_S seconds, because timestamps are too coarse to time one short step.
         if self._sample_s >= SAMPLE_S and steps:
             self._add_sample(self._sample_s / self._sample_steps)
             self._sample_s, self._sample_steps = 0.0, 0
@@ -159,8 +153,9 @@ class Pace:
         return median(times) if len(times) > 2 else min(times, default=None)
 
     def limit_s(self, floor_s: float) -> float:
-        """Return the learned timeout: the longest time without progress that is not treated as a hang.
+        """Return how long the job may make no progress before it counts as hung.
 
-        The result is at least ``floor_s``.
+        This is the maximum of ``floor_s``, ``STEP_FACTOR`` times the median step time, and ``GAP_FACTOR``
+        times the longest recurring gap.
         """
         return max(floor_s, STEP_TIMES * (self.step_s or 0.0), GAP_TIMES * self._regular_s)

@@ -1,14 +1,6 @@
-"""Lowers the wake-up latency of processes that sleep for hours and must then react immediately.
+"""Lowers the wake-up latency of processes that sleep for hours and must then report a failure immediately.
 
-``run_promptly``: on a busy machine, a waking thread waits about 3 ms for the running thread's time slice, and
-a failure notification takes three wake-ups. Linux 6.12 and later let an unprivileged SCHED_OTHER thread
-request a shorter slice (``sched_setattr(2)``). Such a thread preempts others, without getting more CPU time.
-
-``stay_in_memory``: under memory pressure, such as from a data loader, the kernel evicts unused pages,
-starting with program text. Reading them back needs a disk, or a file server that may be the cause of the
-failure.
-
-Both functions do nothing on systems other than Linux.
+The functions here are best effort, and do nothing outside Linux.
 """
 
 from __future__ import annotations
@@ -19,19 +11,20 @@ import platform
 import struct
 
 SLICE_NS = 500_000
-"""The time slice to request: shorter than the default, but long enough to report a failure within one slice.
-
-Among 0.1, 0.5, 1 and 2 ms, a slice of 0.5 ms delivered failure notifications fastest.
-"""
+"""In benchmarks of 0.1, 0.5, 1 and 2 ms slices, 0.5 ms delivered failure notifications fastest."""
 
 _MCL_CURRENT, _MCL_ONFAULT = 1, 4
 _SYSCALLS = {"x86_64": 314, "aarch64": 274}
 _ATTRIBUTES = struct.Struct("=IIQiIQQQ")
-"""size, policy, flags, nice, priority, runtime, deadline, period"""
+"""``struct sched_attr``: size, policy, flags, nice, priority, runtime, deadline, period."""
 
 
 def run_promptly() -> bool:
-    """Request a short time slice for this thread and those it starts later. Return whether it worked."""
+    """Request a short scheduler time slice for this thread and those it starts. Returns True on success.
+
+    On a busy machine, a waking thread waits about 3 ms for a CPU. Since Linux 6.12, a thread with a shorter
+    slice preempts others on wake-up. This needs no privileges, and does not increase the thread's CPU share.
+    """
     number = _SYSCALLS.get(platform.machine())
     if number is None or platform.system() != "Linux":
         return False
@@ -39,17 +32,20 @@ def run_promptly() -> bool:
         nice = os.getpriority(os.PRIO_PROCESS, 0)
         attributes = _ATTRIBUTES.pack(_ATTRIBUTES.size, os.SCHED_OTHER, 0, nice, 0, SLICE_NS, 0, 0)
         if os.sched_getscheduler(0) != os.SCHED_OTHER:
-            return False  # keep the policy that an operator chose
+            return False  # do not override a scheduling policy set by the user
         return bool(ctypes.CDLL(None, use_errno=True).syscall(number, 0, attributes, 0) == 0)
-    except (OSError, AttributeError):  # a sandbox forbids it
+    except (OSError, AttributeError):  # a sandbox may block these calls
         return False
 
 
 def stay_in_memory() -> bool:
-    """Keep the pages of this process's current mappings in memory once accessed. Returns True on success.
+    """Lock this process's current mappings in memory as they are accessed. Returns True on success.
 
-    This needs ``ulimit -l unlimited``, as RDMA does, or CAP_IPC_LOCK. Later mappings are not locked, so the
-    locked memory limit cannot make an allocation fail.
+    Otherwise, memory pressure can evict the code of an idle process. Paging it back in is slow, and can hang
+    if it comes from a network file system that is down.
+
+    Requires ``ulimit -l unlimited`` or CAP_IPC_LOCK. Future mappings are not locked, so ``RLIMIT_MEMLOCK``
+    cannot make a later allocation fail.
     """
     if platform.system() != "Linux":
         return False

@@ -1,7 +1,4 @@
-"""Helpers for ProcGuard's HTTP servers: listening sockets, reserved ports, and request timeouts.
-
-``http.server`` applies its timeout per read, so a client that trickles bytes could hold a thread for hours.
-"""
+"""Helpers for ProcGuard's HTTP servers: listening sockets, reserved ports, and request timeouts."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ def listening_socket(
 
     Args:
         port: The port, or 0 for any free one.
-        host_key, port_key: The names of the two settings, for error messages.
+        host_key, port_key: The option names to cite in error messages.
         wait_s: How long to wait for an exiting process to release the port.
 
     Raises:
@@ -73,7 +70,7 @@ class HeldPort:
     def __init__(self) -> None:
         try:
             self._socket = socket.socket(socket.AF_INET6)
-            self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)  # an IPv4 port as well
+            self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)  # reserve the IPv4 port too
             any_address = "::"
         except OSError:  # a machine without IPv6
             self._socket, any_address = socket.socket(), ""
@@ -82,24 +79,25 @@ class HeldPort:
         self.port: int = self._socket.getsockname()[1]
 
     def close(self) -> None:
-        """Release the reservation."""
         self._socket.close()
 
 
 class PromptRequests(BaseHTTPRequestHandler):
-    """A request handler whose ``timeout`` covers the whole request, starting when the client connects."""
+    """A request handler whose ``timeout`` covers reading the whole request.
+
+    The standard timeout applies per read, so a client that trickles bytes could hold a thread for hours.
+    """
 
     timeout: ClassVar[float]
 
     def setup(self) -> None:
-        """Called by ``socketserver``."""
         super().setup()
         self.rfile.close()
         self.rfile = io.BufferedReader(_DeadlineReader(self.connection, time.monotonic() + self.timeout))
 
 
 class _DeadlineReader(io.RawIOBase):
-    """Reads a socket until a deadline, then raises ``TimeoutError``, so that ``http.server`` hangs up."""
+    """Reads from a socket, and raises ``TimeoutError`` once the deadline has passed."""
 
     def __init__(self, connection: socket.socket, deadline: float) -> None:
         self._connection, self._deadline = connection, deadline

@@ -1,4 +1,7 @@
-"""Reports signals on a thread, because Python handlers do not run while the main thread is in C++."""
+"""Delivers signals to a background thread.
+
+Ordinary Python signal handlers cannot run while the main thread is blocked in C++, as in a collective.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from contextlib import suppress
 
 
 class SignalRelay:
-    """Calls ``received`` with the number of each signal that has a Python handler.
+    """Calls ``callback`` with the number of each signal that has a Python handler.
 
     Create and close it on the main thread. A wakeup descriptor that was set before, such as asyncio's, still
     gets every signal. Setting another wakeup descriptor later disables the relay.
@@ -25,10 +28,7 @@ class SignalRelay:
         ).start()
 
     def close(self) -> None:
-        """Restore the previous wakeup descriptor.
-
-        If called from a thread other than the main thread, this raises ``ValueError`` and changes nothing.
-        """
+        """Restore the previous wakeup descriptor. Raises ``ValueError`` if not called on the main thread."""
         current = signal.set_wakeup_fd(-1)
         # The descriptor that is being restored may have been closed by its owner.
         with suppress(OSError, ValueError):

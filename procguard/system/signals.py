@@ -11,7 +11,7 @@ _DIGITS_MAX = 3
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """The signals that a terminal or a scheduler such as Slurm sends to every process of a job.
 
-A helper process ignores these signals, and exits when the process that it serves exits.
+ProcGuard's helper processes ignore them, so that they keep running while the trainer shuts down.
 """
 
 
@@ -19,7 +19,7 @@ def signal_name(number: int) -> str:
     """Return a name such as ``SIGKILL``, or ``signal 40`` for a signal without one."""
     try:
         return signal.Signals(number).name
-    except ValueError:  # most real-time signals have none
+    except ValueError:  # most real-time signals have no name
         return f"signal {number}"
 
 

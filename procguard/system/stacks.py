@@ -1,6 +1,7 @@
 """Converts live frames and other processes' ``faulthandler`` dumps to a common stack format.
 
-``procguard-run``'s worker hook loads this file too, so it uses only the standard library.
+Uses only the standard library, because it is also loaded by the diagnostics hook that ``procguard-run``
+injects into worker processes.
 """
 
 from __future__ import annotations
@@ -11,9 +12,12 @@ from collections.abc import Iterable, Iterator
 from types import FrameType
 
 STACK_SIGNAL = int(signal.SIGRTMIN) + 9
-"""The signal that dumps stacks to stderr. ``faulthandler`` needs a separate signal for each output file."""
+"""Makes ``faulthandler`` dump all stacks to stderr."""
 HOOK_SIGNAL = int(signal.SIGRTMIN) + 10
-"""The signal that dumps stacks to the worker hook's file. A dump to a terminal could not be read back."""
+"""Makes ``faulthandler`` dump all stacks to a file that ``procguard-run`` can read.
+
+This is a separate signal because ``faulthandler`` supports only one output file per signal.
+"""
 OUTER_FRAMES_MAX, INNER_FRAMES_MAX = 30, 30
 _FRAME = re.compile(r'^  File "(.*)", line (\d+),? in (.*)$', re.MULTILINE)
 _THREAD = re.compile(r"^(?:Current thread|Thread) (0x[0-9a-f]+).*$", re.MULTILINE)
