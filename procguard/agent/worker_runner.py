@@ -1,4 +1,4 @@
-"""``WorkerRunner``: starts, adopts and stops the workers of each rendezvous round, and shows their output."""
+"""Starts, adopts and stops the agent's workers in each rendezvous round, and displays their output."""
 
 from __future__ import annotations
 
@@ -28,10 +28,11 @@ _log = logging.getLogger(__name__)
 
 
 class WorkerRunner:
-    """Starts and stops the worker processes for the agent until ``stack`` closes.
+    """Runs the agent's worker processes.
 
     Args:
         post: Passes an event to the agent's main thread.
+        stack: Closing it stops the workers and releases all resources.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class WorkerRunner:
         self._events, self._post = events, post
         self.snapshots = stack.enter_context(
             closing(SnapshotKeeper())
-        )  # closes after the workers have exited
+        )  # the snapshot keeper must outlive the workers
         self.workers = stack.enter_context(
             closing(Workers(preparation.directory, post, options.on_agent_death))
         )
@@ -60,13 +61,13 @@ class WorkerRunner:
         self.console = stack.enter_context(closing(Console(state.group.spec, options.prefix, state.hostname)))
         self._stop = core.StopWorkers("")
         self._kill_at = -inf
-        """When the stopping workers get SIGKILL, in monotonic seconds."""
+        """The monotonic time at which a stop in progress escalates to SIGKILL."""
 
     def adopt(self, record: RunRecord) -> frozenset[int]:
-        """Adopt the workers of a crashed agent.
+        """Adopt the workers of a crashed agent, and return the local ranks that have not succeeded yet.
 
-        They are terminated instead if the local world size has changed or the spec has a ``rdzv_handler``.
-        Return the local ranks that have not succeeded yet, or an empty set if nothing was adopted.
+        If the local world size has changed or the ``WorkerSpec`` has a custom ``rdzv_handler``, the workers
+        are terminated instead. The result is empty if no worker was adopted.
         """
         spec, round_ = self._state.group.spec, record.round
         size = round_.nodes[round_.group_rank].local_world_size
@@ -83,7 +84,7 @@ class WorkerRunner:
         return running
 
     def begin_round(self, round_: Round) -> None:
-        """Finish the previous round's output, and assign the workers their ranks and files."""
+        """Flush the previous round's output, and assign the workers their ranks and log files."""
         self.console.end_round()
         self._events.begin_round(group_rank=round_.group_rank, agent_restarts=round_.restart_count)
         with self._events.duration("ASSIGN_WORKER_RANKS"):
@@ -93,11 +94,8 @@ class WorkerRunner:
         _log.info("Round %d: starting ranks %s%s", round_.number, ranks, where)
 
     def start(self, from_rendezvous: Mapping[str, str], from_monitor: Mapping[str, str]) -> None:
-        """Start the round's workers. Post ``NotStarted`` if that fails.
-
-        The arguments are the environment variables that the rendezvous and the liveness monitor provide.
-        """
-        # If the user set a lighthouse or a job ID in the environment, use none of the rendezvous's variables.
+        """Start the workers with these extra environment variables. Post ``NotStarted`` on failure."""
+        # If the user has set PROCGUARD_LIGHTHOUSE or PROCGUARD_JOB_ID, ignore ``rendezvous_env`` entirely.
         if any(name in os.environ for name in from_rendezvous):
             from_rendezvous = {}
         variables = {SIGNALS: self._options.signal_names, **from_rendezvous, **from_monitor}
@@ -110,7 +108,8 @@ class WorkerRunner:
             self.console.show(workers, files)
         except UsageError as error:
             self._post(core.NotStarted(str(error)))
-        except (NodeUnfit, OSError) as error:  # the run directory was writable before, so blame the node
+        # An OSError points to a faulty node, because the log directory was writable earlier.
+        except (NodeUnfit, OSError) as error:
             self._post(core.NotStarted(str(error), core.Ending.NO_RESOURCES))
 
     def stop(self, stop: core.StopWorkers, began_at: float) -> None:
@@ -125,13 +124,13 @@ class WorkerRunner:
         reason = StopReason.SHUTDOWN if stop.is_final else StopReason.RECOVERY
         timeout_s = self._options.shutdown_timeout_s if stop.is_final else self._options.restart_timeout_s
         self._stop, now = stop, time.monotonic()
-        if now >= self._kill_at:  # a second stop does not extend the deadline
+        if now >= self._kill_at:  # a repeated stop request does not postpone SIGKILL
             self._kill_at = now + timeout_s
         self.snapshots.before_workers_stop(is_final=stop.is_final)
         self.workers.begin_stop(Stop(reason, stop.because), timeout_s, on_stopped, signal=stop.signal)
 
     def waits_for(self) -> str:
-        """Describe the workers that are slow to exit, or return an empty string if no stop is in progress."""
+        """Describe the workers that have yet to exit. Return "" if no stop is in progress."""
         if (left_s := self._kill_at - time.monotonic()) <= 0:
             return ""
         ranks = ", ".join(map(str, self._state.pids))

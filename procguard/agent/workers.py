@@ -1,7 +1,7 @@
-"""``Workers``: one node's worker processes by local rank, built on ``ProcessManager``.
+"""Manages one node's worker processes by local rank, on top of ``ProcessManager``.
 
-Each worker has its own session, its exit is detected immediately, and its descendants do not outlive it. This
-module knows nothing about global ranks, rendezvous rounds, or the reasons for restarts.
+Each worker runs in its own session, and its descendants do not outlive it. This module knows nothing about
+global ranks or rendezvous.
 """
 
 from __future__ import annotations
@@ -23,15 +23,13 @@ from procguard.system.signals import signal_name
 
 _NAME = "local-rank-"
 _ADOPTED = ("-",)
-"""The placeholder command of an adopted worker. The real command is set when the worker is restarted."""
+"""The placeholder command of an adopted worker, until the worker is restarted."""
 _NO_ROTATION = LogRotation(max_bytes=1 << 62, backups=0)
 """Disables log rotation, so that the job's full output is kept, as under torchrun."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerStart:
-    """How a worker is started."""
-
     local_rank: int
     command: Sequence[str]
     environment: Mapping[str, str]
@@ -42,9 +40,10 @@ class Workers:
     """Starts, signals and stops the worker processes. Thread-safe, except for ``start`` and ``adopt``.
 
     Args:
-        directory: stores the records that allow adopting workers. None uses a temporary directory.
-        post: receives every worker event. It must not block.
-        on_agent_death: whether the workers are killed or kept if this process is killed.
+        directory: where the workers are recorded, so that a restarted agent can adopt them. None uses a
+            temporary directory.
+        post: a callback for worker events. It must not block.
+        on_agent_death: whether the workers are killed or keep running if this process is killed.
 
     Raises:
         StateError: the directory cannot be used.
@@ -77,20 +76,19 @@ class Workers:
         try:
             have_started = all(future.result() for future in futures)
         except UsageError as error:
-            if NO_ROOM in str(error):  # ProcessManager reports this only in the message
+            if NO_ROOM in str(error):  # ProcessManager has no exception type for resource exhaustion
                 raise NodeUnfit(str(error)) from None
             raise
         if not have_started:
             raise UsageError("a process from the previous attempt is still running after SIGKILL")
 
     def adopt(self, local_ranks: Iterable[int]) -> set[int]:
-        """Adopt the workers that a crashed agent left in the directory, and return the live local ranks."""
+        """Adopt the workers of a crashed agent, and return the local ranks that are still running."""
         for local_rank in local_ranks:
             self._register(f"{_NAME}{local_rank}", _ADOPTED)
         return {local_rank_of(name) for name in self._manager.adopt()}
 
     def forget_all(self) -> None:
-        """Terminate and unregister the adopted workers."""
         self._manager.stop_all_workers(reason=StopReason.RECOVERY, because="its agent crashed")
         for name in self._configs:
             self._manager.unregister_worker(name)
@@ -103,8 +101,8 @@ class Workers:
 
         Args:
             stop: the reason for stopping the workers.
-            timeout_s: the time between the signal and SIGKILL.
-            stopped: called on completion, with the local ranks that have surviving processes.
+            timeout_s: the grace period before SIGKILL.
+            on_stopped: called on completion, with the local ranks whose processes could not be killed.
             signal: sent instead of SIGTERM.
         """
         ending = {"stop_timeout": timeout_s, "stop_signal": signal_name(signal) if signal else "SIGTERM"}
@@ -137,7 +135,6 @@ class Workers:
 
 
 def local_rank_of(worker_id: str) -> int:
-    """Return the local rank in a ``ProcessManager`` worker ID."""
     return int(worker_id.removeprefix(_NAME))
 
 

@@ -32,8 +32,8 @@ LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit with a code that reflects their result."""
     status = DONE
-    # Handle a scheduler's SIGUSR1 like SIGTERM. Its default action would kill the agent before the agent has
-    # written the snapshots of the workers' training state.
+    # Treat a scheduler's SIGUSR1 like SIGTERM. By default, SIGUSR1 would kill this process before it could
+    # write the workers' in-memory snapshots to disk.
     if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
         signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
     try:
@@ -65,7 +65,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _log_level(environment: Mapping[str, str]) -> str:
-    """Return the log level from torchrun's ``LOGLEVEL`` variable. Raises ``UsageError``."""
     level = environment.get("LOGLEVEL") or "WARNING"
     level = {"WARN": "WARNING", "FATAL": "CRITICAL", "NOTSET": "WARNING"}.get(level.upper(), level)
     if level.upper() not in LEVELS:
@@ -74,7 +73,6 @@ def _log_level(environment: Mapping[str, str]) -> str:
 
 
 def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig:
-    """Build the launch configuration from the options. Raises ``UsageError``."""
     options = line.options
     count = options["nproc_per_node"]
     least, most = (1, 1) if options["standalone"] else options["nnodes"]
@@ -92,7 +90,7 @@ def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig
     ):
         raise UsageError(f"--rdzv-backend {backend!r} is not built in and requires --rdzv-endpoint")
     if backend == "c10d" and options["from_slurm"] and not options["rdzv_endpoint"]:
-        backend = "static"  # Slurm provides the address and the ranks
+        backend = "static"  # Slurm provides the master address and the node ranks
     ignores_master = options["standalone"] or (most == 1 and options["master_port"] is None)
     return LaunchConfig(
         min_nodes=least,

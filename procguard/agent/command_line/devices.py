@@ -24,7 +24,7 @@ _DEVICE_COUNT_PROGRAM = "import torch; print({}.device_count() if {}.is_availabl
 
 
 def count(kind: str, environment: Mapping[str, str]) -> int:
-    """Count the devices of kind ``gpu``, ``xpu`` or ``cpu``. ``auto`` counts GPUs if any, or else CPUs.
+    """Count the devices of kind ``gpu``, ``xpu`` or ``cpu``. ``auto`` prefers GPUs and falls back to CPUs.
 
     Raises:
         UsageError: there is no such device.
@@ -55,7 +55,10 @@ def visible_gpus(environment: Mapping[str, str]) -> list[str]:
 
 
 def unverified_gpus(environment: Mapping[str, str]) -> list[str]:
-    """Return the entries of ``CUDA_VISIBLE_DEVICES`` if NVML finds no GPU, as in a compute-only container."""
+    """Return the GPUs listed in ``CUDA_VISIBLE_DEVICES``, without checking that they exist.
+
+    This is a fallback for containers in which NVML is unavailable. The result is empty if NVML finds a GPU.
+    """
     return [] if _nvml_count() else _select(GPUS_MAX, environment.get("CUDA_VISIBLE_DEVICES", ""))
 
 
@@ -73,7 +76,6 @@ def _nvml_count() -> int:
 
 
 def _has_cores(node: Path) -> bool:
-    """Return whether an AMD topology node is a GPU. The topology also lists CPUs."""
     try:
         return "simd_count 0\n" not in (node / "properties").read_text(encoding="ascii")
     except OSError:
@@ -81,10 +83,7 @@ def _has_cores(node: Path) -> bool:
 
 
 def _select(installed: int, listed: str | None) -> list[str]:
-    """Return the devices that ``listed``, a value such as that of ``CUDA_VISIBLE_DEVICES``, selects.
-
-    As in CUDA, the list is cut at its first invalid entry.
-    """
+    """Apply a ``CUDA_VISIBLE_DEVICES``-style list. As in CUDA, parsing stops at the first invalid entry."""
     ordinals = [str(index) for index in range(installed)]
     if listed is None:
         return ordinals

@@ -17,7 +17,7 @@ FAILURES, OUTPUT, HIDDEN = "restarts and shutdown", "output", ""
 class Option:
     """A command-line option.
 
-    ``read`` parses the option's value, and is None for a flag. ``default`` is the unparsed default value.
+    ``parse`` converts the option's value, and is None for a flag. ``default`` is an unparsed string.
     """
 
     name: str
@@ -30,12 +30,11 @@ class Option:
 
     @property
     def dest(self) -> str:
-        """The option's name as a Python identifier."""
         return self.name.replace("-", "_")
 
     @property
     def names(self) -> list[str]:
-        """The option's short and long names, without the underscore variants."""
+        """The short and long names, such as ``-r`` and ``--redirects``."""
         return [self.short, f"--{self.name}"] if self.short else [f"--{self.name}"]
 
 

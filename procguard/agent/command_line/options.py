@@ -1,8 +1,7 @@
 """Parses the command line of ``procguard-run``, with torchrun's option names and environment variables.
 
 Everything after the script is passed to the script unchanged. As in torchrun, a missing option falls back to
-the environment variable ``PET_<NAME>``. All values go through the same parsers, and an error names the option
-or variable that held the value.
+the environment variable ``PET_<NAME>``.
 """
 
 from __future__ import annotations
@@ -26,9 +25,9 @@ ABBREVIATIONS = {
     "--re": "--redirects",
     "--w": "--workers-stop-timeout",
 }
-"""The full option name for each abbreviation that ``argparse`` would reject as ambiguous.
+"""Option prefixes that ``argparse`` would reject as ambiguous, and the options that they stand for.
 
-These abbreviations work in torchrun or in an earlier ProcGuard release, because those have fewer options.
+They are kept for compatibility: torchrun or an earlier ProcGuard release accepts each of them.
 """
 DESCRIPTION = """\
 Launch distributed workers, restart them together after a failure, and report the first failure.
@@ -55,7 +54,7 @@ exit codes:
 
 
 class _Parser(argparse.ArgumentParser):
-    """Raises a one-line error that points to ``--help``."""
+    """Raises ``UsageError`` instead of printing the usage and exiting."""
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{message}. See {self.prog} --help.")
@@ -65,7 +64,7 @@ class _Parser(argparse.ArgumentParser):
 class CommandLine:
     """The parsed command line.
 
-    ``options`` is keyed by each option's Python name. ``given`` holds the names of the options that were set
+    ``options`` is keyed by names such as ``nproc_per_node``. ``given`` names the options that were set
     explicitly.
     """
 
@@ -74,7 +73,6 @@ class CommandLine:
     options: Mapping[str, Any]
     given: frozenset[str]
     written: Mapping[str, RawValue] = field(default_factory=dict)
-    """The unparsed value and the source of each given option."""
 
 
 def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLine:
@@ -101,7 +99,7 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
 
 
 def _given(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, RawValue]:
-    """Return the options that are set on the command line or in the environment, by Python name."""
+    """Return the options that are set on the command line or in the environment."""
     given = {}
     for option in OPTIONS:
         written = RawValue(f"--{option.name}", parsed[option.dest])
@@ -163,7 +161,7 @@ def _normalize_option(word: str) -> str:
 def _script_index(arguments: Sequence[str]) -> int:
     """Return the index of the script: the first argument that is neither an option nor an option's value.
 
-    argparse would also look for its own options after the script.
+    Later arguments must be hidden from argparse, which would consume the script's own options.
     """
     takes_value = {name: option.read is not None for option in OPTIONS for name in option.names}
     words: Iterator[tuple[int, str]] = iter(enumerate(arguments))
@@ -174,7 +172,7 @@ def _script_index(arguments: Sequence[str]) -> int:
         if not word.startswith("-") or word == "-":
             return at
         if "=" in word or (not word.startswith("--") and len(word) > len("-r")):
-            continue  # its value is in the same word
+            continue  # the value is attached to the option, as in --tee=3 or -r3
         meant = [word] if word in takes_value else [name for name in takes_value if name.startswith(word)]
         if any(takes_value[name] for name in meant):
             next(words, None)

@@ -1,8 +1,7 @@
 """``--from-slurm``: derives options and environment variables from the environment of an ``srun`` task.
 
-In this module, a *step* is a Slurm job step: one ``srun`` command. Each of its tasks is a node of the run,
-normally one per machine. Nothing is guessed: if Slurm does not identify the first node, the run does not
-start.
+In this module, a *step* is a Slurm job step: one ``srun`` command. Each of its tasks runs one
+``procguard-run`` agent, normally one per node.
 """
 
 from __future__ import annotations
@@ -30,20 +29,19 @@ RunCommand = Callable[[Sequence[str]], str]
 
 STOP_AT = "PROCGUARD_STOP_AT"
 PREEMPTION_SIGNAL = "USR1"
-"""The signal of ``#SBATCH --signal=USR1@120``. Every process of the step receives it, including the agent."""
+"""Slurm sends this signal to every process of the step if the job sets ``--signal=USR1@120``."""
 ASK_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
 FIRST_PORT, PORTS_PER_JOB, JOBS_COUNT = 15_000, 20, 700
-"""There are ``JOBS_COUNT`` ranges of ``PORTS_PER_JOB`` ports each, starting at ``FIRST_PORT``.
+"""The Slurm job ID selects a port range, so that several jobs can share a machine.
 
-The Slurm job ID selects a range, so that jobs can share a machine. All ranges are below the ephemeral ports.
+All ranges are below the ephemeral ports.
 """
 _SPAN = re.compile(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)")
 
 
 def run_command(command: Sequence[str]) -> str:
-    """Run a Slurm command and return its output."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=ASK_TIMEOUT_S, check=True)
     return done.stdout
 
@@ -54,12 +52,12 @@ def defaults(
     environment: Mapping[str, str],
     run_command: RunCommand = run_command,
 ) -> dict[str, RawValue]:
-    """Return Slurm's values for the options that are not set, keyed by names such as ``rdzv_id``.
+    """Derive option defaults from Slurm, keyed by names such as ``rdzv_id``.
 
-    ``given`` holds the names of the options that the user set.
+    ``given`` names the options that the user set explicitly, which are omitted.
 
     Raises:
-        UsageError: this is not an ``srun`` task, or Slurm does not identify the first node.
+        UsageError: this is not an ``srun`` task, or the host of task 0 cannot be determined.
     """
     job, step = environment.get("SLURM_JOB_ID"), environment.get("SLURM_STEP_ID")
     if not job or not step:
@@ -90,10 +88,9 @@ def variables(
     now: float,
     run_command: RunCommand = run_command,
 ) -> dict[str, str]:
-    """Return the environment variables to add for the workers. Those already set are left out.
+    """Return the environment variables to add for the workers, except those that are already set.
 
-    Args:
-        now: Unix time in seconds.
+    ``now`` is Unix time.
     """
     found = {}
     _, most = options["nnodes"]
@@ -103,7 +100,8 @@ def variables(
         and not options.get("replicas")
         and not (environment.get("REPLICA_GROUP_ID") or environment.get("REPLICA_ID"))
     ):
-        # Each task is a replica group. Task numbers are unique only within a Slurm job, so set a job ID too.
+        # Each task is its own replica group, identified by SLURM_PROCID. That ID is unique only within one
+        # Slurm job, so set PROCGUARD_JOB_ID too.
         found["REPLICA_GROUP_ID"] = environment["SLURM_PROCID"]
         found["PROCGUARD_JOB_ID"] = f"slurm-{environment['SLURM_JOB_ID']}"
     if options["stop_before_end"] and (end := _end_of_job(environment, now, run_command)):
@@ -112,12 +110,12 @@ def variables(
 
 
 def exit_with_step() -> None:
-    """Stop this process when its parent, the node's slurmstepd, exits.
+    """Send SIGHUP to this process when its parent, slurmstepd, exits.
 
-    Slurm can neither signal nor terminate a task that has lost its slurmstepd. SIGHUP is used because workers
-    may treat SIGTERM as a request to stop all replicas gracefully.
+    Without slurmstepd, Slurm cannot terminate the task. SIGTERM would be wrong here, because workers may
+    interpret it as a request to stop every replica of the job.
     """
-    with suppress(OSError):  # the parent has already exited, or the kernel is too old
+    with suppress(OSError):  # slurmstepd has already exited, or the kernel lacks pidfd_open
         pidfd = pidfd_open(os.getppid())
 
         def wait() -> None:
@@ -128,16 +126,16 @@ def exit_with_step() -> None:
 
 
 def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = run_command) -> None:
-    """Requeue the job if it loses its first node, where its batch script and ``srun`` run.
+    """Requeue the job if it loses its first node, which runs the batch script and ``srun``.
 
-    With ``--no-kill``, Slurm would leave such a job running indefinitely. Only two tasks poll Slurm: the
-    first task on the second node, and the first task on the third node.
+    With ``--no-kill``, Slurm would leave such a job running indefinitely. Only local task 0 on nodes 1 and 2
+    polls Slurm.
     """
 
     def watch() -> None:
         while True:
             time.sleep(POLL_INTERVAL_S)
-            # Slurm may be unreachable, or the job may be ending or not be requeueable.
+            # Ignore errors: Slurm may be unreachable, or may refuse to requeue the job.
             with suppress(OSError, subprocess.SubprocessError, ValueError):
                 if has_lost_first_node(environment["SLURM_JOB_ID"], run_command):
                     _log.warning("Requeuing the job: the node that ran its batch script was lost")
@@ -150,15 +148,14 @@ def watch_first_node(environment: Mapping[str, str], run_command: RunCommand = r
 def has_lost_first_node(job: str, run_command: RunCommand) -> bool:
     """Return whether the batch script ran on a node that is no longer part of the job.
 
-    The result is False for a job without a batch script. Slurm then reports the host on which ``salloc`` or
-    ``srun`` was run, which need not be one of the job's nodes.
+    Always False for an interactive job, because ``salloc`` or ``srun`` may run on a login node.
     """
     is_batch, batch_host, nodes = run_command(("squeue", "-h", "-j", job, "-O", BATCH_COLUMNS)).split()
     return is_batch != "0" and batch_host not in run_command(("scontrol", "show", "hostnames", nodes)).split()
 
 
 def seconds_left(text: str) -> float | None:
-    """Parse ``squeue``'s ``%L``, such as ``1-02:03:04`` or ``5:00``. Return None if unlimited or unknown."""
+    """Parse the ``%L`` field of ``squeue``, such as ``1-02:03:04``. Return None if unlimited or unknown."""
     match = _SPAN.fullmatch(text.strip())
     if match is None:
         return None
@@ -174,7 +171,7 @@ def _number(environment: Mapping[str, str], name: str) -> int:
 
 
 def _first_host(environment: Mapping[str, str], run_command: RunCommand) -> str:
-    """Return the first host of this step, which runs task 0."""
+    """Return the host that runs task 0 of this step."""
     nodes = environment.get("SLURM_STEP_NODELIST") or environment.get("SLURM_JOB_NODELIST", "")
     try:
         first, *_ = run_command(("scontrol", "show", "hostnames", nodes)).split()
@@ -188,8 +185,9 @@ def _first_host(environment: Mapping[str, str], run_command: RunCommand) -> str:
 
 
 def _end_of_job(environment: Mapping[str, str], now: float, run_command: RunCommand) -> float | None:
-    """Return the job's end in Unix seconds, or None if it is unlimited or unknown."""
-    if (end := environment.get("SLURM_JOB_END_TIME", "")).isdecimal():  # missing in Slurm 22.05
+    """Return the Unix time at which the job hits its time limit, or None if unlimited or unknown."""
+    # Slurm 22.05 does not set SLURM_JOB_END_TIME.
+    if (end := environment.get("SLURM_JOB_END_TIME", "")).isdecimal():
         return float(end)
     try:
         left_s = seconds_left(run_command(("squeue", "-h", "-j", environment["SLURM_JOB_ID"], "-o", "%L")))

@@ -1,6 +1,6 @@
-"""Parsers for the option values of ``procguard-run``. They have no side effects.
+"""Parsers for the option values of ``procguard-run``.
 
-Each takes the value's text, and raises a ``UsageError`` with a suggested fix if it is invalid.
+Each takes a string, and raises ``UsageError`` with a suggested fix if it is invalid.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ DEVICES = ("gpu", "cpu", "auto", "xpu")
 
 
 def text(value: str) -> str:
-    """Return the value unchanged."""
     return value
 
 
@@ -40,7 +39,6 @@ def flag(value: str) -> bool:
 
 
 def integer(least: int) -> Read:
-    """Return a parser for integers of at least ``least``."""
 
     def read(value: str) -> int:
         if not value.isdecimal() or int(value) < least:
@@ -51,14 +49,12 @@ def integer(least: int) -> Read:
 
 
 def port(value: str) -> int:
-    """Parse a TCP port."""
     if not value.isdecimal() or int(value) > PORT_MAX:
         raise UsageError(f"{value!r} is not a valid port. Use a number from 0 to {PORT_MAX}")
     return int(value)
 
 
 def seconds(value: str) -> float:
-    """Parse a duration in seconds."""
     try:
         found = float(value)
     except ValueError:
@@ -69,12 +65,10 @@ def seconds(value: str) -> float:
 
 
 def seconds_or_auto(value: str) -> float | str:
-    """Parse a duration in seconds, or ``auto``."""
     return value if value == "auto" else seconds(value)
 
 
 def one_of(*words: str) -> Read:
-    """Return a parser that accepts only these words."""
 
     def read(value: str) -> str:
         if value not in words:
@@ -85,7 +79,7 @@ def one_of(*words: str) -> Read:
 
 
 def workers_count(value: str) -> int | str:
-    """Parse a worker count, or the kind of device to count."""
+    """Parse ``--nproc-per-node``: a number, or a device type such as ``gpu``."""
     if value in DEVICES:
         return value
     if not value.isdecimal() or not 1 <= int(value) <= WORKERS_COUNT_MAX:
@@ -94,7 +88,7 @@ def workers_count(value: str) -> int | str:
 
 
 def nodes(value: str) -> tuple[int, int]:
-    """Parse the minimum and maximum number of nodes."""
+    """Parse ``N`` or ``MIN:MAX`` into the minimum and maximum number of nodes."""
     least, colon, most = value.partition(":")
     found = [int(part) for part in (least, most if colon else least) if part.isdecimal()]
     if len(found) != 2 or not 1 <= found[0] <= found[1]:

@@ -22,14 +22,14 @@ class Blockage(NamedTuple):
     name: str
     members: frozenset[int]
     present: frozenset[int]
-    """The ranks that are blocked in the operation, or that failed in it."""
+    """The ranks that are blocked in the operation or failed in it."""
     absent: frozenset[int]
     call: Call | None = None
     new_group: str = ""
 
 
 def find_blockages(states: States) -> list[Blockage]:
-    """Return the operations that some member has not entered, oldest collective first."""
+    """Return the operations that are missing at least one rank, oldest collective first."""
     members_of = group_members(states)
     callers: dict[tuple[int, str, tuple[int, ...]], dict[int, Call]] = {}
     waiters: dict[Wait, set[int]] = {}
@@ -59,9 +59,9 @@ def find_blockages(states: States) -> list[Blockage]:
 
 
 def group_members(states: States) -> dict[str, tuple[int, ...]]:
-    """Return the members of each process group, combined from the states of all ranks.
+    """Return the members of each process group, merged from the states of all ranks.
 
-    A rank reports no members for a group that it destroyed before ProcGuard could look the members up.
+    One rank's state is not enough: it may lack the members of a group that the rank has already destroyed.
     """
     known: dict[str, tuple[int, ...]] = {}
     seen: dict[str, list[int]] = {}
@@ -73,10 +73,7 @@ def group_members(states: States) -> dict[str, tuple[int, ...]]:
 
 
 def blocked_calls(states: States) -> Iterator[tuple[int, str, Call]]:
-    """Yield ``(rank, group name, call)`` for the first collective that each rank could not complete.
-
-    There is at most one result per rank and process group.
-    """
+    """Yield ``(rank, group name, call)`` for the first incomplete collective per rank and process group."""
     for state in (state for state in states.values() if state.is_waiting or not state.is_exiting):
         for name, group in (state.groups or {}).items():
             if pending := next((call for call in group.calls if call.is_pending), None):
@@ -86,11 +83,7 @@ def blocked_calls(states: States) -> Iterator[tuple[int, str, Call]]:
 
 
 def is_in_cycle(start: Blockage, blockages: Sequence[Blockage]) -> bool:
-    """Whether ``start`` is part of a deadlock.
-
-    In a deadlock, the ranks that have not entered ``start`` wait, directly or indirectly, for the ranks that
-    have entered it.
-    """
+    """Whether ``start`` is part of a deadlock, that is, a cycle of ranks that wait for each other."""
     awaited, remaining = set(start.absent), [blockage for blockage in blockages if blockage is not start]
     while reached := [blockage for blockage in remaining if blockage.present & awaited]:
         remaining = [blockage for blockage in remaining if not blockage.present & awaited]
@@ -113,10 +106,11 @@ def _lacks_group(state: RankState, wait: Wait) -> bool:
     if state.groups is None:
         return _is_not_waiting(state)
     group = state.groups.get(wait.new_group)
-    # After a skipped new_group(), the same name refers to different groups on different ranks.
+    # PyTorch numbers process groups in creation order. If a rank skips a new_group() call, its later groups
+    # have the same names as different groups on other ranks.
     return group is None or group.members not in ((), wait.members)
 
 
 def _is_not_waiting(state: RankState) -> bool:
-    """Whether a rank is clearly not waiting for other ranks, even without a record of its collectives."""
+    """Whether a rank is known not to be waiting for others. Used when its collectives were not recorded."""
     return not (state.is_waiting or state.exit) and bool(state.stack or state.condition or state.has_departed)

@@ -1,4 +1,7 @@
-"""Collects the states of this node's workers and exchanges them with the other nodes."""
+"""Collects the states of this node's workers and exchanges them with the other nodes.
+
+A *rank state* is the evidence about one worker, such as its stack, its collectives and how it exited.
+"""
 
 from __future__ import annotations
 
@@ -19,25 +22,22 @@ from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
 
 OTHER_NODES_S = 8.0
-"""How long to wait for the other nodes' rank states. This wait does not delay a restart."""
+"""How long a diagnosis waits for the other nodes' rank states. Restarts do not wait for a diagnosis."""
 FIRST_PAUSE_S, LAST_PAUSE_S = 0.05, 1.0
 PROBES_MAX = 32
 TRACEBACK_CHARS_MAX = 8_000
 
 Share = Callable[[str, bytes], Sequence[bytes] | None]
-"""Publishes this node's value for a topic, and returns the nonempty values of all nodes.
+"""Publishes this node's value under a key, and returns the nonempty values of all nodes for that key.
 
-Returns None if the lighthouse does not answer or is too old to support this exchange.
+Returns None if the lighthouse (the rendezvous server) is unreachable or too old to support this.
 """
 
 
 class Collector:
-    """The rank states of one rendezvous round, from which a hang or failure is diagnosed. Thread-safe.
+    """Diagnoses a hang or failure from the rank states of one rendezvous round. Thread-safe.
 
-    A rank state is the evidence about one worker, such as its collectives and how it exited.
-
-    Args:
-        share: Exchanges rank states with the other nodes. If None, the diagnosis covers only this node.
+    If ``exchange_fn`` is None, the diagnosis covers only this node.
     """
 
     def __init__(
@@ -46,29 +46,25 @@ class Collector:
         self.round = round_
         self._hook, self._share = hook, share if len(round_.nodes) > 1 else None
         self._blank = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
-        """For each local rank, a state in which only the global rank and the host are set."""
+        """For each local rank, a state with only the global rank and the host set."""
         self._world_size = sum(node.local_world_size for node in round_.nodes)
         self._states: dict[int, RankState] = {}
         self._is_stopping = self._is_final = False
-        # _is_stalled: the workers were stopped because of a hang. _is_late: this node captured its workers'
-        # states because their progress was overdue.
         self._is_stalled = self._is_late = False
         self._lock = threading.Lock()
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether all workers of this node have exited with 0."""
         return self._is_final and all(state.has_succeeded for state in self._states.values())
 
     def announce(self) -> None:
-        """Publish this node's current rank states to the other nodes."""
         self._exchange()
 
     def capture(self, pids: Mapping[int, int], *, may_signal: bool) -> dict[int, RankState]:
         """Query the running workers during a stall, and return all states by local rank.
 
-        With ``may_signal``, any process may be signaled to dump its stack, which can crash it. Otherwise only
-        blocked processes are signaled.
+        A stack dump signal can crash a busy process, so only blocked processes receive one unless
+        ``may_signal`` is set.
         """
         states = self._query(pids, may_signal)
         for local_rank in self._blank.keys() - pids.keys():
@@ -80,7 +76,7 @@ class Collector:
         return states
 
     def withdraw(self) -> bool:
-        """Discard the rank states captured during a stall that has ended. Return whether there were any."""
+        """Discard the captured states once progress resumes. Return whether there were any."""
         with self._lock:
             if self._is_stopping or not self._states:
                 return False
@@ -88,10 +84,10 @@ class Collector:
             return True
 
     def stop_begins(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
-        """Query the workers for the last time.
+        """Query the workers one last time before they are terminated.
 
-        A worker keeps its earlier state if the query yields nothing, or if it was already seen waiting for
-        other ranks during the stall.
+        Workers that ``capture`` already found waiting for other ranks are skipped. If a query fails, the
+        worker's earlier state is kept.
         """
         if self._is_stopping:
             return
@@ -129,7 +125,7 @@ class Collector:
     ) -> Diagnosis:
         """Diagnose the round from the rank states of all nodes.
 
-        With ``wait``, wait for the other nodes' states for up to ``OTHER_NODES_S``, or until
+        With ``wait``, block until every node has reported, ``OTHER_NODES_TIMEOUT_S`` elapses, or
         ``should_stop_waiting()`` returns True.
         """
         is_final, pause_s = self._is_final, FIRST_PAUSE_S
@@ -144,8 +140,8 @@ class Collector:
             pause_s = min(2 * pause_s, LAST_PAUSE_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
-        # The progress timeout does not point to a particular rank. If no rank was blamed, describe where the
-        # ranks are stalled. An expired worker timer or a worker's exit already identifies the rank.
+        # Unlike a worker's exit, a progress timeout does not identify a rank. If the diagnosis found no
+        # culprit either, fall back to reporting where each rank is stuck.
         has_timed_out = self._is_late and (self._is_stalled or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found

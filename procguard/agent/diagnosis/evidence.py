@@ -18,7 +18,7 @@ _WAITS = re.compile(
     r"/torch/(distributed/(distributed_c10d|rendezvous|elastic/utils/store|rpc/api)|futures/__init__)\.py"
     r"|/procguard/client/(step|group)/"
 )
-"""Matches the source files in which a rank waits for other ranks."""
+"""Matches the source files of calls that block on other ranks."""
 _COMMUNICATION = re.compile(
     r"\A(Dist(Network|Backend|Store)Error|ReplicaGroupLost|CollectiveError|QuorumTimeout):"
     r"(?!.*failed to (listen|bind))"
@@ -26,13 +26,10 @@ _COMMUNICATION = re.compile(
     r"|\ARuntimeError: (Operation timed out!|Wait timeout|Socket Timeout)"
 )
 _QUEUE_OR_FUTURE_FILES = re.compile(r"/queue\.py|/concurrent/futures/")
-"""Matches the source files in which a thread waits for a queue or a future."""
 _TIMEOUT = re.compile(r"timed out|timeout|failed to pass monitoredBarrier", re.IGNORECASE)
 
 
 class Frame(NamedTuple):
-    """One line of a Python stack."""
-
     file: str
     line: int
     function: str
@@ -46,17 +43,17 @@ class Frame(NamedTuple):
 
 
 Stack = tuple[Frame, ...]
-"""Innermost frame last."""
+"""A Python stack, innermost frame last."""
 
 
 class Call(msgspec.Struct, frozen=True):
-    """One collective, as one rank called it.
+    """One rank's call of a collective.
 
     Attributes:
         number: The call's sequence number in its process group.
         tensors: A description of the input tensors, including their shapes.
-        is_unusual: No earlier recorded call of this rank in this process group has the same ``name`` and
-            ``tensors``.
+        is_unusual: The combination of ``name`` and ``tensors`` differs from all of the rank's earlier
+            recorded calls in this process group.
     """
 
     number: int
@@ -75,7 +72,7 @@ class Call(msgspec.Struct, frozen=True):
 
 
 class Group(msgspec.Struct, frozen=True):
-    """One rank's view of a process group. ``last`` is the number of the latest collective that it entered."""
+    """One rank's view of a process group. ``last`` is the sequence number of its latest collective."""
 
     members: tuple[int, ...]
     last: int
@@ -83,11 +80,12 @@ class Group(msgspec.Struct, frozen=True):
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """A wait for other ranks outside a collective.
+    """A blocking call other than a collective, such as ``recv()`` or ``new_group()``.
 
-    ``members`` holds the ranks of the process group being created, or the peer of a send or receive. It is
-    empty if the rank waits in ``Work.wait()`` or for a store, because the awaited ranks are then unknown.
-    ``new_group`` is the name of the process group being created, if any.
+    Attributes:
+        members: The peer of a send or receive, or the ranks of the process group being created. Empty if the
+            peers are unknown, as in ``Work.wait()`` or a store operation.
+        new_group: The name of the process group being created, if any.
     """
 
     members: tuple[int, ...] = ()
@@ -103,12 +101,15 @@ class Helper(msgspec.Struct, frozen=True):
 
 
 class Caught(msgspec.Struct, frozen=True):
-    """An exception that did not reach the top of the main thread.
+    """An exception that the script caught, or that terminated a background thread.
 
     Attributes:
-        when: ``now`` if the rank is handling the exception, or exited while handling it. ``recently`` if the
-            rank logged the exception and has not trained since. ``earlier`` if the rank has completed a
-            collective since, or the exception is too old.
+        when: One of:
+
+            - ``now``: The rank is handling the exception, or exited while handling it.
+            - ``recently``: The rank logged it and has not completed a collective since.
+            - ``earlier``: The rank has completed a collective since, or the exception is stale.
+
         thread: The name of the thread that the exception terminated, if any.
     """
 
@@ -127,13 +128,14 @@ class RankState(msgspec.Struct, frozen=True):
         groups: Its process groups by name. None if its collectives are unknown.
         condition: Why it did not answer the agent's query, such as "is suspended".
         error: Its uncaught exception, or the communication error that stopped it, as "Type: message".
-        exit: How the process failed. Empty if the agent terminated the process.
+        exit: How the process failed, such as "SIGABRT". Empty if the agent terminated it.
         failed_at: Unix time of the exception or exit.
         aborted_in_background: A native thread, such as Gloo's or NCCL's, aborted the process.
-        exit_call: Where it called an exit function.
+        exit_call: The stack of its call to ``sys.exit()`` or a similar function.
         is_exiting: Its script has finished, and the interpreter is shutting down or has exited.
         has_left: It has destroyed its process groups.
-        by_watchdog: A non-main thread exited the process while the rank's collectives made no progress.
+        by_watchdog: A background thread, such as a watchdog, exited the process while its collectives were
+            stalled.
     """
 
     rank: int
@@ -170,10 +172,7 @@ class RankState(msgspec.Struct, frozen=True):
 
     @property
     def has_departed(self) -> bool:
-        """Whether the rank has finished, is exiting, or has destroyed its process groups.
-
-        Such a rank will not call another collective.
-        """
+        """Whether the rank has finished, is exiting, or has destroyed its process groups."""
         return self.has_succeeded or self.is_exiting or self.has_left
 
     @property
@@ -182,7 +181,7 @@ class RankState(msgspec.Struct, frozen=True):
 
     @property
     def blocker(self) -> Helper | None:
-        """The thread or child process that keeps its main thread from running."""
+        """The thread or child process that blocks the rank's main thread."""
         blocking = [helper for helper in self.helpers if helper.is_blocking]
         needs_item = any(_QUEUE_OR_FUTURE_FILES.search(frame.file) for frame in library_frames(self.stack))
         if not blocking and needs_item and len(self.helpers) == 1 and not self.is_waiting:
@@ -212,15 +211,15 @@ class RankState(msgspec.Struct, frozen=True):
 
     @property
     def cause(self) -> Caught | None:
-        """The caught exception that would explain why this rank has stopped."""
+        """The caught exception, if it plausibly explains why this rank hung or exited."""
         caught = self.caught
         if caught is None:
             return None
         has_ended = self.has_departed or bool(self.exit)
         if caught.thread:
             return caught if self.waits_for_thread or (has_ended and caught.when == "recently") else None
-        # Libraries handle exceptions internally during normal work. An exception that is being handled
-        # therefore counts only if the rank is exiting or waiting, or if the traceback includes user code.
+        # Libraries routinely catch their own exceptions. Ignore an exception whose traceback has no user
+        # code, unless the rank is exiting or waiting for other ranks.
         if caught.when == "now":
             return caught if has_ended or self.is_waiting or has_own_code(caught.stack) else None
         return caught if caught.when == "recently" and (self.has_departed or self.is_waiting) else None
@@ -234,12 +233,11 @@ class NodeNote(msgspec.Struct, frozen=True):
 
 
 def is_communication_error(error: str) -> bool:
-    """Whether "Type: message" only reports that another rank was lost or late."""
+    """Whether this "Type: message" string is only a symptom of another rank's failure or delay."""
     return bool(_COMMUNICATION.search(error))
 
 
 def has_own_code(stack: Stack) -> bool:
-    """Whether any frame is in the user's code."""
     return _innermost_own(stack) >= 0
 
 
@@ -249,14 +247,14 @@ def library_frames(stack: Stack) -> Stack:
 
 
 def location(stack: Stack) -> Frame | None:
-    """Return the innermost frame in the user's code, or else the innermost one."""
+    """Return the innermost frame in user code, or the innermost frame if all are in libraries."""
     return stack[_innermost_own(stack)] if stack else None
 
 
 def encode(note: NodeNote) -> bytes:
-    """Encode the states of one node's ranks as one value for the store.
+    """Serialize a report as compressed JSON of at most ``DATA_BYTES_MAX`` bytes.
 
-    Details are dropped if the value is too large. Returns empty bytes if it is still too large.
+    An oversized report loses details such as tracebacks. If it still does not fit, the result is empty.
     """
     data = zlib.compress(msgspec.json.encode(note))
     if len(data) <= DATA_BYTES_MAX:
@@ -277,7 +275,7 @@ def encode(note: NodeNote) -> bytes:
 
 
 def decode(values: Sequence[bytes]) -> list[NodeNote]:
-    """Decode the rank states of other nodes, skipping any value that this version cannot read."""
+    """Deserialize the nodes' reports, skipping any that this version cannot read."""
     notes = []
     for value in values:
         try:
@@ -289,7 +287,7 @@ def decode(values: Sequence[bytes]) -> list[NodeNote]:
 
 
 def printable(text: str) -> str:
-    """Escape the lone surrogates of undecodable file names, which JSON cannot encode."""
+    """Escape lone surrogates, which occur in undecodable file names and which JSON cannot encode."""
     return text.encode(errors="backslashreplace").decode()
 
 

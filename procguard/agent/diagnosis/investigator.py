@@ -22,13 +22,9 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 HUNG = "hung: "
-"""The prefix of the failure message for a hang.
-
-When a round is canceled, the other nodes receive only the failure message. They recognize a hang by this
-prefix.
-"""
+"""Marks a failure message as a hang, because the message is all that the other nodes receive."""
 FAILED_ELSEWHERE = "workers failed on"
-"""Text in the reason for a stop, which shows that the workers of another node failed."""
+"""A substring of the stop reason that the agent receives when another node's workers have failed."""
 CLOSE_TIMEOUT_S = 1.0
 
 
@@ -41,14 +37,14 @@ class Stall(NamedTuple):
 
 
 class Investigator:
-    """Collects and logs the diagnosis of each round. Call it only from the agent's main thread.
+    """Collects and logs the diagnosis of each round. Use it only from the agent's main thread.
 
     Args:
         hook: Gives access to the collectives, stacks and exceptions that the workers report.
-        steps: Tracks the workers' progress, and decides when they are hung.
-        share: Exchanges evidence with the other nodes. If None, a diagnosis covers only this node.
+        steps: Tracks the workers' training steps, and decides when they are hung.
+        exchange_fn: Exchanges evidence with the other nodes. If None, a diagnosis covers only this node.
         post: Passes an event to the main thread.
-        record: Writes an event to the log, given its name and fields.
+        record: Writes an entry to the event log, given its name and fields.
     """
 
     def __init__(
@@ -87,12 +83,12 @@ class Investigator:
             self._thread.call(collector.announce)
         if (self._hook.diagnoses or self._steps.is_enforced) and (late := self._steps.check()):
             self._examining = self._thread.submit(lambda: self._examine(collector, late, pids))
-            self._examining.add_done_callback(Future.result)  # logs the exception if _examine raises
+            self._examining.add_done_callback(Future.result)  # logs any exception from _diagnose_stall
 
     def stop_begins(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
-        """After a failure on any node, query the workers' states before the agent terminates them.
+        """Capture the workers' states before the agent terminates them because of a failure on any node.
 
-        The query is skipped if a worker was killed by SIGKILL, because querying would delay the restart.
+        To keep restarts fast, the workers are not queried if the failure was a SIGKILL.
         """
         if self._collector and (has_failed or FAILED_ELSEWHERE in because):
             self._has_failed = True
@@ -100,7 +96,6 @@ class Investigator:
             self._thread.call(self._collector.announce)
 
     def stop_ends(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
-        """Record how the workers exited."""
         if self._collector:
             self._collector.stop_ends(failures, succeeded)
             self._thread.call(self._collector.announce)
@@ -113,7 +108,6 @@ class Investigator:
         return self._recorded(self._collector.diagnose(wait=wait and is_by_workers))
 
     def close(self) -> None:
-        """Stop the thread."""
         self._is_closed = True
         self._thread.close(CLOSE_TIMEOUT_S)
 
@@ -146,7 +140,8 @@ class Investigator:
             _log.warning("Cause of the restart: %s", diagnosis.summary)
 
     def _recorded(self, diagnosis: Diagnosis) -> Diagnosis:
-        if diagnosis.summary and not diagnosis.is_failure:  # a failure has its own event and error file
+        # A worker crash is already recorded in its own event and error file.
+        if diagnosis.summary and not diagnosis.is_failure:
             self._write(diagnosis, self._collector)
         return diagnosis
 
