@@ -1,11 +1,12 @@
-"""Makes a torchft process group abortable when a member of its quorum fails.
+"""Lets ProcGuard abort a torchft process group as soon as a peer in its quorum fails.
 
-Gloo's own abort does not unblock waiting threads. Collectives and connection attempts of torchft's
-``ProcessGroupGloo`` are therefore wrapped in futures (*tasks*), which are tracked per quorum. An abort fails
-these futures immediately, and the caller's tensors are written only on success. ``send`` and ``recv`` have no
-future, so they cannot be aborted and block until their timeout.
+The mechanism depends on the backend:
 
-Other groups unblock when they are aborted (NCCL) or their subprocess is killed ("Baby" groups).
+- NCCL: the group is aborted.
+- torchft's "Baby" groups, which run the backend in a subprocess: the subprocess is killed.
+- Gloo: ``abort()`` does not wake blocked threads. Callers therefore wait on a separate future (a ``Task``)
+  for each collective or connection attempt, and an abort fails these futures. ``send`` and ``recv`` are not
+  abortable, and block until they time out.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ WITHOUT_TENSORS = ("barrier",)
 WRAPPERS_MAX = 10
 
 _configuring = threading.local()
-"""Its ``aborting`` attribute is the ``AbortableGroup`` that this thread is configuring."""
+"""Thread-local state. ``group`` is the ``AbortableGroup`` that this thread is reconfiguring, if any."""
 
 
 class QuorumBroken(CollectiveAborted, RuntimeError):
@@ -57,11 +58,10 @@ class QuorumBroken(CollectiveAborted, RuntimeError):
 
 
 class AbortableGroup:
-    """Aborts one process group's collectives by quorum ID.
+    """Patches a process group so that the collectives of a given quorum can be aborted.
 
     Args:
-        pg: a torchft process group, or another one that a Manager uses. Its methods are patched.
-        gloo: torchft's ``ProcessGroupGloo`` class.
+        gloo_class: torchft's ``ProcessGroupGloo``.
 
     Attributes:
         begun: the number of all-reduces started so far.
@@ -73,7 +73,6 @@ class AbortableGroup:
         self._lock = threading.RLock()
         self._quorum = TorchQuorum(Place(-1, 0, ()), 0.0)
         self._ended = -1
-        """The ID of the last quorum that was aborted. Quorum IDs only increase."""
         self._running: set[Task] = set()
         """The collectives that the current backend has not finished."""
         self.begun = 0
@@ -98,7 +97,7 @@ class AbortableGroup:
         quorum.end(error)
         with self._lock:
             if self._quorum is quorum:
-                _abort(self._innermost, error)  # aborting a wrapper would permanently drop the wrapped group
+                _abort(self._innermost, error)  # torchft's wrapper groups cannot be reused after an abort
         _start("abandoned", release_when, lambda: not running, held)
 
     def run_abortably(self, call: Callable[..., T], *arguments: Any) -> T:
@@ -130,7 +129,6 @@ class AbortableGroup:
             raise without_traceback(self._quorum.error)
 
     def _allreduce(self, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
-        """Count and start an all-reduce, the collective that torchft's Manager uses for gradients."""
         self.begun += 1
         return original(*arguments, **kwargs)
 
@@ -143,7 +141,11 @@ class AbortableGroup:
         return original() or self._quorum.error
 
     def _run(self, name: str, original: Callable[..., Any], *arguments: Any, **kwargs: Any) -> Any:
-        """Start a collective on private copies of its outputs, and return an abortable ``Work``."""
+        """Start a collective, and return an abortable ``Work``.
+
+        The backend writes to temporary tensors, which are copied to the caller's only on success. An aborted
+        collective that finishes late therefore cannot corrupt the caller's tensors.
+        """
         tensors = () if name in WITHOUT_TENSORS else arguments[:1]
         if not _are_cpu_tensors(tensors):
             return original(*arguments, **kwargs)
@@ -176,11 +178,11 @@ class AbortableGroup:
 
 
 class NativeGroup:
-    """Wraps a native PyTorch group, whose methods cannot be patched. A failure aborts the whole group.
+    """Adapts a native PyTorch process group, whose methods cannot be patched.
 
     Attributes:
-        begun: always 0, because all-reduces cannot be counted. A quorum of several replicas is reused only if
-            this count rose during the previous step. With a native group, each step requests a new quorum.
+        begun: the all-reduce count. It stays 0, because the calls cannot be intercepted. This disables quorum
+            caching across replicas, so every step requests a new quorum.
     """
 
     begun = 0
@@ -194,7 +196,6 @@ class NativeGroup:
 
 
 def make_abortable(pg: Any, gloo: Any) -> AbortableGroup | NativeGroup:
-    """Wrap a Manager's process group so that failure notifications can abort it."""
     if hasattr(pg, "__dict__"):
         return AbortableGroup(pg, gloo)
     _log.info(
@@ -208,17 +209,16 @@ def make_abortable(pg: Any, gloo: Any) -> AbortableGroup | NativeGroup:
 
 
 class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
-    """Presents a task's future as a torch ``Work``, and keeps the backend's own work alive."""
+    """A ``Work`` that completes with ``future``, and keeps the backend's ``Work`` (``inner``) alive."""
 
     def __init__(self, future: Future[Any], outputs: Any, inner: Any) -> None:
         super().__init__()
         self._outcome, self._outputs, self._inner = future, outputs, inner
         self._future = ManagedFuture(future, [])
         ended = self._ended = threading.Event()
-        future.add_done_callback(lambda _: ended.set())  # after the torch future has run its callbacks
+        future.add_done_callback(lambda _: ended.set())  # runs after the torch future's callbacks
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the collective completes. Raises its error, or ``TimeoutError``."""
         limit_s = timeout.total_seconds() if timeout is not None else None
         if not self._ended.wait(limit_s or None):  # in torch, a zero timeout means no limit
             raise TimeoutError(f"the collective did not complete within {timeout}")
@@ -252,7 +252,6 @@ def create_store_client(original: Callable[..., Any], *arguments: Any, **kwargs:
 
 
 def _innermost(pg: Any) -> Any:
-    """Remove torchft's wrappers from ``pg``, and return the innermost torchft group."""
     for _ in range(WRAPPERS_MAX):
         inner = getattr(pg, "_pg", None)
         if not hasattr(inner, "set_rank_info"):
@@ -262,21 +261,20 @@ def _innermost(pg: Any) -> Any:
 
 
 def _abort(group: Any, error: Exception) -> None:
-    """Unblock the group's waiters, so that it can be reconfigured."""
+    """Wake the threads that are blocked on the group, and leave it ready for ``reconfigure``."""
     if hasattr(group, "_future_pipe"):
         _kill_subprocess(group, error)
     elif not hasattr(group, "_comm"):
         group.abort()
-    elif hasattr(group._comm, "abort"):  # torchcomms: the group's abort would destroy the communicator
+    elif hasattr(group._comm, "abort"):  # for torchcomms, ``group.abort()`` would destroy the communicator
         group._comm.abort()
 
 
 def _kill_subprocess(group: Any, error: Exception) -> None:
-    """Kill a group's subprocess, since the group's ``abort`` does nothing. The next quorum starts another.
+    """Kill the subprocess of a "Baby" group, whose ``abort`` is a no-op. The next quorum starts a new one.
 
-    The pipes to the subprocess are shut down too, because the kill may not close them. While the subprocess
-    is starting, this process holds both ends of each pipe. A child that is forked at that time inherits the
-    subprocess's ends and keeps them open.
+    The pipes to the subprocess are shut down explicitly. A process that was forked while the subprocess was
+    starting may have inherited them, in which case readers would never see EOF.
     """
     with suppress(AttributeError):  # no subprocess yet
         group._p.kill()
@@ -293,10 +291,7 @@ def _kill_subprocess(group: Any, error: Exception) -> None:
 
 
 def _are_cpu_tensors(tensors: Any) -> bool:
-    """Return whether all tensors are on the CPU.
-
-    On other devices, copying the results to the caller's tensors would require stream synchronization.
-    """
+    """Only CPU collectives are wrapped: copying back GPU results would require stream synchronization."""
     return all(isinstance(leaf, torch.Tensor) and leaf.device.type == "cpu" for leaf in tree_leaves(tensors))
 
 
@@ -311,13 +306,13 @@ def _copy(output: torch.Tensor, private: torch.Tensor) -> torch.Tensor:
 def _complete_task(
     quorum: TorchQuorum, task: Task, wait: Callable[[], Any], deliver: Callable[[Any], Any] = lambda x: x
 ) -> None:
-    """Give a task the outcome of ``wait``, unless its quorum was aborted first."""
+    """Resolve the task's future with the outcome of ``wait()``, unless the task was already aborted."""
     is_claimed = False
     try:
         result = wait()
         if is_claimed := quorum.claim(task):
             task.future.set_result(deliver(result))
-    except BaseException as error:  # noqa: BLE001  # passed to any caller that is still waiting
+    except BaseException as error:  # noqa: BLE001 - propagated through the future
         if is_claimed or quorum.claim(task):
             task.future.set_exception(error)
 

@@ -1,8 +1,4 @@
-"""Validates arguments, and converts errors to the types that torchft's callers expect.
-
-Timeouts become ``TimeoutError``, and all other errors become ``RuntimeError``. The message is kept, and the
-original error is the cause. torchft's timeout text is appended for callers that search for it.
-"""
+"""Argument validation and error translation for the torchft-compatible classes."""
 
 from __future__ import annotations
 
@@ -20,7 +16,10 @@ TEXT_CHARS_MAX = 4096
 
 @contextmanager
 def as_torchft_raises() -> Iterator[None]:
-    """Turn ProcGuard's errors into those that torchft's classes raise."""
+    """Re-raise a ProcGuard error as the ``TimeoutError`` or ``RuntimeError`` that torchft would raise.
+
+    Timeout messages include torchft's wording, because some callers match on it.
+    """
     try:
         yield
     except ProcGuardError as error:
@@ -37,14 +36,14 @@ def seconds(name: str, span: object) -> float:
 
 
 def count(name: str, value: object) -> int:
-    """Validate a non-negative 63-bit integer. Raises ``UsageError``."""
+    """Return ``value`` if it is a non-negative int64, or raise ``UsageError``."""
     if type(value) is not int or not 0 <= value < 1 << 63:
         raise UsageError(f"{name} is {value!r}; expected a non-negative integer")
     return value
 
 
 def text(name: str, value: object) -> str:
-    """Validate a string against the wire protocol's length limit. Raises ``UsageError``."""
+    """Return ``value`` if it is a string within the wire protocol's length limit, or raise ``UsageError``."""
     if not isinstance(value, str) or len(value) > TEXT_CHARS_MAX:
         raise UsageError(
             f"{name} is {str(value)[:80]!r}; expected a string of at most {TEXT_CHARS_MAX} characters"

@@ -1,7 +1,7 @@
-"""Connects the torchft-compatible classes to a lighthouse, as ``client.manager`` does for the Manager.
+"""Connects the torchft-compatible classes to a lighthouse, the server that forms quorums.
 
-torchft's classes take only an address and a name. The job ID, the authentication keys and the use of failure
-notifications come from ProcGuard's usual environment variables.
+torchft's constructors have no arguments for ProcGuard's own settings, such as the job ID and authentication
+keys, so these are read from environment variables.
 """
 
 from __future__ import annotations
@@ -21,22 +21,20 @@ from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
 
 UNLIMITED = timedelta(days=1)
-"""A placeholder for timeouts that these classes do not use."""
 
 
 @dataclass(frozen=True)
 class Endpoint:
-    """The address and keys with which to join one job on a lighthouse."""
+    """A lighthouse address, with the job ID and keys needed to connect."""
 
     address: Address
     where: str
-    """The address as shown in error messages."""
     job_id: str
     keys: MemberKeys | None
 
 
 def endpoint_of(address: str, replica_id: str = "") -> Endpoint:
-    """Return the endpoint for a lighthouse address, with the job ID and keys from the environment.
+    """Parse ``address``, and read the job ID and keys from the environment.
 
     Raises:
         UsageError: the address or an environment variable is invalid.
@@ -47,7 +45,7 @@ def endpoint_of(address: str, replica_id: str = "") -> Endpoint:
         )
     found = TrainerSettings.read()
     parsed = parse_address(address)
-    keys = member_keys(found.keys, replica_id.partition(":")[0])  # torchft appends a UUID to the name
+    keys = member_keys(found.keys, replica_id.partition(":")[0])  # torchft's replica IDs are "name:uuid"
     return Endpoint(parsed, str(parsed), found.job_id or DEFAULT_JOB, keys)
 
 
@@ -57,7 +55,7 @@ def become_member(
     """Join the lighthouse as one rank of a replica group.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout_s``.
+        LighthouseUnreachable, LighthouseRejected: the rank could not join within ``connect_timeout_s``.
         UsageError: an environment variable is invalid.
     """
     endpoint = endpoint_of(group.lighthouse, group.replica_id)
@@ -70,7 +68,7 @@ def become_member(
         group_rank=group_rank,
         group_world_size=group.world_size,
         group_run=group.run if group.world_size > 1 else "",
-        min_replica_size=0,  # torchft's managers rely on the lighthouse's minimum
+        min_replica_size=0,  # only the lighthouse's ``min_replicas`` applies here
         timeout=UNLIMITED,
         quorum_timeout=UNLIMITED,
         connect_timeout=timedelta(seconds=connect_timeout_s),

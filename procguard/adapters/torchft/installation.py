@@ -1,11 +1,10 @@
-"""``install()``: makes torchft's own Manager, and everything built on it, coordinate through ProcGuard.
+"""``install()``: monkey-patches torchft so that its ``Manager`` coordinates through ProcGuard.
 
-ProcGuard's classes replace those in torchft's compiled module, and in every torchft module that imported
-them. torchft's Manager is wrapped for two reasons. The wrapper registers the rank with the lighthouse from
-the main thread. It also lets a peer's failure abort the Manager's process group. ``create_store_client`` is
-made abortable too.
+- torchft's native client and server classes are replaced with ProcGuard's, in every loaded torchft module.
+- ``Manager.__init__`` also registers the rank with the lighthouse (the quorum server), on the main thread.
+- The Manager's process group, including its connection to the store, is aborted when a peer fails.
 
-Call ``install()`` before the script imports torchft's classes by name, or the script keeps the originals.
+Call ``install()`` before any ``from torchft import ...``, which would bind the original classes.
 """
 
 from __future__ import annotations
@@ -102,7 +101,7 @@ def _wrap_manager(manager: Any, groups: Any) -> None:
 
 
 def _set_variables(environ: MutableMapping[str, str]) -> None:
-    """Copy ProcGuard's settings to torchft's unset variables, rounding timeouts up to whole seconds."""
+    """Fill in unset ``TORCHFT_*`` variables from ``PROCGUARD_*``, rounding timeouts up to seconds."""
     found = TrainerSettings.read(environ)
     timeouts = {
         "TORCHFT_TIMEOUT_SEC": found.timeout,

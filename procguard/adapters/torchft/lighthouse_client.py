@@ -1,9 +1,12 @@
-"""``LighthouseClient``: sends requests on behalf of replicas that are identified only by name, as in torchft.
+"""A drop-in replacement for torchft's ``LighthouseClient``, which talks to the quorum server (lighthouse).
 
-A ProcGuard member is normally one process with a random ID (token), and a second process with the same name
-is rejected. In torchft, any client in any process may send requests under any replica name. The token is
-therefore derived from the name, so the lighthouse sees all such clients as one member. That member has no
-monitor process. It stays alive as long as a client sends heartbeats or waits in ``quorum``.
+In torchft, any process may send requests for any ``replica_id``. ProcGuard's lighthouse instead identifies
+each process by a random token, and rejects a second process with the same ``replica_id``. This client
+therefore derives its token from the ``replica_id``, so that all clients for one replica look like a single
+process.
+
+No heartbeats are sent in the background. A replica counts as alive only while some client keeps calling
+``heartbeat`` or is blocked in ``quorum``.
 """
 
 from __future__ import annotations
@@ -35,9 +38,8 @@ from procguard.wire.snapshot_messages import SnapshotRequest
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=5)
 HEARTBEATS_PER_LEASE = 4
-"""The number of heartbeats that ``quorum`` sends within the lighthouse's heartbeat timeout."""
 _NO_INCARNATION = Incarnation(0, 0)
-"""A placeholder until the lighthouse assigns an incarnation."""
+"""A placeholder. The lighthouse assigns the real incarnation (a per-join ID) when the replica joins."""
 
 
 class LighthouseClient:
@@ -133,7 +135,7 @@ class LighthouseClient:
 
 
 class _Member:
-    """The connection for one replica name. Calls are serialized."""
+    """The lighthouse connection for one ``replica_id``. Calls are serialized by a lock."""
 
     def __init__(self, endpoint: Endpoint, replica_id: str) -> None:
         self._lock = threading.Lock()
@@ -157,7 +159,7 @@ class _Member:
             deadline = time.monotonic() + timeout_s
             if not self._joined:
                 self._join(timeout_s)
-            # Use the time as the request number, so that clients with the same name use different numbers.
+            # Number the requests by timestamp, so that clients with the same replica ID do not collide.
             self._round = max(self._round + 1, time.time_ns() // 1000)
             welcome = self._client.welcome
             self._transport.start_heartbeats(
@@ -171,9 +173,9 @@ class _Member:
                 self._transport.stop_heartbeats()
 
     def beat(self, timeout_s: float) -> None:
-        """Keep the member alive. Sends ``Hello``, because the lighthouse does not reply to heartbeats.
+        """Resend the join request, because the lighthouse does not acknowledge plain heartbeats.
 
-        Does nothing while another call is in progress, because ``quorum`` sends its own heartbeats.
+        This is a no-op during a concurrent call, because ``quorum`` sends its own heartbeats.
         """
         if self._lock.acquire(blocking=False):
             try:
@@ -223,7 +225,7 @@ class _HeartbeatTransport(ZmqMemberTransport):
 
 
 def _check_reachable(endpoint: Endpoint, timeout_s: float) -> None:
-    """Raise ``LighthouseUnreachable`` unless the lighthouse answers a query about a nonexistent job."""
+    """Ping the lighthouse with a dummy query. Raises ``LighthouseUnreachable`` on timeout."""
     transport = ZmqMemberTransport(endpoint.address.host, endpoint.address.port, endpoint.keys)
     request = SnapshotRequest(secrets.token_hex(TOKEN_BYTES))
     with closing(Observer(transport)) as observer:

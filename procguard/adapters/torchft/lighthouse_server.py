@@ -1,10 +1,10 @@
-"""``LighthouseServer``: runs a lighthouse on a thread of the current process.
+"""A drop-in replacement for torchft's ``LighthouseServer``, the server that forms quorums.
 
-As in torchft, it is meant for tests and small jobs. Use ``procguard-lighthouse`` if the job must outlive the
-process. It keeps no state on disk, so its epoch (the number that distinguishes lighthouse restarts) is
-derived from the clock. It has no dashboard, but ``procguard status`` can query its port.
+It runs on a thread of the current process, and is meant for tests and small jobs. Use
+``procguard-lighthouse`` if the job must outlive this process. This server keeps no state on disk and has no
+dashboard, but ``procguard status`` can query it.
 
-It accepts any ``bind`` address without authentication, and logs a warning if that is not loopback.
+It does not authenticate clients, and logs a warning if ``bind`` is not a loopback address.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ _log = logging.getLogger(__name__)
 JOIN_TIMEOUT_MS = 100
 HEARTBEAT_INTERVAL_MS = 100
 HEARTBEAT_TIMEOUT_MS = 1_000
-"""The default heartbeat timeout for trainers that send heartbeats from a helper (monitor) process."""
+"""The default for trainers, whose heartbeats come from a separate monitor process."""
 CLIENT_TIMEOUT_MS = 5_000
-"""The default timeout for callers of ``LighthouseClient.heartbeat``. torchft uses it for all members."""
+"""The default for callers of ``LighthouseClient.heartbeat``. It equals torchft's default."""
 DISCONNECT_GRACE_MS = 300
 STANDING_LEASE_S = 0.0
-"""Quorums are not reused, so a new replica joins in the next step, as in torchft."""
+"""Zero disables quorum caching, so that a new replica is admitted at the next step, as in torchft."""
 INTERVALS_PER_TIMEOUT = 3
 END_TIMEOUT_S = 5.0
 

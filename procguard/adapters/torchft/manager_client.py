@@ -1,12 +1,14 @@
-"""``ManagerClient``: connects a rank to its own group's ``ManagerServer``, or to a peer's for healing.
+"""A drop-in replacement for torchft's ``ManagerClient``.
 
-As in torchft, it is created with only an address, and the caller passes its rank in each call. The first call
-for a rank registers that rank with the lighthouse. ``take_seat`` registers it earlier, from the main thread,
-so that a crash is detected sooner.
+A rank uses one client for quorum requests and commit votes in its own replica group. To heal (load state from
+a peer), it creates another client to look up the peer's checkpoint address.
 
-If the server's group was in a recent quorum, the client reads the group's checkpoint addresses from that
-quorum and does not contact the server. This saves a connection when healing, and works even if authentication
-prevents connecting to another group's server.
+That lookup is served from the last quorum result when possible, without contacting the peer's
+``ManagerServer``. This saves a connection, and works even if authentication blocks connections between
+groups.
+
+A rank registers with the lighthouse (the server that forms quorums) on its first call. Call ``take_seat`` to
+register it earlier, so that a crash during startup is detected too.
 """
 
 from __future__ import annotations
@@ -72,7 +74,7 @@ class ManagerClient:
 
         Args:
             group_rank (int): Rank of this process in its replica group.
-            ends (Abortable): Object to abort when a peer fails.
+            ends (Abortable): Process group wrapper whose collectives are aborted when a peer fails.
 
         Raises:
             RuntimeError: If the rank cannot join.
@@ -96,14 +98,11 @@ class ManagerClient:
         """Join the next quorum, together with all ranks of the group.
 
         Args:
-            group_rank (int): The requesting rank.
-            step (int): The step this rank is at.
-            checkpoint_metadata (str): The address from which peers can fetch this rank's state.
-            shrink_only (bool): If True, do not admit new replicas.
-            init_sync (bool): If True, then before the first commit all replicas load one replica's state.
-            commit_failures (int): Consecutive failed commits. A positive value requests a new quorum ID.
-            timeout (timedelta): How long to wait.
-            reconfigure_handle (str): The handle with which peers connect to this rank's process group.
+            checkpoint_metadata: the address from which peers can fetch this rank's state.
+            shrink_only: if True, do not admit new replicas.
+            init_sync: if True, all replicas start from the same replica's initial state.
+            commit_failures: consecutive failed commits so far. A positive value forces a new quorum ID.
+            reconfigure_handle: the handle with which peers connect to this rank's process group.
 
         Raises:
             TimeoutError: no quorum formed in time.
@@ -122,15 +121,11 @@ class ManagerClient:
             return self._member(group_rank).quorum(request, wait_s)
 
     def _checkpoint_metadata(self, rank: int, timeout: timedelta) -> str:
-        """Return the checkpoint address that a rank reported in its last quorum.
-
-        Args:
-            rank (int): A rank of this manager's group.
-            timeout (timedelta): How long the manager may take to answer.
+        """Return the checkpoint address that ``rank`` of the server's group reported in its last quorum.
 
         Raises:
-            TimeoutError: the manager did not respond.
-            RuntimeError: that rank has not joined a quorum yet.
+            TimeoutError: the server did not respond.
+            RuntimeError: the rank has not joined a quorum yet.
         """
         wait_s = seconds("timeout", timeout)
         with as_torchft_raises():
@@ -229,5 +224,5 @@ def _connected(endpoint: Endpoint) -> ZmqMemberTransport:
 def _decoded(frame: bytes) -> object:
     try:
         return MANAGER.decode(frame)
-    except ProtocolError:  # another version's format; the request will time out
+    except ProtocolError:  # the server runs another version, so let the request time out
         return None

@@ -1,11 +1,10 @@
-"""``ManagerServer``: joins the lighthouse as rank 0, and describes the group to the other ranks.
+"""A drop-in replacement for torchft's ``ManagerServer``, which runs in rank 0 of each replica group.
 
-In torchft, all of a group's coordination goes through this server. Here each rank joins the lighthouse
-itself (see ``rank_member``), so the server only answers read-only queries for the group's description and for
-a rank's checkpoint address. No query can disrupt training.
+In torchft, all of a group's coordination goes through this server. In ProcGuard, each rank connects to the
+lighthouse (the server that forms quorums) itself. This server therefore only answers two read-only queries:
+the group's connection details, and a rank's checkpoint address.
 
-It listens on ``bind`` without authentication, as in torchft, or with the replica's key if ``PROCGUARD_KEYS``
-is set.
+Clients are authenticated only if ``PROCGUARD_KEYS`` is set.
 """
 
 from __future__ import annotations
@@ -37,9 +36,7 @@ from procguard.transport.zmq.rank_server import ZmqRankServer
 _log = logging.getLogger(__name__)
 
 DRAIN_MAX = 1_000
-"""The maximum number of messages to read from the socket between two polls."""
 RUN_BYTES = 8
-"""The size of the random ID that identifies one start of the replica group."""
 WORLD_SIZE_MAX = 1 << 16
 END_TIMEOUT_S = 5.0
 
@@ -83,7 +80,7 @@ class ManagerServer:
             host, port = parse_bind(bind)
             server = ZmqRankServer(hostname, endpoint.keys, bind=host, port=port)
             self._address = f"http://{server.address}"
-            if endpoint.keys:  # the other ranks need the replica's name to find its key
+            if endpoint.keys:  # clients look up the authentication key by replica ID
                 self._address += f"/{replica_id}"
             group = GroupDescription(
                 lighthouse=str(endpoint.address),
@@ -100,7 +97,7 @@ class ManagerServer:
                 raise
         running = _ServerThread(server, group)
         self._end = weakref.finalize(self, running.end)
-        self._end.atexit = False  # if shutdown() is never called, the monitor process reports the exit
+        self._end.atexit = False  # at exit, this rank's monitor process notifies the lighthouse
 
     def address(self) -> str:
         """Return the address to pass to ``ManagerClient``.
@@ -116,7 +113,7 @@ class ManagerServer:
 
 
 class _ServerThread:
-    """Serves the socket.
+    """Answers client queries.
 
     It holds no reference to the ``ManagerServer``, so that the server object can be garbage collected.
     """

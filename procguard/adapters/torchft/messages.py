@@ -1,7 +1,6 @@
-"""Messages between a ``ManagerClient`` and a ``ManagerServer``, in the codec of ``procguard.wire``.
+"""The two queries that a ``ManagerClient`` can send to a ``ManagerServer``, and their responses.
 
-Ranks join quorums and vote without the ``ManagerServer``, as in any ProcGuard replica group, so the server
-handles only two queries. Each query uses its own connection, so responses need no request ID.
+Each query uses its own connection, so responses need no request ID.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ MANAGER_VERSION = 1
 
 
 class GetGroup(NamedTuple):
-    """Requests the group's description."""
+    """Requests the ``GroupDescription``."""
 
     version: UInt63
     """The client's ``MANAGER_VERSION``."""
@@ -28,19 +27,19 @@ class GetCheckpoint(NamedTuple):
 
 
 class GroupDescription(NamedTuple):
-    """The response to ``GetGroup``: everything that a rank needs to become a member."""
+    """The response to ``GetGroup``: what a rank needs to register with the lighthouse (quorum server)."""
 
     lighthouse: Text
     replica_id: Name
     run: Text
-    """Identifies this start of the server. It is the same for all ranks."""
+    """A random ID that the ``ManagerServer`` generates at startup. It distinguishes restarts of the group."""
     world_size: UInt63
     address: Text
     store_address: Text
 
 
 class CheckpointAddress(NamedTuple):
-    """The response to ``GetCheckpoint``: the rank's checkpoint address, or None before its first quorum."""
+    """The response to ``GetCheckpoint``. ``metadata`` is None if the rank has not joined a quorum yet."""
 
     metadata: Text | None
 

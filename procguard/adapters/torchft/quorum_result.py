@@ -1,12 +1,12 @@
-"""Computes one rank's role in a quorum by torchft's rules, without I/O.
+"""Computes torchft's ``QuorumResult`` for one rank: which replicas are up to date, and which heal from which.
 
-The rules differ from ``client.step.heal_plan``. Before the first commit, torchft counts every replica as up
-to date, even though all but one replica load state from a peer. This module does the same, because training
-scripts scale their learning rate by the number of up-to-date replicas.
+To *heal* is to load state from an up-to-date replica. Replicas are compared by ``(step, committed_in)``,
+where ``committed_in`` is the ID of the quorum that committed the step. The step alone is not enough, because
+replicas that committed the same step in different quorums may have different weights.
 
-After the first commit, the replicas with the greatest ``(step, committed_in)`` are up to date, as in
-``heal_plan``. ``committed_in`` is the ID of the quorum that committed the step. The step alone is not enough,
-because replicas at the same step may have different weights.
+At step 0, every replica is reported as up to date, even those that are about to load their initial state from
+a peer. This matches torchft, and matters because training scripts scale their learning rate by the number of
+up-to-date replicas.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from procguard.wire.messages import Participant, Quorum
 
 
 def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool) -> QuorumResult:
-    """Return the quorum as seen by this rank of ``replica_id``.
+    """Return the result for rank ``group_rank`` of replica ``replica_id``.
 
     Args:
-        init_sync: if True, then before the first commit all replicas load one replica's state.
+        init_sync: if True, all replicas start from the same replica's initial state.
 
     Raises:
-        ProtocolError: a member lacks rank ``group_rank``, so no collective could be formed with it.
+        ProtocolError: another replica has too few ranks to provide a peer for ``group_rank``.
     """
     members = quorum.participants
     newest = max(state_of(member) for member in members)
@@ -55,12 +55,11 @@ def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool)
 
 
 def state_of(member: Participant) -> tuple[int, int]:
-    """Return a key that identifies a member's weights. Newer weights have a greater key."""
+    """Return ``(step, committed_in)``, which is greater for newer weights."""
     return member.step, member.committed_in
 
 
 def _handle(member: Participant, group_rank: int) -> str:
-    """Return the string with which peers connect to the process group of this rank of ``member``."""
     if group_rank >= len(member.ranks):
         raise ProtocolError(
             f"replica {member.replica_id} has {len(member.ranks)} ranks, so it has no peer for rank "

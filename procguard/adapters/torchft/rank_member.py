@@ -1,12 +1,14 @@
-"""One rank's lighthouse membership, which implements the calls of torchft's ``ManagerClient``.
+"""Implements ``ManagerClient``'s quorum and commit calls for one rank of a replica group.
 
-Each rank joins the lighthouse separately and has its own monitor process. Any rank's crash is therefore
-detected immediately, and a failure notification unblocks each rank directly. As in every ProcGuard group, the
-ranks share one quorum request and one commit decision (see ``client.group``).
+Each rank connects to the lighthouse (the server that forms quorums) and has its own monitor process, so a
+crash of any rank is detected immediately. The ranks of a group still join quorums and commit steps together.
+A process has one ``RankMember`` per rank, shared by all ``ManagerClient`` objects.
 
-torchft's callers do not number their attempts at a step (*rounds*), or track the quorum in which a step was
-committed. This module derives both from the sequence of ``quorum`` and ``vote`` calls. A process has one
-``RankMember`` per rank, shared by all ``ManagerClient`` objects.
+ProcGuard's protocol needs two values that torchft's API does not supply. Both are inferred from the sequence
+of ``quorum`` and ``vote`` calls:
+
+- The *round* number, which counts step attempts, including retries (``RoundCounter``).
+- The ID of the quorum that committed the rank's current weights (``StateOrigin``).
 """
 
 from __future__ import annotations
@@ -34,18 +36,19 @@ from procguard.wire.messages import Participant, Phase, Quorum, Rank, StopScope
 Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
 STANDING_STEP_MAX_S = 5.0
-"""The longest interval between a rank's ``quorum`` calls for which the previous quorum may be reused.
+"""The previous quorum is reused only if ``quorum`` calls are at most this far apart.
 
-With longer intervals, as in LocalSGD, replicas may reach the call minutes apart. They must wait for each
-other in a quorum request, which has a suitable timeout, and not in a collective.
+With infrequent calls, as in LocalSGD, replicas can drift minutes apart. Reusing the quorum would make them
+wait for each other inside a collective, which could time out. A new quorum request acts as a barrier with its
+own timeout.
 """
 
 
 class Abortable(Protocol):
-    """Collectives that can be aborted by quorum ID."""
+    """A process group wrapper whose collectives can be aborted by quorum ID."""
 
     begun: int
-    """The number of collectives started so far."""
+    """The number of all-reduces started so far."""
 
     def abort(self, quorum_id: int) -> None:
         """Abort the current and future collectives of this quorum only. Thread-safe."""
@@ -53,36 +56,29 @@ class Abortable(Protocol):
 
 
 class QuorumRequest(NamedTuple):
-    """The arguments of a rank's quorum request."""
-
     step: int
     checkpoint_metadata: str
     handle: str
-    """The caller's ``reconfigure_handle``, which is passed on to the other replicas in the quorum."""
+    """torchft's ``reconfigure_handle``, with which peers connect to this rank's process group."""
     shrink_only: bool
     commit_failures: int
     init_sync: bool
 
 
 class _EnteredQuorum(NamedTuple):
-    """The last quorum that a rank entered."""
+    """The last quorum that a rank joined, with the all-reduce count and the monotonic time at that moment."""
 
     quorum: Quorum
     result: QuorumResult
     begun: int
-    """The number of collectives that had been started when the rank entered this quorum."""
     at: float
-    """When the rank entered this quorum, in monotonic seconds."""
 
 
 class RankMember:
-    """One rank's membership. The constructor joins the lighthouse, and ``leave`` ends the membership.
-
-    Args:
-        clock: returns monotonic seconds, for measuring step times.
+    """One rank's lighthouse membership, from construction until ``leave``.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout_s``.
+        LighthouseUnreachable, LighthouseRejected: the rank could not join within ``connect_timeout_s``.
     """
 
     def __init__(
@@ -111,13 +107,11 @@ class RankMember:
         self._collectives = collectives
 
     def abort(self, quorum_id: int) -> None:
-        """Abort the collectives of one quorum."""
         if self._collectives is not None:
             self._collectives.abort(quorum_id)
 
     @property
     def last_quorum(self) -> Quorum | None:
-        """The last quorum that this rank entered, or None."""
         return self._entered.quorum if self._entered is not None else None
 
     def quorum(self, request: QuorumRequest, timeout_s: float) -> QuorumResult:
@@ -153,7 +147,10 @@ class RankMember:
             return result
 
     def _form(self, current_round: Round, request: QuorumRequest) -> Quorum:
-        """Request a quorum. If a member fails before the quorum is used, this may request a new quorum."""
+        """Request a quorum, and handle the race in which a peer fails just as the quorum forms.
+
+        A single-rank group retries. A multi-rank group cannot, so it aborts the quorum's collectives.
+        """
         deadline = self._clock() + current_round.timeout.total_seconds()
         self._abort.begin_round()
         self._member().update_status(step=request.step, phase=Phase.QUORUM)
@@ -233,10 +230,10 @@ class RankMember:
 
 
 class RoundCounter:
-    """Assigns numbers to a rank's rounds. A round has at most one quorum and one commit decision.
+    """Generates round numbers. A round is one attempt at a step: a quorum request, then a commit vote.
 
-    Ranks that receive the same calls get the same numbers. A failed call does not consume a round, so it can
-    be retried in the same round as the other ranks.
+    Ranks that make the same calls get the same numbers without communicating. A call that fails does not
+    advance the counter, so a rank that retries stays in sync with the others.
     """
 
     def __init__(self) -> None:
@@ -265,11 +262,11 @@ class RoundCounter:
 
 
 class StateOrigin:
-    """Tracks the quorum that committed this rank's state, which torchft's callers do not report.
+    """Tracks the ID of the quorum that committed this rank's current weights.
 
-    When a step commits, the current quorum is recorded. State that was fetched from a peer keeps the quorum
-    in which the peer committed it. The fetched state counts as loaded once this rank votes to commit, or
-    requests a quorum at the peer's step. State from elsewhere, such as a checkpoint on disk, has no quorum.
+    After a heal (loading state from a peer), the rank inherits the peer's quorum ID. torchft does not report
+    when a heal completes, so completion is assumed once the rank votes to commit or requests a quorum at the
+    peer's step. The ID is unknown for weights from any other source, such as a checkpoint on disk.
     """
 
     def __init__(self) -> None:
@@ -279,7 +276,7 @@ class StateOrigin:
         self._quorum_id = 0
 
     def committed_in(self, step: int) -> int:
-        """Return the packed ID (an integer) of the quorum that committed ``step``, or 0 if unknown."""
+        """Return the ID of the quorum that committed ``step``, or 0 if unknown."""
         if step != self.step and self._fetched is not None and self._fetched[0] == step:
             self._adopt()
         if step != self.step:
@@ -287,13 +284,13 @@ class StateOrigin:
         return self._committed_in
 
     def enter(self, quorum: Quorum, step: int, result: QuorumResult) -> None:
-        """Record a new quorum. If this rank will heal, also record the source replica's step and quorum."""
+        """Record a new quorum and, if this rank must heal, the step and quorum ID of the peer's weights."""
         self._quorum_id = quorum.quorum_id.packed
         source = result.recover_src_replica_rank
         self._fetched = None if source is None else state_of(quorum.participants[source])
 
     def record_vote(self, step: int, commits: bool, committed: bool) -> None:
-        """Record this rank's vote and the group's commit decision for ``step``."""
+        """Record this rank's vote (``commits``) and the group's decision (``committed``)."""
         if commits and self._fetched is not None:
             self._adopt()
         if committed:
@@ -309,7 +306,7 @@ _members_lock = threading.Lock()
 
 
 def join_rank(group: GroupDescription, group_rank: int, timeout_s: float, join: Join) -> RankMember:
-    """Return this process's member for the rank, joining first if necessary."""
+    """Return this process's ``RankMember`` for the rank, creating it on first use."""
     with _members_lock:
         member = _members.get((group.run, group_rank))
         if member is None:
@@ -318,7 +315,7 @@ def join_rank(group: GroupDescription, group_rank: int, timeout_s: float, join: 
 
 
 def last_known_member(address: str) -> Participant | None:
-    """Return the participant with this manager address from the latest known quorum that has it."""
+    """Look up a replica by its ``ManagerServer`` address in the last quorums that this process joined."""
     with _members_lock:
         quorums = [member.last_quorum for member in _members.values() if member.last_quorum]
     for quorum in sorted(quorums, key=lambda quorum: quorum.quorum_id, reverse=True):
@@ -329,12 +326,12 @@ def last_known_member(address: str) -> Participant | None:
 
 
 def leave_ranks(run: str, *group_ranks: int) -> None:
-    """Make these ranks leave, if they joined from this process.
+    """Disconnect these ranks from the lighthouse. Ranks that belong to other processes are ignored.
 
-    ``run`` identifies one start of the group's ``ManagerServer``.
+    ``run_id`` is the random ID that the group's ``ManagerServer`` generated at startup.
     """
     with _members_lock:
         members = [_members.get((run, rank)) for rank in group_ranks]
     for member in members:
         if member is not None:
-            member.leave()  # stays in _members, so that a later call fails instead of rejoining
+            member.leave()  # keep the registry entry, so that later calls fail instead of rejoining

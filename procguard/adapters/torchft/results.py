@@ -1,8 +1,8 @@
-"""torchft's result types, built from the wire protocol's ``Quorum``.
+"""Equivalents of torchft's result types, and their conversion from ProcGuard's wire messages.
 
-A ``Participant`` has no fields for torchft's ``store_address`` and data dict, so both are sent as JSON in its
-``data``. As in torchft, non-string keys become strings. Members whose ``data`` is not in this JSON format get
-an empty store address and None as ``data``.
+The wire message ``Participant`` has no fields for torchft's ``store_address`` and ``data`` dict, so both are
+JSON-encoded into the bytes of ``Participant.data``. As in torchft, non-string keys become strings. Bytes in
+any other format decode to an empty store address and ``data=None``.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ class Quorum:
     """The replica groups that train together.
 
     Args:
-        quorum_id (int): Unique, increasing ID of this membership.
+        quorum_id (int): Unique, increasing ID of the quorum.
         participants (list[QuorumMember]): Members, sorted by ``replica_id``.
-        created (Timestamp): Time of the last member's request, by its clock. Identical for all members.
+        created (Timestamp): When the last member requested the quorum. Identical for all members.
     """
 
     quorum_id: int
@@ -72,8 +72,10 @@ class Quorum:
 class QuorumResult:
     """A quorum as seen by one rank.
 
+    A group that is behind *heals* by loading state from an up-to-date group.
+
     Args:
-        quorum_id (int): Unique, increasing ID of this membership.
+        quorum_id (int): Unique, increasing ID of the quorum.
         replica_rank (int): Rank of this replica group in the quorum.
         replica_world_size (int): Number of groups in the quorum.
         recover_src_manager_address (str): Manager to heal from, or empty if no healing is needed.
@@ -81,13 +83,12 @@ class QuorumResult:
         recover_dst_replica_ranks (list[int]): Groups that heal from this rank.
         store_address (str): Store address of an up-to-date group.
         max_step (int): Step of the up-to-date groups.
-        max_replica_rank (int or None): Rank of this group among the up-to-date groups, or None if it is
-            behind.
+        max_replica_rank (int or None): Rank among the up-to-date groups, or None if this one is behind.
         max_world_size (int): Number of up-to-date groups.
         heal (bool): Whether this rank must load state from a peer.
         commit_failures (int): Largest number of consecutive commit failures of any member.
         replica_ids (list[str]): IDs of all groups in the quorum.
-        reconfigure_handles (list[str]): Handle of the corresponding rank in each group.
+        reconfigure_handles (list[str]): Handles for connecting to this rank's peers, one per group.
     """
 
     quorum_id: int = 0
@@ -132,15 +133,14 @@ def _unpacked(participant: Participant) -> tuple[str, dict[Hashable, object] | N
 
 
 def store_of(participant: Participant) -> str:
-    """Return a member's store address."""
     return _unpacked(participant)[0]
 
 
 def quorum_of(formed: FormedQuorum) -> Quorum:
     """Convert a quorum to torchft's format.
 
-    ``LighthouseClient`` uses the time, in microseconds since the Unix epoch, as each request's sequence
-    number (``round``). The highest of these numbers therefore serves as the quorum's unique creation time.
+    The wire message has no creation time. However, ``LighthouseClient`` puts a Unix timestamp in microseconds
+    into each request's ``round`` field, so the latest of these is used as ``created``.
     """
     seconds, micros = divmod(max(participant.round for participant in formed.participants), 1_000_000)
     return Quorum(

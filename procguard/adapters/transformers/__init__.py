@@ -1,13 +1,13 @@
-"""ProcGuard for Transformers: ``ProcGuardTrainer`` in the place of ``Trainer``, with the same arguments.
+"""``ProcGuardTrainer``: a fault-tolerant, drop-in replacement for the Hugging Face ``Trainer``.
 
-``trainer`` implements the training step, and ``epochs`` the epoch boundaries. Only ``internals`` uses the
-private names of Transformers.
+``trainer`` implements the training step, and ``epochs`` handles epoch boundaries. All use of private
+Transformers APIs is confined to ``internals``.
 """
 
 from __future__ import annotations
 
 try:
-    import accelerate  # noqa: F401  # without it, Trainer fails only when it is constructed
+    import accelerate  # noqa: F401 - fail at import time, not later in Trainer.__init__
     import transformers
 except ModuleNotFoundError as error:
     if error.name not in {"transformers", "accelerate"}:

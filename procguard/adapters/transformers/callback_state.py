@@ -1,4 +1,4 @@
-"""``CallbackState``: saves and restores callback state, and warns about callbacks that cannot be restored."""
+"""Saves and restores the state of Trainer callbacks, and warns about state that a restart would lose."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ _log = logging.getLogger(__name__)
 
 
 class CallbackState:
-    """The state of the callbacks that have ``state_dict`` methods, during one ``train`` call.
+    """Saves and restores the callbacks that define ``state_dict`` and ``load_state_dict``.
 
-    ``ExportableState`` callbacks are saved with the ``TrainerState`` instead. Create this object before
-    ``on_train_begin``.
+    Create one instance per ``train`` call, before ``on_train_begin``. ``ExportableState`` callbacks need no
+    handling here, because they are saved in the ``TrainerState``.
     """
 
     def __init__(self, trainer: Any) -> None:
         callbacks = trainer.callback_handler.callbacks
         self._shared = {id(each) for each in trainer.model.parameters()}
-        """The IDs of the model's parameters. A callback may refer to them, but they are not its state."""
+        """A callback may reference the model, but parameter updates do not count as callback state."""
         self._saved = [each for each in callbacks if _has_state_dict(each)]
         self._watched = [
             each
@@ -37,7 +37,7 @@ class CallbackState:
         ]
         self._initial: dict[int, dict[str, Any]] = {}
         self._has_trained, self._began_at = False, time.time()
-        self._boards = [each for each in callbacks if _has_timestamped_log_dir(each)]  # TensorBoard callbacks
+        self._boards = [each for each in callbacks if _has_timestamped_log_dir(each)]
         for each in self._boards:
             each.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())
 
@@ -60,7 +60,7 @@ class CallbackState:
             board.logging_dir = directory
 
     def step_committed(self) -> None:
-        """Warn once about each callback whose attributes have changed since the first step."""
+        """Warn once about each callback that has no ``state_dict`` but has changed since the first step."""
         self._has_trained = True
         for callback in tuple(self._watched):
             now = {name: summarize(value, self._shared) for name, value in vars(callback).items()}

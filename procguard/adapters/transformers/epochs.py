@@ -1,7 +1,8 @@
-"""Epoch boundaries for a run that Transformers treats as a single long epoch.
+"""Emits ``on_epoch_begin`` and ``on_epoch_end`` events for ``ProcGuardTrainer``.
 
-Trainer's loops count batches in local variables, which a healing replica cannot restore. Trainer therefore
-runs one epoch for the whole run, and this module derives the real epochs from the committed steps.
+A replica that *heals* (loads state from a peer) may jump to another epoch, but Trainer keeps its position in
+local loop variables that cannot be updated. Trainer is therefore configured to run all of training as one
+long epoch, and this module derives the real epoch boundaries from ``global_step``.
 """
 
 from __future__ import annotations
@@ -12,26 +13,18 @@ from transformers import TrainerCallback
 
 
 class SkipEpochEnd(Exception):
-    """Raised to skip Trainer's final ``on_epoch_end``.
-
-    The callbacks have either received that event already, or will receive it after training resumes.
-    """
+    """Raised to suppress the ``on_epoch_end`` event that Trainer emits when its loop exits."""
 
 
 class Epochs(TrainerCallback):
-    """Sends the epoch events to the trainer's callbacks.
-
-    Args:
-        trainer: the trainer whose callbacks are notified.
-        steps: the number of steps per epoch.
-    """
+    """Calls the epoch hooks of the trainer's callbacks every ``steps_per_epoch`` steps."""
 
     def __init__(self, trainer: Any, steps: int) -> None:
         self._trainer = trainer
         self._steps = steps
         self.has_begun = self._has_ended = False
         self.needs_step_hooks = False
-        """Whether ``on_step_begin`` must run again, because a peer's state was loaded after it ran."""
+        """Whether the callbacks' ``on_step_begin`` must run again, because the replica healed mid-step."""
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self.has_begun = True
@@ -45,14 +38,14 @@ class Epochs(TrainerCallback):
         return {"has_ended": self._has_ended}
 
     def healed(self, peer: dict[str, Any], step_before: int) -> bool:
-        """After a heal, call ``on_epoch_begin`` if the peer is in a new epoch. Return True if so.
+        """If the heal moved this replica into a new epoch, call ``on_epoch_begin`` and return True.
 
         Args:
-            peer: the ``Epochs`` state of the replica that this replica healed from.
+            peer_state: the result of ``state()`` on the peer.
             step_before: this replica's ``global_step`` before the heal.
         """
         self.needs_step_hooks = True
-        if not self.has_begun:  # Trainer is about to begin the epoch
+        if not self.has_begun:  # Trainer is about to call ``on_epoch_begin`` itself
             return False
         trainer, had_ended = self._trainer, self._has_ended
         self._has_ended = peer["has_ended"]
@@ -77,20 +70,21 @@ class Epochs(TrainerCallback):
             control.should_training_stop = control.should_save = True
         if (
             state.global_step % self._steps or state.global_step >= state.max_steps
-        ):  # Trainer ends the last epoch itself
+        ):  # Trainer itself calls ``on_epoch_end`` for the last epoch
             return control
         control = self._trainer.callback_handler.on_epoch_end(args, state, control)
         self._has_ended = True
         return control
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Raise ``SkipEpochEnd`` if the other callbacks must not receive this event.
+        """Raise ``SkipEpochEnd`` if the event is a duplicate, or if the epoch will be resumed later.
 
-        They run after this callback, and would otherwise evaluate and save twice for the same epoch.
+        This callback runs first, so the others never see the event. They would otherwise evaluate and save
+        twice for the same epoch.
         """
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
         is_interrupted = is_interrupted and state.global_step % self._steps != 0
-        # If training stops within an epoch, the run that resumes from the checkpoint ends that epoch.
+        # After a mid-epoch stop, ``on_epoch_end`` is left to the run that resumes from the checkpoint.
         if self._has_ended or (is_interrupted and manager.has_checkpoints):
             raise SkipEpochEnd
