@@ -9,26 +9,24 @@ from urllib.parse import urlsplit
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 _STEP = 1024.0
 GAP = "  "
-"""The separator between table columns."""
 
 
 LISTED_MAX = 50
-"""The maximum number of names in one line."""
 
 
 def printable(text: str) -> str:
-    """Return the text with escape sequences in place of characters that move the cursor or end the line."""
+    """Backslash-escape unprintable characters, such as newlines and terminal control codes."""
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def listed(names: Collection[str]) -> str:
-    """Join names with commas, truncating a long list."""
+    """Join names with commas. A long list is cut off with "and N more"."""
     left_out = len(names) - LISTED_MAX
     return ", ".join(islice(names, LISTED_MAX)) + (f" and {left_out} more" if left_out > 0 else "")
 
 
 def span(seconds: float) -> str:
-    """Format a duration in at most two units."""
+    """Format a duration, such as ``250 ms``, ``4.5 s`` or ``2 h 15 min``."""
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
     if seconds < 60:
@@ -40,7 +38,7 @@ def span(seconds: float) -> str:
 
 
 def amount(count: float) -> str:
-    """Format a byte count with at most four digits, such as ``1.2 GiB`` or ``312 MiB``."""
+    """Format a byte count, such as ``1.2 GiB`` or ``312 MiB``."""
     for unit in _UNITS[:-1]:
         if count < _STEP:
             return f"{count:.1f} {unit}" if count < 10 and unit != "B" else f"{count:.0f} {unit}"
@@ -49,7 +47,7 @@ def amount(count: float) -> str:
 
 
 def display_width(text: str) -> int:
-    """Return how many terminal columns printable text takes: two per wide character, none per accent."""
+    """Return the width in terminal columns. Wide (CJK) characters count as 2, and combining marks as 0."""
     if text.isascii():
         return len(text)
     from unicodedata import category, east_asian_width  # imported lazily, because most text is ASCII
@@ -58,7 +56,7 @@ def display_width(text: str) -> int:
 
 
 def truncate(text: str, width: int) -> str:
-    """Shorten printable text to ``width`` terminal columns, marking the cut with an ellipsis."""
+    """Shorten ``text`` to ``width`` terminal columns, ending it with an ellipsis if it was too long."""
     if display_width(text) <= width:
         return text
     while text and display_width(text) >= width:
@@ -87,12 +85,12 @@ def align(
 
 
 def table(rows: Sequence[Sequence[str]], right: Container[int] = (), *, indent: str = "  ") -> Iterator[str]:
-    """Yield escaped, aligned rows. Columns in ``right`` are right-aligned."""
+    """Yield the lines of a table. ``right`` holds the indices of the right-aligned columns."""
     return ((indent + GAP.join(row)).rstrip() for row in align(rows, right))
 
 
 def is_http_url(text: str) -> bool:
-    """Return whether the text is an HTTP or HTTPS URL that can be requested as it is."""
+    """Return whether ``text`` is a valid HTTP(S) URL with no spaces or non-ASCII characters."""
     try:
         url = urlsplit(text)
         is_complete = url.scheme in ("http", "https") and bool(url.hostname) and url.port != 0

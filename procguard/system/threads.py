@@ -1,7 +1,7 @@
-"""``JobThread``: a daemon thread that runs jobs in order.
+"""``JobThread``: a single-worker executor that runs on a daemon thread.
 
-A ``concurrent.futures`` executor is unsuitable, because Python joins its threads at exit. If a job were
-waiting for a quorum that never forms, a trainer that raised an exception could not exit.
+``ThreadPoolExecutor`` is unsuitable, because Python joins its threads at exit. A job that is blocked on the
+network would keep a crashed trainer from exiting.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ class RunsJobs(Protocol):
     """The ``JobThread`` interface, which simulations also implement."""
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
-        """Queue a job without blocking. The future receives any exception that it raises."""
+        """Queue a job without blocking. If the job raises, the exception is set on the future."""
         ...
 
     def close(self, timeout_s: float) -> None:
-        """Stop after the queued jobs, waiting at most ``timeout_s``."""
+        """Finish the queued jobs and stop. Blocks for at most ``timeout_s``."""
         ...
 
 
@@ -40,21 +40,17 @@ class JobThread:
         self._thread.start()
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
-        """Queue a job without blocking. The future receives any exception that it raises."""
+        """Queue a job without blocking. If the job raises, the exception is set on the future."""
         future: Future[None] = Future()
         self._jobs.put(lambda: _run_for(future, job))
         return future
 
     def call(self, job: Callable[[], object]) -> None:
-        """Queue a job without a future. Any exception is logged."""
+        """Queue a fire-and-forget job. Exceptions are logged."""
         self._jobs.put(job)
 
     def close(self, timeout_s: float, *, cancel: bool = False) -> None:
-        """Stop after the queued jobs, waiting at most ``timeout_s``.
-
-        Args:
-            cancel: Stop after the current job instead.
-        """
+        """Stop the thread, waiting at most ``timeout_s``. With ``cancel``, skip the queued jobs."""
         self._is_canceled = cancel
         self._jobs.put(None)
         if self._thread is not threading.current_thread():
@@ -72,7 +68,7 @@ class JobThread:
 def _run_for(future: Future[None], job: Callable[[], None]) -> None:
     try:
         job()
-    except BaseException as error:  # noqa: BLE001 - every exception goes to the future
+    except BaseException as error:  # noqa: BLE001 - propagated through the future
         future.set_exception(without_frames(error))
     else:
         future.set_result(None)

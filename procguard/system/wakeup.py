@@ -7,11 +7,11 @@ from contextlib import suppress
 
 from procguard.system.after_fork import own
 
-_CALLS_MAX = 4096  # how many pending ``wake`` calls one ``clear`` consumes
+_CALLS_MAX = 4096
 
 
 class Wakeup:
-    """A descriptor that is readable from a ``wake`` until the next ``clear``.
+    """A pollable event: ``wake`` makes its file descriptor readable, and ``clear`` resets it.
 
     It uses a socket pair instead of an ``eventfd``, because a late ``wake`` after ``close`` could otherwise
     write to a reused descriptor number.
@@ -23,7 +23,6 @@ class Wakeup:
         self._writer.setblocking(False)
 
     def fileno(self) -> int:
-        """Return the descriptor to poll."""
         return self._reader.fileno()
 
     def wake(self) -> None:
@@ -32,7 +31,7 @@ class Wakeup:
             self._writer.send(b"\0")
 
     def clear(self) -> None:
-        """Reset the descriptor. Call this before checking for work."""
+        """Reset the event. Call this before checking for work, so that no wake-up is lost."""
         with suppress(BlockingIOError):
             self._reader.recv(_CALLS_MAX)
 

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from procguard.system.threads import JobThread
 
 PENDING_MAX = 1000
-"""The maximum number of events that wait for delivery. Further events are dropped and counted."""
+"""The queue limit. Further events are dropped."""
 REQUEST_TIMEOUT_S = 5.0
 RETRY_DELAYS_S = (1.0, 5.0)
 CLOSE_TIMEOUT_S = 1.0
@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """Disables redirects. urllib would follow one with GET and report success, but not deliver the event."""
+    """Treats a redirect as an error. urllib would follow it with a GET, silently losing the POST body."""
 
     def redirect_request(self, *arguments: object) -> None:
         return None
@@ -46,10 +46,13 @@ class Webhook:
         self._closed = threading.Event()
         self._thread = JobThread("procguard-webhook")
         self.dropped = 0
-        """Events that were not queued because too many were pending."""
+        """The number of events dropped because the queue was full."""
 
     def send(self, event: Mapping[str, Any]) -> None:
-        """Queue an event for delivery. Its ``text`` is escaped for Slack; the original is ``plain_text``."""
+        """Queue an event for delivery.
+
+        The ``text`` field is escaped for Slack, and an unescaped copy is added as ``plain_text``.
+        """
         if isinstance(text := event.get("text"), str):
             # Slack reads <...> as a mention or a link even if formatting is off.
             event = {**event, "text": html.escape(text, quote=False), "mrkdwn": False, "plain_text": text}
@@ -78,7 +81,7 @@ class Webhook:
             self._slots.release()
 
     def _post(self, body: bytes) -> str:
-        """Return the reason for a failure, or an empty string."""
+        """POST ``body``. Return an error message, or "" on success."""
         request = urllib.request.Request(self._url, body, {"Content-Type": "application/json"})
         try:
             urllib.request.build_opener(_NoRedirect).open(request, timeout=REQUEST_TIMEOUT_S).close()
@@ -87,6 +90,6 @@ class Webhook:
             return f"HTTP status {error.code}"
         except OSError as error:
             return str(error)
-        except (HTTPException, ValueError) as error:  # their messages can contain the secret URL
+        except (HTTPException, ValueError) as error:  # omit the exception text, which may contain the URL
             return type(error).__name__
         return ""

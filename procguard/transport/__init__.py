@@ -1,7 +1,7 @@
-"""Carries frames between the lighthouse, its members and guards.
+"""The network layer between ProcGuard's processes, such as trainers and the lighthouse (quorum server).
 
-Start with ``base``, which defines the interface. ``zmq`` implements it. Frames are opaque bytes here, and
-``procguard.wire`` defines their meaning.
+``base`` defines the interface, and ``zmq`` implements it. This layer treats messages as opaque bytes, called
+*frames*. ``procguard.wire`` defines their format.
 """
 
 from __future__ import annotations

@@ -1,14 +1,16 @@
-"""The transport interfaces for the lighthouse and its members.
+"""The transport interfaces between the lighthouse (the server that forms quorums) and its clients.
 
-``zmq`` implements them, and the tests have an in-memory implementation. Both pass one contract suite
-(tests/transport/test_contract.py). Frames are opaque bytes here. Every implementation guarantees:
+A client, such as a trainer, is called a *member*. It has a request/reply connection, and optionally a pub/sub
+connection for failure notifications (*notices*). A *frame* is one message, as opaque bytes.
+
+Every implementation guarantees the following (see tests/transport/test_contract.py):
 
 - A connection delivers whole frames in order. A lost connection may drop frames silently.
-- The transport chooses each peer's address. It does not reuse an address while that peer is known.
+- The transport assigns each connection a ``peer`` ID, which is unique among the current connections.
 - ``send`` and ``publish`` never block. ``send`` returns False if the peer is gone or is not reading.
 - ``publish`` may drop frames silently.
 - The publisher is notified when a topic gains its first subscriber, and when it loses its last one.
-- Every queue is bounded, and no frame from a peer can make a method raise.
+- Every queue is bounded, and malformed input never raises an exception.
 """
 
 from __future__ import annotations
@@ -18,20 +20,20 @@ from typing import NamedTuple, Protocol
 
 
 class Frame(NamedTuple):
-    """Bytes from a member's connection."""
+    """A frame received on a request connection. Replies are addressed to ``peer``."""
 
     peer: bytes
     payload: bytes
 
 
 class OneWayFrame(NamedTuple):
-    """Bytes from a notification connection, which cannot carry a reply."""
+    """A frame that a member sent with ``send_one_way``. It cannot be replied to."""
 
     payload: bytes
 
 
 class OperatorFrame(NamedTuple):
-    """Bytes from a connection that authenticated with an operator key. ``operator`` is the key's name."""
+    """A frame from a client that authenticated as an operator (administrator) named ``operator``."""
 
     peer: bytes
     payload: bytes
@@ -45,13 +47,13 @@ class Subscribed(NamedTuple):
 
 
 class Unsubscribed(NamedTuple):
-    """The last connection that subscribed to this topic has unsubscribed, closed or been lost."""
+    """This topic's last subscriber has unsubscribed or disconnected."""
 
     topic: bytes
 
 
 class HandshakeFailed(NamedTuple):
-    """A client connected that does not use ProcGuard's protocol, such as an HTTP client."""
+    """A connection failed its handshake, for example because it came from an HTTP client."""
 
     text: str
 
@@ -68,13 +70,13 @@ class KeyRefused(NamedTuple):
     """A peer was rejected because its key is not, or is no longer, on the allow-list."""
 
     counter: str
-    """The name of the counter to increment."""
+    """The name of the lighthouse metric that counts this kind of rejection."""
     text: str
     """A log message that identifies the peer."""
 
 
 class AllowListReloaded(NamedTuple):
-    """The allow-list file has changed. ``text`` describes the change or the error."""
+    """The file that lists the authorized keys has changed. ``text`` describes the change or the error."""
 
     text: str
 
@@ -110,9 +112,9 @@ class LighthouseTransport(Protocol):
         ...
 
     def drain(self, count_max: int) -> list[Inbound]:
-        """Return up to ``count_max`` received items, in order per connection. Never blocks.
+        """Return up to ``count_max`` received frames and events, in order per connection. Never blocks.
 
-        With authentication enabled, this also admits new connections.
+        With authentication enabled, new connections stall until a call to ``drain`` checks their keys.
         """
         ...
 
@@ -121,7 +123,7 @@ class LighthouseTransport(Protocol):
         ...
 
     def publish(self, frame: bytes) -> None:
-        """Send a frame to every subscriber whose topic is a prefix of it."""
+        """Broadcast a frame. Subscribers receive it if it starts with one of their topics."""
         ...
 
     def wake(self) -> None:
@@ -134,7 +136,7 @@ class LighthouseTransport(Protocol):
 
 
 class RankServer(Protocol):
-    """The server through which rank 0 of a replica group serves the other ranks."""
+    """The server that rank 0 of a replica group runs for the group's other ranks."""
 
     @property
     def address(self) -> str:
@@ -163,17 +165,16 @@ class RankServer(Protocol):
 
 
 class MemberTransport(Protocol):
-    """A member's side: a request connection, and optionally a second one for notifications."""
+    """A member's connections to the lighthouse."""
 
     def send(self, frame: bytes) -> bool:
         """Queue a frame for the lighthouse, even while disconnected. Return False if the queue is full."""
         ...
 
     def send_one_way(self, frame: bytes) -> bool:
-        """Send a frame that needs no reply, on the notification connection if there is one.
+        """Send a frame that needs no reply. Returns False if it was dropped.
 
-        A lost packet delays only its own TCP connection, so a frame sent this way is not held up by losses on
-        the request connection. Returns False if the frame was dropped.
+        It uses the pub/sub connection if there is one, to avoid head-of-line blocking behind requests.
         """
         ...
 
@@ -193,21 +194,20 @@ class MemberTransport(Protocol):
         ...
 
     def receive(self, count_max: int) -> list[bytes]:
-        """Return frames from the lighthouse, oldest first. Never blocks.
+        """Return up to ``count_max`` frames from the request connection, oldest first. Never blocks.
 
-        A TCP socket can connect to itself if nothing listens on a local port. The member then receives its
-        own frames, which this method discards.
+        Frames that are echoed back by a TCP self-connection are discarded.
         """
         ...
 
     def notices(self, count_max: int) -> list[bytes]:
-        """Published frames, topic included, oldest first. Never blocks."""
+        """Return up to ``count_max`` notifications, with their topic prefix, oldest first. Never blocks."""
         ...
 
     def explain(self) -> str:
-        """Check whether a key or version mismatch keeps the server from responding.
+        """Diagnose why the server does not respond. May block for about a second.
 
-        Returns a description of the mismatch, or "" if there is none. The check may take a second.
+        Returns a description of the key or version mismatch, or "" if there is none.
         """
         ...
 

@@ -1,4 +1,4 @@
-"""The sending end of the channel from a process to its local supervisor."""
+"""Sends a worker's progress reports to the process that supervises it on the same machine."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from procguard.wire.progress_messages import PIPE_VARIABLE, PREFIX, VARIABLE, Re
 
 
 class ProgressChannel:
-    """Sends reports without blocking or raising. It holds no connection, so the supervisor may restart.
+    """A connectionless sender that never blocks or raises, and survives a supervisor restart.
 
     Attributes:
-        is_present: whether the environment names a supervisor to report to.
-        has_agent: whether that supervisor is the ``procguard-run`` agent.
+        has_supervisor: whether a supervisor has set its address in this process's environment variables.
+        has_agent: whether that supervisor is ``procguard-run``, the torchrun replacement.
     """
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
@@ -24,7 +24,7 @@ class ProgressChannel:
         self.is_present, self.has_agent = bool(self._path or self._pipe), bool(self._pipe)
 
     def send(self, report: Report) -> bool:
-        """Send a report. Returns False if sending it to the supervisor failed."""
+        """Send a report. Returns False on an I/O error."""
         line = msgspec.json.encode(report)
         try:
             if self._path:

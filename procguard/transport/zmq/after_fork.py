@@ -1,11 +1,11 @@
-"""Closes, in a forked child, the TCP sockets that libzmq opened in the parent.
+"""Closes the parent's libzmq TCP sockets in a forked child, such as a DataLoader worker.
 
-An inherited descriptor keeps a connection open, so the lighthouse would not notice a killed trainer until its
-heartbeats timed out, and an abandoned port would still accept connections.
+Otherwise the child would keep the connections open after its parent died, so that peers would detect the
+crash only by heartbeat timeout. Listening ports would stay open too.
 
-libzmq does not expose its descriptors, and opens new ones on its own thread at any time. Each socket is
-therefore marked with an unusual send buffer size. libzmq sets that size before connecting or listening, and
-accepted sockets inherit it. The child scans its descriptors and closes the marked ones.
+libzmq does not expose its file descriptors, and opens new ones on its own thread at any time. To make them
+recognizable, every libzmq socket is configured with an unusual send buffer size, which accepted connections
+inherit. After a fork, the child closes all sockets with that buffer size.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import stat
 from contextlib import suppress
 
 MARK_BYTES = 98_746
-"""The ``zmq.SNDBUF`` marker. Larger than most messages, and below the usual kernel limit of 208 KiB."""
+"""The send buffer size that marks a socket. It fits most messages, and is below Linux's 208 KiB cap."""
 
 
 def _close_inherited() -> None:
-    with suppress(OSError):  # no /proc
+    with suppress(OSError):  # /proc may not be mounted
         for fd in map(int, os.listdir("/proc/self/fd")):
             if _is_marked(fd):
                 os.close(fd)
@@ -31,9 +31,9 @@ def _is_marked(fd: int) -> bool:
         if not stat.S_ISSOCK(os.fstat(fd).st_mode):
             return False
         probe = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=fd)
-    except OSError:  # for example, the descriptor that listdir used
+    except OSError:  # the descriptor is already closed, like the one that ``os.listdir`` opened
         return False
-    try:  # Linux doubles the requested size
+    try:  # Linux reports twice the ``SO_SNDBUF`` value that was set
         return probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) == 2 * MARK_BYTES
     finally:
         probe.detach()

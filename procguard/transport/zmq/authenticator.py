@@ -1,10 +1,11 @@
-"""Decides which keys may connect, by answering libzmq's ZAP requests (http://rfc.zeromq.org/spec/27).
+"""Checks the public keys of connecting clients against an allow-list.
 
-At each CURVE handshake, libzmq sends a request over an inproc socket and holds the connection until it gets a
-reply. The server's main loop sends the replies, because a separate thread could hang or complicate forking.
+This is a handler for ZAP, the ZeroMQ Authentication Protocol (http://rfc.zeromq.org/spec/27). libzmq sends it
+a request during each CURVE handshake, and stalls the connection until it replies. The handler runs in the
+server's main loop, because a separate thread could hang or complicate forking.
 
-No state is kept for rejected peers. libzmq checks a key only once per connection. To detect keys that are
-revoked later, the transport also checks the ZAP user ID of the frames that it receives.
+libzmq authenticates a connection only once. To enforce later revocations, the handler sets the connection's
+ZAP user ID to the client's public key, which the transport checks on incoming messages.
 """
 
 from __future__ import annotations
@@ -23,10 +24,9 @@ _NOBLOCK = int(zmq.NOBLOCK)
 
 
 class RefusedKey(NamedTuple):
-    """A rejected key."""
+    """The key fingerprint and IP address of a rejected client."""
 
     key: str
-    """The public key's fingerprint."""
     address: str
 
 
@@ -39,7 +39,7 @@ class Authenticator:
         self.socket.set(zmq.LINGER, 0)
         self.socket.bind(ENDPOINT)
         self.reload_result = ""
-        """The result of the last allow-list reload. The caller clears it after reading it."""
+        """A log message about the last allow-list reload. The caller clears it after reading it."""
 
     def serve(self, count_max: int) -> list[RefusedKey]:
         """Answer pending requests, and return the rejected keys. Never blocks."""
@@ -60,7 +60,6 @@ class Authenticator:
         return refused
 
     def find(self, public: str) -> Listed | None:
-        """Return the key's current allow-list entry, or None."""
         return self._allowed.find(public)
 
     def refresh(self) -> bool:

@@ -1,25 +1,21 @@
-"""The ZeroMQ endpoints: a ROUTER and XPUBs at the lighthouse, and a DEALER and an XSUB at a member.
+"""The ZeroMQ transport between the lighthouse (the server that forms quorums) and its clients (*members*).
 
-This module sends single-part messages with copying, waits with a plain poller, and reads a bounded number of
-messages without blocking. That is faster than asyncio or multipart messages. Payloads are received as
-``zmq.Frame`` objects and then copied, because reading the ``Frame.more`` flag costs half as much as querying
-the socket.
+Requests and replies use ROUTER/DEALER sockets, and failure notifications use XPUB/XSUB. Each trainer has a
+monitor process, called its *listener*, which subscribes to the notifications.
 
-A peer can misbehave in three ways. First, it can choose its own routing ID. libzmq rejects a duplicate
-(ROUTER_HANDOVER is off), and this module drops frames unless the ID looks generated: 5 bytes with a leading
-zero.
+For speed, the module uses single-part messages and a plain poller instead of asyncio. It receives
+``zmq.Frame`` objects, because ``Frame.more`` is twice as fast as querying ``RCVMORE`` on the socket.
 
-Second, a peer can send a multipart message. The parts are dropped, and each counts toward the ``count_max``
-of ``drain``. libzmq buffers an unfinished message without a limit, so a peer could exhaust the memory. With
-authentication, only a peer with a listed key can do so: libzmq buffers nothing until the handshake completes.
+Misbehaving peers are handled as follows:
 
-Third, a peer can end another peer's subscription by unsubscribing from the same topic. To do so, it must know
-the topic, and each listener (a trainer's monitor process) keeps its own topic private.
-
-With authentication, all traffic is encrypted and only keys on the allow list can connect (see
-``authenticator``). The handshake checks a key only once, but the list can change later. The key of each
-frame's sender is therefore also looked up in the current list. To save that lookup (a third of a microsecond
-per frame), peers with a member's key are cached until the list changes.
+- Spoofed routing IDs: libzmq rejects an ID that is already in use. Frames are also dropped unless their ID
+  has the format that libzmq generates (5 bytes with a leading zero).
+- Multipart messages: these are dropped. However, libzmq buffers an incomplete message without limit, so a
+  peer could exhaust the server's memory. Authentication restricts this to peers with an authorized key.
+- Forged unsubscriptions: a peer that knows a listener's topic can cancel its subscription, so each listener
+  keeps its topic secret.
+- Revoked keys: the handshake checks a key only once, so each frame's sender is checked against the current
+  allow-list too. Successful checks of members are cached until the list changes.
 
 Only ``wake`` is thread-safe. A forked child must not use an inherited transport, and ``close`` does nothing
 in the child.
@@ -72,20 +68,17 @@ from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
 
 ROUTING_ID_BYTES = 5
 OPEN_FILES_MAX = 1 << 16
-"""The descriptor limit to request.
+"""The ``RLIMIT_NOFILE`` that the lighthouse requests.
 
-Each trainer needs three descriptors: one for itself and two for its listener. If none is free, libzmq retries
-accepting in a busy loop.
+A trainer and its listener use three connections in total. When descriptors run out, libzmq busy-loops on
+``accept``.
 """
 FILES_SHARE_MAX = 0.9
-"""The fraction of the descriptor limit that triggers a warning. At the limit, new peers cannot connect."""
 FILES_INTERVAL_S = 1.0
-"""Interval between counts of the open descriptors."""
 LIST_INTERVAL_S = 1.0
-"""Interval between checks for allow-list changes."""
 PEERS_KNOWN_MAX = 100_000
 SHARED_BYTES_MIN = 1 << 14
-"""The minimum size at which a frame that is sent to several peers in a row is stored only once."""
+"""Frames of at least this size share one buffer when they are sent to several peers."""
 
 # Plain ints, because an enum argument makes each call 20% slower.
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -95,19 +88,19 @@ _POLLIN = int(zmq.POLLIN)
 
 
 answered_over_ipv6: dict[tuple[str, int], bool] = {}
-"""For each host and port that has responded to this process, whether it did so over IPv6."""
+"""For each ``(host, port)`` that has responded: True if over IPv6, False if over IPv4."""
 
 
 class ZmqLighthouseTransport:
-    """The lighthouse's end: a ROUTER on ``port``, and the notification publishers on the next port.
+    """The server side: a ROUTER on ``port``, and the notification publishers on ``port + 1``.
 
     Args:
-        bind: an address of this machine, ``*`` for all, or a host name or interface name.
+        bind: a local IP address, host name or interface name, or ``*`` for all interfaces.
         port: 0 picks two free ports, adjacent if possible.
         keys: None disables authentication.
 
     Raises:
-        UsageError: a port is in use, or the address is not of this machine.
+        UsageError: a port is in use, or ``bind`` is not a local address.
     """
 
     def __init__(self, bind: str, port: int, keys: ServerKeys | None = None) -> None:
@@ -119,7 +112,7 @@ class ZmqLighthouseTransport:
         self._context = server_context()
         self._authenticator = Authenticator(self._context, keys.allowed) if keys else None
         self._plain_members: set[bytes] = set()
-        """The routing IDs of peers that are known to have a member's key rather than an operator's."""
+        """The routing IDs of authenticated members. Operators (administrative clients) are not cached."""
         self._list_seen_at = time.monotonic()
         curve_options = keys.server_options() if keys else None
         self._router = open_socket(self._context, zmq.ROUTER, ROUTER, curve_options)
@@ -134,8 +127,8 @@ class ZmqLighthouseTransport:
             raise
         self._handshakes = Handshakes(self._port, self._notice_port, with_keys=keys is not None)
         self._shared: tuple[bytes, zmq.Frame] = b"", zmq.Frame()
-        """The last large frame, and libzmq's copy of it."""
-        self._in_parts = False  # True while the rest of a multipart message is being dropped
+        """The last large payload that was sent, and the ``zmq.Frame`` that its recipients share."""
+        self._in_parts = False
         self._notices_fd = self._notices.fileno()
         self._sources: deque[tuple[Socket | int, Callable[[list[Inbound], int], None]]] = deque(
             [
@@ -152,10 +145,10 @@ class ZmqLighthouseTransport:
             self._poller.register(self._authenticator.socket, zmq.POLLIN)
             self._sources.append((self._authenticator.socket, self._take_refused_keys))
         self._ready: dict[Socket | int, int] | None = None
-        """The poll result of the last ``wait``, until it is drained. If None, ``drain`` polls again."""
+        """The poll result that ``wait`` passes to the next ``drain``. If None, ``drain`` polls by itself."""
 
     def _bind_next(self, bind: str, port: int) -> int:
-        """Bind the notification port. Members use ``port + 1`` until a ``Welcome`` specifies another port."""
+        """Bind the notification port, preferably ``port + 1``, which members try by default."""
         try:
             return self._notices.listen(self._router, bind, self._port + 1)
         except UsageError:
@@ -190,11 +183,11 @@ class ZmqLighthouseTransport:
         self._check_descriptors(arrived)
         ready, self._ready = self._ready, None
         if ready is None:
-            ready = self._poll(0)  # as cheap as querying a single socket
+            ready = self._poll(0)
         for source, take in self._sources:
             if source in ready:
                 take(arrived, count_max)
-        self._sources.rotate()  # so that a flood on one source cannot starve the others
+        self._sources.rotate()  # round-robin, so that one busy socket cannot starve the others
         return arrived
 
     def _take_frames(self, arrived: list[Inbound], count_max: int) -> None:
@@ -209,17 +202,17 @@ class ZmqLighthouseTransport:
                 if payload.more:
                     self._in_parts = True
                 elif peer[0] != 0 or len(peer) != ROUTING_ID_BYTES:
-                    # The peer chose this routing ID itself, so drop the frame.
+                    # Drop frames whose routing ID was not generated by libzmq.
                     continue
                 elif self._authenticator is None or peer in self._plain_members:
                     add(Frame(peer, payload.bytes))
                 else:
                     add(self._authenticated(self._authenticator, peer, payload))
-        except zmq.Again:  # ``suppress`` would add latency to each quorum
+        except zmq.Again:  # ``contextlib.suppress`` is too slow for this hot path
             return
 
     def _authenticated(self, authenticator: Authenticator, peer: bytes, payload: zmq.Frame) -> Inbound:
-        """Classify a frame by its sender's key, for a peer that is not cached as a member."""
+        """Look up the sender's key, and return a ``Frame``, ``OperatorFrame`` or ``KeyRefused``."""
         public = str(payload.get("User-Id"))
         listed = authenticator.find(public)
         if listed is None:
@@ -242,7 +235,7 @@ class ZmqLighthouseTransport:
             self._plain_members.clear()
 
     def _check_descriptors(self, arrived: list[Inbound]) -> None:
-        """Emit ``DescriptorsLow`` once each time that descriptor usage crosses the threshold."""
+        """Emit ``DescriptorsLow`` when usage crosses ``FD_WARNING_FRACTION`` of the descriptor limit."""
         now = time.monotonic()
         if now < self._files_seen_at + FILES_INTERVAL_S:
             return
@@ -305,9 +298,9 @@ class ZmqLighthouseTransport:
         return True
 
     def _shared_copy(self, frame: bytes) -> zmq.Frame:
-        """Return one libzmq frame that all recipients share.
+        """Return a ``zmq.Frame`` that is reused across consecutive sends of the same payload.
 
-        For 5,000 members, separate copies of a 0.5 MB quorum would take gigabytes.
+        Copying a 0.5 MB quorum message for each of 5,000 members would take gigabytes.
         """
         if self._shared[0] is not frame:
             self._shared = frame, zmq.Frame(frame, copy=True)
@@ -334,26 +327,24 @@ class ZmqLighthouseTransport:
 
 
 class ZmqMemberTransport:
-    """A member's end: a DEALER and, after ``listen``, an XSUB (a SUB that can also send).
+    """The client side: a DEALER for requests and, after ``listen``, an XSUB for notifications.
 
-    Connections and name resolution are asynchronous. A lost connection is restored automatically, but its
-    subscriptions are restored only during calls to ``wait`` or ``notices``.
+    Connections and name resolution are asynchronous, and are retried automatically. After a reconnect,
+    subscriptions are resent only during a call to ``wait`` or ``notices``.
 
-    A name such as "localhost" may have both an IPv4 and an IPv6 address. libzmq tries only one, and the
-    lighthouse may listen on the other. This class starts with IPv4. Each ``reconnect`` switches between IPv4
-    and IPv6 until a response arrives. The process then keeps the address family that worked, even during a
-    later outage.
+    A name such as "localhost" may resolve to both IPv4 and IPv6, but libzmq tries only one of them. This
+    class starts with IPv4, and each ``reconnect`` switches the address family until the server responds. The
+    process then keeps using that family.
 
-    If the lighthouse's port is in the ephemeral range and nothing listens on it, the kernel may assign that
-    port to the member's socket, which then connects to itself. The member detects this when it receives its
-    own frame, and reconnects.
+    If nothing listens on a local port in the ephemeral range, a TCP socket may connect to itself. The
+    transport detects this when it receives its own frame, and reconnects.
 
     Args:
-        keys: None for a lighthouse without authentication.
-        is_lighthouse: False if the server is not a lighthouse. ``explain`` then does not query its version.
+        keys: None disables authentication.
+        is_lighthouse: False for other kinds of server, for which ``explain`` skips the version check.
 
     Raises:
-        UsageError: ``host`` or ``port`` is invalid. Resolution and connection failures are retried.
+        UsageError: ``host`` or ``port`` is invalid.
     """
 
     def __init__(
@@ -373,7 +364,7 @@ class ZmqMemberTransport:
         self._topics: frozenset[bytes] = frozenset()
         self._fds: tuple[int, ...] = ()
         self._seen: dict[Socket | int | None, int] = {}
-        """The poll result of the last ``wait``, by socket, until that socket is read. 0 means no input."""
+        """The poll events from the last ``wait``. ``_read`` uses them to skip a readiness check."""
         self._context: Context = zmq.Context(io_threads=1)
         try:
             self._dealer = self._connect(zmq.DEALER, port)
@@ -476,7 +467,7 @@ class ZmqMemberTransport:
             return
         self._closed = True
         if self._sub is not None:
-            self._sub.close(linger=0)  # its pending frames may be dropped
+            self._sub.close(linger=0)  # unsent one-way frames need not be flushed
         self._dealer.close()
         self._context.term()
 

@@ -1,14 +1,12 @@
-"""Detects failed connections to the lighthouse's port from libzmq's monitor events.
+"""Diagnoses failed ZeroMQ handshakes, so that logs and error messages can name the cause.
 
-Accept and disconnect events include the connection's descriptor, but handshake events do not. There is no
-handshake event if a client's first byte is invalid, and no event includes a peer's address or data.
+On the server, ``HandshakeTracker`` reads libzmq's socket monitor events. These have two gaps: handshake
+events do not identify their connection, and a client that does not speak ZeroMQ may produce no handshake
+event at all. The tracker therefore uses a heuristic: a connection has failed if it closes and no handshake
+has succeeded since it was accepted. This can miss a failure when clients connect concurrently, but has no
+false positives.
 
-A connection therefore counts as failed if no handshake on any connection succeeded while it was open. Another
-client's successful handshake can thus hide a failure, which only costs a log line. A member's connection is
-never reported as failed by mistake.
-
-Rejected keys are reported by ``authenticator``, because monitor events do not include the key. libzmq does
-not tell a client why it was rejected, so ``why_refused`` probes the server to infer the reason.
+On the client, libzmq gives no reason for a rejection, so ``diagnose_connection`` probes the server.
 """
 
 from __future__ import annotations
@@ -56,21 +54,20 @@ def watch_handshakes(context: Context, server: Socket) -> Socket:
 
 
 class Handshakes:
-    """Tracks monitor events to find the connections whose handshake never succeeded."""
-
     def __init__(self, port: int, notice_port: int, *, with_keys: bool = False) -> None:
         self._port = port
         self._notice_port = notice_port
         self._with_keys = with_keys
-        self._fresh: set[int] = set()  # open descriptors accepted since the last successful handshake
-        self._explained = False  # a handshake has failed, so the next disconnect needs no message of its own
+        self._fresh: set[int] = set()  # connections accepted since the last successful handshake
+        self._explained = False  # prevents a duplicate report when the client disconnects
 
     def failure(self, event: bytes) -> str | None:
-        """Return a message for the operator if this event shows that a connection failed.
+        """Process a monitor event, and return a log message if it shows a failed connection.
+
+        Rejected keys are left to ``Authenticator``, because monitor events do not include the key.
 
         Args:
-            event: the first frame of a monitor message, with a 16-bit event number and a 32-bit value (a
-                descriptor or an error code).
+            event: a 16-bit event type, followed by a 32-bit file descriptor or error code.
         """
         number, value = struct.unpack("=Hi", event)
         if number == zmq.EVENT_ACCEPTED:
@@ -83,7 +80,7 @@ class Handshakes:
             self._explained = False
             return self._wrong_protocol() if unexplained else None
         else:
-            self._explained = True  # the same connection's DISCONNECTED comes next
+            self._explained = True  # libzmq emits ``EVENT_DISCONNECTED`` right after a failure
             return None if number == zmq.EVENT_HANDSHAKE_FAILED_AUTH else self._failed(number, value)
         return None
 
@@ -125,10 +122,10 @@ class Handshakes:
 
 
 def why_refused(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse: bool = True) -> str:
-    """Describe the key or release mismatch that keeps a server from responding. Returns "" if there is none.
+    """Probe the server for a key or version mismatch, and describe it. Returns "" if there is none.
 
-    The server's release is queried only if ``is_lighthouse`` is set. Other servers ignore the query, so it
-    would time out.
+    The version is checked only if ``is_lighthouse`` is set, because only the lighthouse (the quorum server)
+    answers version queries.
     """
     mechanism, address = _mechanism(host, port)
     if mechanism == _WITH_KEYS and keys is None:
@@ -177,7 +174,7 @@ def _probe_socket(address: str, keys: MemberKeys | None) -> Iterator[Socket]:
 _WITH_KEYS, _WITHOUT_KEYS = b"CURVE", b"NULL"
 _GREETING_BYTES = 64
 _GREETING_BEGINS = b"\xff" + bytes(7) + b"\x01\x7f\x03\x00"
-"""The ZMTP 3.0 signature and version. A server replies with its greeting, which includes the mechanism."""
+"""The start of a ZMTP 3.0 greeting. The server's reply names its security mechanism: CURVE or NULL."""
 _MECHANISM = slice(12, 32)
 
 

@@ -1,18 +1,18 @@
-"""The key directory: creates and reads the key files of the lighthouse, members and operators.
+"""Creates and reads the key files that authenticate connections to the lighthouse (the quorum server).
 
-::
+Clients are either *members*, which take part in a job, or *operators*, who may evict replicas::
 
     DIR/                   0700
       lighthouse.key       0600   the lighthouse's key pair
-      allowed              0600   a line for each public key that may connect: role, name, key
+      allowed              0600   the allow-list: one "role name public-key" line per client
       members/NAME.key     0600   a member's key pair and the lighthouse's public key
-      operators/NAME.key   0600   the same for an operator, who may evict replicas
+      operators/NAME.key   0600   an operator's key pair and the lighthouse's public key
 
-The lighthouse needs ``lighthouse.key`` and ``allowed``. A member needs only its own key file.
+The lighthouse needs ``lighthouse.key`` and ``allowed``. A client needs only its own key file.
 
-A key file is rejected if other users can access it. The allow-list is rejected if other users can write it.
-As an exception, a root-owned key file may be group-readable, which is how Kubernetes provides secrets to
-non-root processes. Errors never show secrets.
+A key file is rejected if other users can access it, and the allow-list if they can write to it. As an
+exception, a root-owned key file may be group-readable, which is how Kubernetes provides secrets to non-root
+processes. Error messages never include secrets.
 """
 
 from __future__ import annotations
@@ -49,7 +49,6 @@ ROLE_DIRECTORIES = {MEMBER: "members", OPERATOR: "operators"}
 SUFFIX = ".key"
 KEY_FILE_BYTES_MAX = 1 << 12
 ALLOWED_BYTES_MAX = 1 << 22
-"""Enough for tens of thousands of lines."""
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}", re.ASCII)
 _SHOWN_MAX = 10
 
@@ -99,7 +98,7 @@ _ALLOWED_HEAD = (
 
 
 def add_key(directory: Path, listed: Listed) -> Path:
-    """Create a key with the role and name in ``listed``, add it to the allow-list, and return its file.
+    """Generate a key pair, add it to the allow-list, and return the path of the new key file.
 
     Raises:
         UsageError: the name is taken or invalid.
@@ -171,7 +170,6 @@ def _write_allowed(directory: Path, entries: dict[str, Listed]) -> None:
 
 @contextmanager
 def _as_config_error(path: Path) -> Iterator[None]:
-    """Convert an ``OSError`` to a one-line ``ConfigError``."""
     try:
         yield
     except OSError as error:
@@ -223,10 +221,10 @@ def find_member(path: Path, name: str) -> Path:
 
 
 def find_interactive_key(path: Path) -> Path:
-    """Return the key file for an interactive command.
+    """Choose the key file for a command-line tool.
 
-    If ``path`` is a file, return it. If it is a key directory, return its only operator key, or any member
-    key if it has no operator key.
+    If ``path`` is a directory, use its operator key, or any member key if there is none. Raises
+    ``ConfigError`` if it holds several operator keys.
     """
     # An inaccessible path is treated as a file, so that reading it reports the error.
     if not os.path.isdir(path):
@@ -280,7 +278,7 @@ class _Unreadable(ConfigError):
 
 
 def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
-    """Read an ASCII file. If its mode has a ``forbidden`` bit, raise an error that includes ``why``."""
+    """Read an ASCII file. Raises ``ConfigError`` if any of ``forbidden_mode_bits`` is set on it."""
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
@@ -355,7 +353,7 @@ class AllowList:
             entries = read_allowed(self._path)
         except ConfigError as error:
             if isinstance(error, _Unreadable):
-                self._seen, self._last_error = (), str(error)  # retry even if the file is unchanged
+                self._seen, self._last_error = (), str(error)  # retry the read on the next refresh
                 if self._last_error == last_error:
                     return ""
             return f"Failed to reload the allow-list; keeping the previous one: {error}"
@@ -383,14 +381,14 @@ def _names_only_in(entries: dict[str, Listed], others: dict[str, Listed]) -> lis
 
 
 def listed_keys(directory: Path) -> Iterator[tuple[Listed, str]]:
-    """Yield each entry of a directory with its public key, starting with the lighthouse."""
+    """Yield the identity and public key of the lighthouse, and then of each allow-list entry."""
     yield Listed(LIGHTHOUSE, ""), _read_lighthouse(directory)["public"]
     for public, listed in read_allowed(directory / ALLOWED_FILE).items():
         yield listed, public
 
 
 def member_keys(path: Path | None, name: str) -> MemberKeys | None:
-    """Return the named member's keys from the value of ``PROCGUARD_KEYS``, or None if that is not set."""
+    """Read the keys of member ``name``. ``path`` is the value of ``PROCGUARD_KEYS``, or None if unset."""
     try:
         return None if path is None else read_member(find_member(path, name))
     except ConfigError as error:

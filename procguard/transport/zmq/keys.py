@@ -1,12 +1,12 @@
-"""Keys for CURVE sockets. See http://rfc.zeromq.org/spec/26 (CurveZMQ) and /27 (ZAP).
+"""Key types for CURVE, ZeroMQ's encryption and authentication mechanism (http://rfc.zeromq.org/spec/26).
 
-The lighthouse, each member and each operator have a key pair. Members know the lighthouse's public key in
-advance, and the lighthouse accepts only public keys on its allow-list, so neither side can be impersonated.
-All traffic is encrypted. A *member* is a process that takes part in a job, such as a trainer.
+The lighthouse (the server that forms quorums) and each of its clients have a key pair. A client is either a
+*member*, such as a trainer, or an *operator*, who administers jobs. Clients know the lighthouse's public key
+in advance, and the lighthouse accepts only public keys on its allow-list, so neither side can be
+impersonated.
 
-Keys are 32 bytes, stored as 64 hexadecimal digits in files and in memory. No ``repr`` includes a secret. File
-access is in a separate module, ``key_files``. A listener (the process that monitors a trainer) does not need
-that module, because it receives its key through an inherited pipe.
+Keys are 32 bytes, represented as 64 hexadecimal digits. No ``repr`` includes a secret. File I/O is in
+``key_files``.
 """
 
 from __future__ import annotations
@@ -23,21 +23,20 @@ KEY_DIGITS = 64
 FINGERPRINT_DIGITS = 16
 MEMBER, OPERATOR, LIGHTHOUSE = "member", "operator", "lighthouse"
 MEMBER_WORDS = ("role", "name", "public", "secret", "lighthouse")
-"""The fields of a member's or an operator's key file."""
 
 
 class Listed(NamedTuple):
-    """A line of the allow-list."""
+    """The owner of a key, as recorded in the allow-list."""
 
     role: str
     name: str
 
 
 class Allowed(Protocol):
-    """An allow-list."""
+    """The interface of an allow-list."""
 
     def find(self, public: str) -> Listed | None:
-        """Return the key's entry, or None if the key is not allowed."""
+        """Return the owner of a public key, or None if the key is not allowed."""
         ...
 
     def refresh(self) -> str:
@@ -74,17 +73,20 @@ class MemberKeys:
         }
 
     def within_group(self) -> MemberKeys:
-        """Return the keys for connecting to the group's rank 0, whose server uses this member's key pair."""
+        """Return client keys for connecting to rank 0 of this replica group.
+
+        All ranks of a group share one key pair, so the expected server key is this member's own public key.
+        """
         listed = Listed(self.role, self.name)
         return MemberKeys(self.origin, listed, self.public, self._secret, self.public)
 
     def as_server(self) -> ServerKeys:
-        """Return the keys for rank 0's server, which uses this member's key pair and accepts no other key."""
+        """Return server keys for a replica group's rank 0, which accepts only the group's own key."""
         own = OneKey(self.public, Listed(self.role, self.name))
         return ServerKeys(self.origin, self.public, self._secret, own)
 
     def to_text(self) -> str:
-        """Serialize the keys for a file or for a listener. The result contains the secret key."""
+        """Serialize the keys in the key file format. The result contains the secret key."""
         return (
             f"# ProcGuard: the secret key of {self.role} {self.name}. Whoever reads it can pose as it.\n"
             f"role {self.role}\nname {self.name}\npublic {self.public}\nsecret {self._secret}\n"
@@ -93,7 +95,7 @@ class MemberKeys:
 
     @classmethod
     def from_text(cls, text: str, origin: str) -> MemberKeys:
-        """Parse a key file. Raises ``ConfigError``, which names ``origin`` but never shows the contents."""
+        """Parse a key file. Raises ``ConfigError``."""
         words = read_words(text, origin, MEMBER_WORDS)
         if words["role"] not in (MEMBER, OPERATOR):
             raise ConfigError(f"{origin}: expected a member or operator key, but got a {LIGHTHOUSE} key")
@@ -102,7 +104,7 @@ class MemberKeys:
 
 
 class ServerKeys:
-    """The credentials and the allow-list of a lighthouse or of a group's rank 0."""
+    """A server's key pair and allow-list."""
 
     __slots__ = ("_secret", "allowed", "origin", "public")
 
@@ -116,7 +118,7 @@ class ServerKeys:
         return f"ServerKeys({fingerprint(self.public)}, {self.origin})"
 
     def server_options(self) -> Options:
-        """Return the CURVE options for a binding socket. Without an authenticator, no peer can connect."""
+        """Return a server socket's CURVE options. Without an ``Authenticator``, it rejects all clients."""
         return {
             zmq.CURVE_SERVER: 1,
             zmq.CURVE_SECRETKEY: bytes.fromhex(self._secret),
@@ -125,8 +127,6 @@ class ServerKeys:
 
 
 class OneKey:
-    """An allow-list with a single key."""
-
     def __init__(self, public: str, listed: Listed) -> None:
         self._public = public
         self._listed = listed
@@ -153,7 +153,7 @@ def fingerprint(public: str) -> str:
 
 
 def read_words(text: str, origin: str, wanted: tuple[str, ...]) -> dict[str, str]:
-    """Parse the ``word value`` lines of a key file. Raises ``ConfigError`` without showing any value."""
+    """Parse the ``field value`` lines of a key file. Errors omit the values, which may be secret."""
     lines = [line.split() for line in text.splitlines() if line.strip() and not line.startswith("#")]
     words = {line[0]: line[1] for line in lines if len(line) == 2}
     missing = [word for word in wanted if word not in words]

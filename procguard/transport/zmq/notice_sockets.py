@@ -1,14 +1,12 @@
-"""``NoticeSockets``: the lighthouse's publishers, several XPUB sockets that share one port.
+"""The XPUB sockets on which the lighthouse (the quorum server) publishes failure notifications.
 
-They publish failure notifications to the *listeners*, which are the monitor processes of the trainers.
+Each trainer's monitor process subscribes to a topic of its own. libzmq scans all topics of an XPUB whenever a
+connection closes, so with a single XPUB, the exit of 3,000 trainers stalls the lighthouse for 9 s. The
+subscribers are therefore sharded across several XPUBs that listen on the same port, and the kernel balances
+connections among them.
 
-libzmq scans all topics of an XPUB whenever one of its connections closes, and each listener has its own
-topic. With a single XPUB, the end of a 3,000-trainer job blocks the lighthouse, and so all other jobs, for
-9 s. The kernel distributes connections among the sockets on a port, so each socket has few topics.
-
-Polling the sockets individually would take longer than the rest of the lighthouse's loop, so one epoll
-descriptor watches them all. That descriptor is edge-triggered: wait on it only after ``has_input`` has
-returned False.
+One epoll descriptor watches all the sockets, because polling them individually is too slow. It is
+edge-triggered: wait on it only after ``has_input`` has returned False.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from procguard.transport.zmq.sockets import XPUB, Context, Options, Socket, list
 
 SOCKETS_COUNT = 16
 SILENT_SHARE_MAX = 4
-"""The limit on the frames that ``receive`` reads, including skipped ones, as a multiple of ``count_max``."""
+"""``receive`` reads at most ``READ_BUDGET_FACTOR * count_max`` frames, including those it discards."""
 
 # Plain ints, because an enum argument makes each call 20% slower.
 _NOBLOCK = int(zmq.NOBLOCK)
@@ -33,7 +31,7 @@ _SUBSCRIBES, _UNSUBSCRIBES = b"\1", b"\0"
 
 
 class NoticeSockets:
-    """The XPUB sockets. Call ``listen`` before publishing."""
+    """Presents the XPUB sockets as one publisher. Call ``listen`` before ``publish``."""
 
     def __init__(self, context: Context, curve_options: Options | None) -> None:
         self._sockets = [open_socket(context, zmq.XPUB, XPUB, curve_options) for _ in range(SOCKETS_COUNT)]
@@ -42,14 +40,13 @@ class NoticeSockets:
         for fd in self._by_fd:
             self._epoll.register(fd, select.EPOLLIN)
         self._unread = dict(self._by_fd)
-        """Sockets that may have input that their edge-triggered descriptor no longer signals."""
+        """Sockets that may have unread input, which edge-triggered polling would not report again."""
         self._in_parts: dict[Socket, bool] = {}
-        """For each socket, whether it is in the middle of a multipart message."""
         self._subscribers: Counter[bytes] = Counter()
-        """The number of sockets with a subscriber, by topic."""
+        """For each topic, the number of XPUB sockets on which it has a subscriber."""
 
     def listen(self, reference: Socket, bind: str, port: int) -> int:
-        """Listen on the host address of the bound socket ``reference``, and return the port.
+        """Listen on ``port`` at the same IP address as ``bound_socket``, and return the port.
 
         Port 0 picks a free one. ``bind`` is the configured address, and is used only in error messages.
 
@@ -59,11 +56,9 @@ class NoticeSockets:
         return listen_together(self._sockets, reference, bind, port)
 
     def fileno(self) -> int:
-        """Return the descriptor to poll after ``has_input`` has returned False."""
         return self._epoll.fileno()
 
     def has_input(self) -> bool:
-        """Whether there may be something to read now."""
         while self._unread:
             fd, one = next(iter(self._unread.items()))
             if int(one.get(_EVENTS)) & _POLLIN:
@@ -72,17 +67,17 @@ class NoticeSockets:
         return False
 
     def publish(self, frame: bytes) -> None:
-        """Send a frame to every subscriber whose topic is a prefix of it."""
+        """Broadcast a frame. Subscribers receive it if it starts with one of their topics."""
         for one in self._sockets:
             one.send(frame, _NOBLOCK)
-        self._unread |= self._by_fd  # sending may consume a descriptor's input signal
+        self._unread |= self._by_fd  # a send can swallow a socket's edge-triggered read event
 
     def receive(self, count_max: int) -> Iterator[tuple[zmq.Frame, bool]]:
-        """Yield up to ``count_max`` frames from listeners, and whether each is part of a multipart message.
+        """Yield up to ``count_max`` pairs of ``(frame, is_multipart)`` from the subscribers.
 
-        Subscription frames are skipped, except for a topic's first subscription and last unsubscription.
-        Reading stops early if too many frames are skipped (see ``SILENT_SHARE_MAX``). Unless that happens,
-        a result of fewer than ``count_max`` frames means that no input is left.
+        Subscriptions are deduplicated across sockets: only a topic's first subscribe and last unsubscribe are
+        yielded. Fewer than ``count_max`` pairs means that no input is left, unless the ``READ_BUDGET_FACTOR``
+        limit was reached.
         """
         for fd, _ in self._epoll.poll(0):
             self._unread[fd] = self._by_fd[fd]
@@ -103,9 +98,9 @@ class NoticeSockets:
                 del self._unread[fd]
 
     def _is_first_or_last(self, text: bytes) -> bool:
-        """Update a topic's subscriber count, and return whether the frame should be yielded.
+        """Update the subscription counts, and return False if the frame is a redundant (un)subscribe.
 
-        Returns False if another socket also has a subscriber for the topic, as after a reconnect.
+        A client that reconnects can briefly be subscribed on two sockets.
         """
         kind, topic = text[:1], text[1:]
         if kind == _SUBSCRIBES:
@@ -119,7 +114,7 @@ class NoticeSockets:
         return True
 
     def close(self) -> None:
-        """Close the sockets, allowing the linger time for pending frames."""
+        """Close the sockets. Pending frames are flushed for up to ``zmq.LINGER``."""
         self._epoll.close()
         for one in self._sockets:
             one.close()

@@ -1,7 +1,7 @@
-"""The ZeroMQ server for the ranks of a replica group: a ROUTER, usually in rank 0's monitor process.
+"""The ZeroMQ server that rank 0 of a replica group runs for the group's other ranks.
 
-Ranks connect with ``ZmqMemberTransport``, as they would to a lighthouse. With authentication, all ranks hold
-their replica's key. The server uses that key and accepts no other.
+It usually lives in rank 0's monitor process, and the ranks connect with ``ZmqMemberTransport``. If
+authentication is enabled, all ranks of a group share one key pair, and the server accepts no other.
 """
 
 from __future__ import annotations
@@ -39,17 +39,16 @@ _NOBLOCK = int(zmq.NOBLOCK)
 
 
 class ZmqRankServer:
-    """A ROUTER on a free port.
+    """Implements ``RankServer`` with a ROUTER socket.
 
     Args:
-        host: the address that the ranks connect to. If the address is local, the server binds it. Otherwise,
-            as behind NAT, the server binds all interfaces.
-        keys: the keys that all ranks of the group share. None disables authentication.
-        bind: the address to listen on. If None, it is derived from ``host``.
+        host: the address that the ranks connect to.
+        keys: None disables authentication.
+        bind: the address to listen on. Defaults to ``host``, or to all interfaces if ``host`` is not local.
         port: the port to listen on, or 0 for any free port.
 
     Raises:
-        UsageError: the port is in use, or ``bind`` is not an address of this machine.
+        UsageError: the port is in use, or ``bind`` is not a local address.
     """
 
     def __init__(
@@ -64,7 +63,7 @@ class ZmqRankServer:
         self._router = open_socket(self._context, zmq.ROUTER, ROUTER, curve_options)
         self._epoll: select.epoll | None = None
         if self._authenticator:
-            self._epoll = select.epoll()  # one descriptor for two sockets
+            self._epoll = select.epoll()  # ``fileno`` must cover the ROUTER and the authenticator
             for watched in (self._router, self._authenticator.socket):
                 self._epoll.register(int(watched.get(zmq.FD)), select.EPOLLIN)
         try:
