@@ -1,7 +1,7 @@
-"""Sends operator commands to a lighthouse, which accepts them only from a client with an operator key.
+"""Sends operator commands (kill and drain) to a lighthouse, the server that tracks each job's replicas.
 
-Each command targets one incarnation (one start) of a replica. If the replica restarts, a retried command
-therefore does not affect the new incarnation. A member's *view* is its entry in the lighthouse's status.
+The client must authenticate with an operator key. A command targets one *incarnation* (one launch) of a
+replica, so a retry cannot affect a replica that has since restarted.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, S
 
 POLL_INTERVAL_S = 0.5
 RECONNECT_TIMEOUTS = 2
-"""How long to wait for members to reconnect to a restarted lighthouse, in heartbeat timeouts.
+"""How long to wait for replicas to reconnect after a lighthouse restart.
 
-The wait starts over whenever one of them reconnects.
+The value is a multiple of the heartbeat timeout. The wait restarts whenever a replica reconnects.
 """
 NAMES_SHOWN_MAX = 20
 KEYS_NEEDED = (
@@ -30,10 +30,10 @@ KEYS_NEEDED = (
 
 
 def choose(snapshot: Snapshot, replica_id: str, job_id: str) -> tuple[str, MemberView]:
-    """Return the job ID and view of the live member named ``replica_id``.
+    """Return the job ID and status of the live replica named ``replica_id``.
 
     Raises:
-        UsageError: No live member has that name, or several jobs have one.
+        UsageError: No live replica has that name, or the name occurs in several jobs.
     """
     found = [
         (job.job_id, member)
@@ -62,9 +62,9 @@ def look_up(
     timeout_s: float,
     pause: Callable[[float], None] = time.sleep,
 ) -> tuple[Snapshot, str, MemberView]:
-    """Fetch the lighthouse's status, and find the live member named ``replica_id`` in it.
+    """Fetch a snapshot from the lighthouse, and return it with the result of ``find_live_replica``.
 
-    If the lighthouse has just restarted, this gives the replicas time to reconnect.
+    If the lighthouse has just restarted, poll until the replica has had time to reconnect.
     """
     while True:
         snapshot = ask(target, job_id, timeout_s)
@@ -75,16 +75,13 @@ def look_up(
             if all_reconnected:
                 raise
         else:
-            if member.ranks or all_reconnected:  # a member without ranks has not reconnected yet
+            if member.ranks or all_reconnected:  # ``member.ranks`` is empty until the replica reconnects
                 return snapshot, job, member
         pause(POLL_INTERVAL_S)
 
 
 def idle_s(snapshot: Snapshot) -> float:
-    """Return the seconds since a member last reconnected to a restarted lighthouse.
-
-    If no member has reconnected, return the lighthouse's uptime.
-    """
+    """Return the seconds since a replica last reconnected, or the lighthouse's uptime if none has."""
     members = [member for job in snapshot.jobs for member in job.members]
     reconnected = [each for each in members if each.ranks and each.incarnation.epoch < snapshot.epoch]
     return min([each.in_state_s for each in reconnected], default=snapshot.uptime_s)
@@ -139,7 +136,7 @@ def _result_in(frame: bytes) -> OperatorResult | None:
 
 
 def kill_replica(target: Target, name: str, job: str, timeout_s: float) -> tuple[str, MemberView]:
-    """Evict a replica's current incarnation, and return its job ID and its view before the eviction.
+    """Evict a replica, and return its job ID and its status before the eviction.
 
     Raises:
         UsageError: There is no such live replica, or no key was given.

@@ -1,4 +1,7 @@
-"""Locates a lighthouse and queries it over a separate connection, without joining a job."""
+"""A client for querying a lighthouse (the quorum server) without joining a job.
+
+A *snapshot* is the lighthouse's status report on its jobs and their replicas.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ FRAMES_MAX = 1_000
 
 
 class Target(NamedTuple):
-    """A lighthouse's address, where that address came from, and the keys to connect with."""
+    """A lighthouse to connect to. ``origin`` names the address's source, such as "from --lighthouse"."""
 
     address: Address
     origin: str
@@ -48,10 +51,10 @@ class Target(NamedTuple):
 
 
 class Observer:
-    """Sends requests to a lighthouse without joining a job, and reconnects after ``reconnect_s`` of silence.
+    """A request/response client that reconnects if the lighthouse is silent for ``reconnect_s`` seconds.
 
-    Use ``request`` to block, or ``send`` and ``receive`` in an event loop. A ``read`` function converts a
-    frame to a response, or returns None to ignore the frame.
+    Call ``request`` to block, or ``send`` and ``receive`` from an event loop. The ``read`` callback decodes
+    each received frame, and returns None to skip it.
     """
 
     def __init__(self, transport: MemberTransport, reconnect_s: float = 3.0) -> None:
@@ -64,7 +67,7 @@ class Observer:
         now = time.monotonic()
         if now >= self._reconnect_at:
             self._reconnect_at = inf
-            self.transport.reconnect()  # may try another address of the host name
+            self.transport.reconnect()  # if the host name has several addresses, this may try another one
         self._reconnect_at = min(self._reconnect_at, now + self._reconnect_s)
         self.unanswered_since = min(self.unanswered_since, now)
         self.transport.send(encode(message))
@@ -77,7 +80,7 @@ class Observer:
         return responses
 
     def request(self, message: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T | None:
-        """Repeat a request until it is answered. Return None after ``timeout_s``."""
+        """Resend a request until a response arrives. Return None on timeout."""
         deadline = time.monotonic() + timeout_s
         while (left_s := deadline - time.monotonic()) > 0:
             self.send(message)
@@ -94,7 +97,6 @@ class Observer:
 
 
 def read_snapshot(frame: bytes) -> Snapshot | None:
-    """Return the snapshot in a frame, or None if it holds anything else."""
     with suppress(ProtocolError):
         if isinstance(message := decode(frame), Snapshot):
             return message
@@ -102,10 +104,10 @@ def read_snapshot(frame: bytes) -> Snapshot | None:
 
 
 def find(flag: str | None, keys: str | None = None) -> Target:
-    """Resolve the address and keys from options, then environment variables, then defaults.
+    """Resolve the lighthouse's address and keys from CLI options, then the environment, then defaults.
 
-    ``flag`` is the value of ``--lighthouse``, and ``keys`` is the value of ``--keys``. Raises ``UsageError``
-    for an invalid value.
+    ``flag`` and ``keys`` are the values of ``--lighthouse`` and ``--keys``. Raises ``UsageError`` if a value
+    is invalid.
     """
     member_keys = _keys(keys)
     if flag:
@@ -133,17 +135,13 @@ def ask(target: Target, job_id: str, timeout_s: float) -> Snapshot:
 
     Raises:
         LighthouseUnreachable: There was no response in time.
-        LighthouseError: This version cannot decode the response.
+        LighthouseError: This ProcGuard version cannot decode the response.
     """
     return exchange(target, SnapshotRequest(job_id), partial(_snapshot_in, target.address), timeout_s)
 
 
 def exchange(target: Target, question: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T:
-    """Send a request repeatedly until ``read`` returns a result for a response.
-
-    Raises:
-        LighthouseUnreachable: No such response arrived in time.
-    """
+    """Run ``Observer.request`` on a new connection. Raises ``LighthouseUnreachable`` on timeout."""
     address = target.address
     transport = ZmqMemberTransport(address.host, address.port, target.keys)
     with closing(Observer(transport, PATIENCE_S)) as observer:
@@ -172,7 +170,7 @@ def _snapshot_in(address: Address, frame: bytes) -> Snapshot:
 
 
 def as_json(value: Any) -> Any:
-    """Convert a message to JSON values: records to objects, enums to names, and IDs to strings."""
+    """Make a message JSON-serializable: named tuples become dicts, and enums and IDs become strings."""
     if isinstance(value, (Incarnation, QuorumId)):
         return str(value)
     if isinstance(value, IntEnum):

@@ -1,9 +1,8 @@
-"""The elastic agent, which starts a node's workers, restarts them together, and reports the root cause.
+"""A replacement for torchrun's elastic agent, which starts, monitors and restarts a node's workers.
 
-``command_line`` implements the ``procguard-run`` command. ``core`` makes decisions without I/O, and ``agent``
-carries them out: ``worker_runner`` starts and stops the workers, ``worker_monitor`` detects hangs, and
-``round_calls`` runs the rendezvous with other nodes. Names and semantics follow torchrun and torch's elastic
-agent. The agent does not require torch.
+Names and semantics follow torchrun, but torch is not required. ``command_line`` implements ``procguard-run``.
+``core`` is the state machine, and ``agent`` drives it with ``worker_runner`` (starting and stopping workers),
+``worker_monitor`` (hang detection) and ``round_calls`` (rendezvous).
 """
 
 from __future__ import annotations

@@ -3,11 +3,12 @@
     agent = LocalElasticAgent(WorkerSpec("trainer", 4, entrypoint="python", args=("train.py",)))
     result = agent.run()
 
-The calling thread takes events from a queue, passes them to ``core``, and performs the resulting effects.
-Other threads only enqueue worker exits, membership changes and signals. Calls that may wait for other nodes
-run on a separate thread.
+``run`` is an event loop: it feeds queued events to the state machine in ``core``, and executes the resulting
+actions. Background threads make the blocking rendezvous calls, and enqueue worker exits, membership changes
+and signals.
 
-A *round* is one attempt to run the workers, from a rendezvous until the workers exit or are stopped.
+A *round* is one attempt to run the workers, from a rendezvous until the workers exit or are stopped. The
+*supervisor* is an optional parent process that restarts this agent.
 """
 
 from __future__ import annotations
@@ -67,12 +68,9 @@ _log = logging.getLogger(__name__)
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 WAIT_LOG_DELAY_S, WAIT_LOG_INTERVAL_S = 3.0, 60.0
 _STATES = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
-"""The state that a worker's status event reports, by kind of exit. Any other kind is FAILED."""
 
 
 class HealthCheckServer(Protocol):
-    """A user-provided server that runs for the lifetime of the agent."""
-
     def start(self) -> None: ...
 
     def stop(self) -> None: ...
@@ -96,16 +94,17 @@ class LocalElasticAgent:
         restart_timeout: Seconds between SIGTERM and SIGKILL on a restart. Defaults to ``shutdown_timeout``.
         run_id: The job ID, if ``spec`` has no rendezvous handler.
         on_agent_death: Whether to ``kill`` the workers if this process is killed, or ``keep`` them for the
-            next agent with the same run ID and log directory. Function workers are always killed.
+            next agent with the same run ID and log directory. If the entrypoint is a function, the workers
+            are always killed.
         signals_to_handle: Signals that stop the agent. They are also sent to the workers.
         forward_signals: Signals that are sent to the workers without stopping the agent.
         progress_timeout: Seconds allowed between reported steps or collectives, or ``"auto"`` to derive
             the timeout from observed step times.
-        stalled_restarts: Fail after this many consecutive restarts without a new step. 0 means no limit.
+        stalled_restarts: Fail after this many consecutive restarts without progress. 0 means no limit.
         node_check: A command to run before each attempt. If it fails, this node leaves the job.
-        node_check_timeout: Seconds after which the node check is skipped with a warning.
+        node_check_timeout: Seconds to wait for ``node_check`` before continuing with a warning.
         diagnosis: Load a hook into Python workers that reports their collectives, stacks and exceptions.
-        warm_restart: Restart Python workers from a standby process that has imported their packages.
+        warm_restart: Restart Python workers from a standby process that has already imported their packages.
             Packages that are known to be safe are preloaded. Pass a list of names to preload more.
     """
 
@@ -177,7 +176,7 @@ class LocalElasticAgent:
 
     @property
     def told_to_all(self) -> str:
-        """The job-wide failure reason, which may refer to another node."""
+        """The failure reason shared by all nodes. The failure may have occurred on another node."""
         return self._calls.failure_reason or self._no_restart_reason
 
     @property
@@ -219,7 +218,7 @@ class LocalElasticAgent:
     # --- setup and shutdown ---
 
     def _open(self, stack: contextlib.ExitStack) -> RunRecord | None:
-        """Create the agent's components. Return the record that a crashed agent left behind, if any."""
+        """Create the agent's components. Return the saved state of a previous agent that crashed, if any."""
         options, state, spec, post = self._options, self._state, self._state.group.spec, self._inbox.put
         self._directory, record = stack.enter_context(
             open_run_directory(
@@ -245,7 +244,7 @@ class LocalElasticAgent:
             self._monitor.begin_round()
             event = core.Adopted(record.round, running)
         elif record:
-            while not self._inbox.empty():  # discard the events of the terminated workers
+            while not self._inbox.empty():  # discard exit events from the previous agent's workers
                 self._inbox.get()
         rendezvous = self._rendezvous or StandaloneRendezvous(
             self._run_id,
@@ -287,7 +286,7 @@ class LocalElasticAgent:
         return result
 
     def _log_wait(self) -> float:
-        """Log a long wait for other nodes or for workers to exit. Return the seconds until the next call."""
+        """Periodically log what the agent is blocked on. Return the seconds until the next check is due."""
         now, awaited = time.monotonic(), self._runner.waits_for()
         if self._core.phase is Phase.JOINING and self._calls.is_joining:
             awaited = f"a round of run {self._run_id!r} ({self._calls.waits_for()})"
@@ -305,7 +304,7 @@ class LocalElasticAgent:
     # --- events ---
 
     def _on_signal(self, number: int) -> None:
-        """Handle a signal. This runs on the signal thread."""
+        """Runs on the signal-handling thread."""
         if self._is_forwarded[number]:
             self._runner.workers.signal(number)
         else:
@@ -340,10 +339,7 @@ class LocalElasticAgent:
                 self._step(event)
 
     def _check_restart(self, round_: Round) -> str:
-        """Reset the hang timers for a new round, and check whether its workers may start.
-
-        Returns the reason if they must not start, or else an empty string.
-        """
+        """Reset the hang timers for a new round. Return why its workers must not start, or "" if they may."""
         group, has_stepped = self._state.group, self._steps.last_step is not None
         ranks = {worker.id: worker.global_rank for worker in group.workers if worker.id}
         next_ranks = [worker.global_rank for worker in assign_ranks(round_, group.spec.local_world_size)]
@@ -357,7 +353,8 @@ class LocalElasticAgent:
     def _step(self, event: core.Event) -> None:
         ends_round = isinstance(event, (core.WorkerExited, core.RoundCanceled))
         if ends_round and self._core.phase is Phase.RUNNING and self._runner.snapshots.stop_requested:
-            event = core.Signaled(int(SIGTERM))  # the workers saved a checkpoint; do not restart them
+            # The workers are exiting because a stop was requested, so do not restart them.
+            event = core.Signaled(int(SIGTERM))
         for effect in self._core.step(event):
             self._perform(effect)
         self._state.group.state = self._core.state
@@ -375,9 +372,8 @@ class LocalElasticAgent:
             case core.StopWorkers():
                 self._stop(effect)
             case core.KillWorkers() if not self._supervisor.is_present:
-                # A second stop signal kills the workers only if the agent has no supervisor. With a
-                # supervisor, one signal can arrive twice: directly from the scheduler, and forwarded by the
-                # supervisor.
+                # A second stop signal normally kills the workers. Ignore it under a supervisor, where one
+                # signal can arrive twice: once from the scheduler, and once forwarded by the supervisor.
                 self._runner.workers.kill(
                     Stop(StopReason.SHUTDOWN, "the agent received a second stop signal")
                 )
@@ -418,8 +414,8 @@ class LocalElasticAgent:
 
 
 def _run_logs(logs: DefaultLogsSpecs) -> DefaultLogsSpecs:
-    """Return the log settings that determine the run directory.
+    """Return the ``DefaultLogsSpecs`` that determine the run directory.
 
-    A torch ``LogsSpecs`` only specifies where the workers' files go, so the defaults apply in that case.
+    torch's ``LogsSpecs`` has no notion of a run directory, so the defaults are used in its place.
     """
     return DefaultLogsSpecs() if hasattr(logs, "reify") else logs

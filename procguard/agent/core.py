@@ -1,18 +1,10 @@
-"""The agent's state machine: decides when this node's workers start and stop, and how the run ends. No I/O.
+"""The elastic agent's I/O-free state machine, which decides when this node's workers start and stop.
 
-A *round* is one rendezvous of the nodes, together with the run of the workers that follows it.
+The agent passes *events* to ``AgentCore.step``, and executes the *effects* (actions) that it returns.
 
-- ``JOINING``: the agent waits until a round forms, the rendezvous times out, or a signal arrives.
-- ``RUNNING``: some workers are running, until all succeed, one fails, the round is canceled, or a signal
-  arrives.
-- ``STOPPING``: the remaining workers are being terminated.
-- ``FINISHED``: all local workers have succeeded. The agent waits until the other nodes finish or the round is
-  canceled.
-- ``ENDED``: the final state.
-
-Workers start and stop as a group: if one fails, all restart in a new round. They also restart when the round
-is canceled, which does not count as a local failure. A round is canceled when a node leaves or joins, or when
-another node's workers fail.
+A *round* is one attempt to run the workers, beginning with a rendezvous of the nodes. If one worker fails,
+all workers restart in a new round. They also restart if the round is *canceled*, which happens when a node
+joins or leaves, or when another node's workers fail. Cancellation does not count as a local failure.
 """
 
 from __future__ import annotations
@@ -28,38 +20,33 @@ from procguard.process.exits import Exit, ExitKind
 
 
 class Phase(Enum):
-    """The agent's state. See the module docstring."""
-
     JOINING = auto()
+    """Waiting for the rendezvous to complete."""
     RUNNING = auto()
     STOPPING = auto()
     FINISHED = auto()
-    """All local workers have succeeded, and the agent waits for the other nodes. A restart is possible."""
+    """All local workers have succeeded. A failure on another node can still cause a restart."""
     ENDED = auto()
-    """The run has its final outcome on this node, and the agent ignores further events."""
+    """The terminal state, in which all events are ignored."""
 
 
 class Ending(Enum):
-    """How a run ends on this node."""
-
     SUCCEEDED = auto()
     FAILED = auto()
-    """Workers failed, and there are no restarts left."""
+    """Workers failed and will not be restarted."""
     UNFIT = auto()
-    """The node check or a worker found this node unusable. The job continues without the node."""
+    """This node leaves the job, because it failed a health check or a worker reported it as unusable."""
     SIGNALED = auto()
-    """The agent received a stop signal."""
     NOT_STARTED = auto()
     """The workers cannot be started, and a restart would not help."""
     NO_RESOURCES = auto()
-    """The workers cannot be started on this node, because its disk is full or it has hit another limit."""
+    """The workers cannot be started because of a problem on this node, such as a full disk."""
     NO_ROUND = auto()
-    """The rendezvous failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of a run, with a readable ``text`` and the ``signal`` that stopped the agent, if any."""
+    """The result of a run. ``signal`` is the signal that stopped the agent, if any."""
 
     ending: Ending
     text: str = ""
@@ -71,7 +58,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The agent has started without adopting any workers, and can join its first round."""
+    """The agent has started, and there are no workers to adopt from a crashed agent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +70,7 @@ class Joined:
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """The workers of a crashed agent were adopted. ``running`` holds the unfinished local ranks."""
+    """This agent adopted the workers of a crashed agent. ``running`` holds the live local ranks."""
 
     round: Round
     running: frozenset[int]
@@ -91,7 +78,7 @@ class Adopted:
 
 @dataclass(frozen=True, slots=True)
 class NotJoined:
-    """The result of a failed ``Join``. If the run has ended for all nodes, ``ending`` is its result."""
+    """The result of a failed ``Join``. If the job had already ended, ``ending`` is the job's outcome."""
 
     why: str
     ending: Ending = Ending.NO_ROUND
@@ -117,8 +104,7 @@ class WorkerExited:
 class WorkerHangs:
     """A worker is alive but has exceeded a timeout.
 
-    ``is_stuck`` means that it is in an uninterruptible system call, so a replacement could not use its
-    devices.
+    If it is in uninterruptible sleep (D state), it cannot release its devices, so no restart is attempted.
     """
 
     local_rank: int
@@ -128,14 +114,14 @@ class WorkerHangs:
 
 @dataclass(frozen=True, slots=True)
 class FailureCounted:
-    """The result of ``CountFailure``."""
+    """The result of ``ReportFailure``."""
 
     may_restart: bool
 
 
 @dataclass(frozen=True, slots=True)
 class WorkersStopped:
-    """The result of ``StopWorkers``. ``unkillable`` holds the local ranks with surviving processes."""
+    """The result of ``StopWorkers``. ``unkillable`` holds the local ranks that survived SIGKILL."""
 
     unkillable: tuple[int, ...] = ()
 
@@ -212,7 +198,7 @@ class KillWorkers:
 
 @dataclass(frozen=True, slots=True)
 class CountFailure:
-    """Report the failure to all nodes, and respond with ``FailureCounted``."""
+    """Report a worker failure to all nodes, and respond with ``FailureReported``."""
 
     text: str
 
@@ -245,17 +231,15 @@ Effect = Join | StartWorkers | StopWorkers | KillWorkers | CountFailure | Leave 
 
 
 class AgentCore:
-    """The state machine of one run."""
-
     def __init__(self) -> None:
         self.phase = Phase.JOINING
         self.state = WorkerState.INIT
         self._running: set[int] = set()
         self._is_stopped = True
         self._may_restart: bool | None = True
-        """None while ``CountFailure`` is pending."""
+        """None while ``ReportFailure`` is pending."""
         self._outcome: Outcome | None = None
-        """The outcome with which the run will end after the workers have stopped."""
+        """The outcome to report once the workers have stopped."""
         self._failure = ""
 
     def step(self, event: Event) -> tuple[Effect, ...]:
@@ -287,7 +271,6 @@ class AgentCore:
     def _answered(
         self, answer: NotJoined | FailureCounted | WorkersStopped | OthersFinished
     ) -> Iterator[Effect]:
-        """Handle the result of an earlier effect."""
         match answer:
             case NotJoined():
                 if self.phase is Phase.JOINING:
@@ -340,7 +323,7 @@ class AgentCore:
             self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
             yield Join()
         elif self.phase is Phase.RUNNING:
-            # The message does not announce a restart, because the restart limit may have been reached.
+            # Do not log that the workers will restart, because the restart limit may have been reached.
             yield Log(f"Stopping all workers: {why}")
             self.phase = Phase.STOPPING
             yield StopWorkers(why)
@@ -389,7 +372,7 @@ class AgentCore:
 
     def _signaled(self, number: int) -> Iterator[Effect]:
         if self._outcome is not None and self._outcome.ending is Ending.SIGNALED:
-            yield KillWorkers()  # a second signal skips the grace period
+            yield KillWorkers()  # a second stop signal skips the grace period
             return
         self._outcome = Outcome(Ending.SIGNALED, signal=number)
         if self._is_stopped or self.phase is Phase.FINISHED:

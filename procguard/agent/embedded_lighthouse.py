@@ -1,8 +1,8 @@
-"""``EmbeddedLighthouse``: the lighthouse that node 0 runs if the job specifies no lighthouse.
+"""Runs a lighthouse (the rendezvous server) on node 0 for jobs that do not specify one.
 
-The lighthouse is a separate process that exits whenever the agent does. As with torchrun's store, any client
-that can reach the port can join the job. On an untrusted network, start a lighthouse yourself, with
-authentication keys.
+The lighthouse is a child process that exits with node 0's agent. As with torchrun's store, any client that
+can reach the port can join the job. On an untrusted network, run your own lighthouse with authentication
+keys.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import MemberState, Snapshot, SnapshotRequest
 
 RESTART_DELAY_S = 0.2
-"""The delay before the lighthouse is restarted."""
 START_TIMEOUT_S = 60.0
 LEAVE_TIMEOUT_S = 10.0
 """How long node 0 waits for the other nodes to disconnect after the run has ended."""
@@ -31,12 +30,10 @@ _LIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
 class EmbeddedLighthouse:
-    """Runs a lighthouse on the address ``bind`` until ``close`` is called or the ``with`` block exits.
-
-    If the lighthouse process exits before then, it is restarted.
+    """Runs a lighthouse process, and restarts it if it exits, until ``close`` is called.
 
     Raises:
-        UsageError: the lighthouse cannot be started. The message includes the lighthouse's own error.
+        UsageError: The lighthouse cannot be started.
     """
 
     def __init__(self, port: int, bind: str) -> None:
@@ -70,7 +67,8 @@ class EmbeddedLighthouse:
         """Stop the lighthouse once the other nodes have left, or immediately after a stop signal."""
         is_interrupted = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
         with closing(self):
-            while kind is None and self._has_running_nodes():  # those nodes need the job's result
+            # Keep the lighthouse up until the other nodes have received the job's result.
+            while kind is None and self._has_running_nodes():
                 time.sleep(10 * POLL_S)
             until = time.monotonic() + (0.0 if is_interrupted else LEAVE_TIMEOUT_S)
             while time.monotonic() < until and self._has_members():
@@ -101,9 +99,9 @@ class EmbeddedLighthouse:
 
 
 def accepts_nodes(host: str, port: int, job_id: str) -> bool:
-    """Whether a lighthouse answers at this address, and has no finished run with this job ID.
+    """Whether a lighthouse is reachable at this address and the job has not already ended on it.
 
-    The embedded lighthouse of a finished run is about to exit, so new nodes must not join it.
+    An embedded lighthouse exits soon after its job ends, so new nodes must not join it.
     """
     found = _snapshot(host, port, job_id, 2.0)
     return found is not None and all(job.run.status.end is RunEnd.OPEN for job in found.jobs if job.run)

@@ -1,4 +1,8 @@
-"""Everything that depends on the private names of Transformers' ``Trainer``."""
+"""The base class and helpers of ``ProcGuardTrainer`` that use private APIs of Transformers' ``Trainer``.
+
+A step *commits* when the data-parallel replicas agree to apply it. *Missed steps* are those that committed
+while this replica was down. It catches up on them by loading a peer's state.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +27,13 @@ from procguard.adapters.transformers.epochs import Epochs, SkipEpochEnd
 from procguard.adapters.transformers.totals import JobTotals
 
 COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
-"""The Trainer attributes that hold the first step of each interval over which Trainer averages the loss."""
+"""Trainer averages the loss since the steps in these attributes. Advancing them excludes missed steps."""
 LOCAL_FIELDS = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
 """``TrainerState`` fields that are local to each replica or are rebuilt for each checkpoint."""
 
 
 class Stopped(Exception):
-    """Raised to leave Trainer's loop when a step did not commit and a stop was requested."""
+    """Exits Trainer's loop when a stop is requested and the current step has failed to commit."""
 
 
 class BaseTrainer(Trainer):
@@ -44,13 +48,12 @@ class BaseTrainer(Trainer):
     control: Any
     _total_loss_scalar: float
     _staging_dir: str | None = None
-    """The temporary directory that replaces Trainer's output directory while a checkpoint is written."""
 
     def count_items(self, batches: list[Any], device: Any) -> Any:
         return self._get_num_items_in_batch(batches, device)
 
     def count_tokens(self, inputs: Any) -> int:
-        """Return the input tokens of one batch on all ranks, or 0 if Trainer does not count them."""
+        """Return a batch's input token count, summed over ranks, or 0 if token counting is disabled."""
         before = self.state.num_input_tokens_seen
         super()._track_num_input_tokens(inputs)
         tokens, self.state.num_input_tokens_seen = self.state.num_input_tokens_seen - before, before
@@ -66,7 +69,7 @@ class BaseTrainer(Trainer):
             self._totals.operations += operations
 
     def own_losses(self) -> tuple[float, int]:
-        """Return the sum of this process's training losses, and the number of its steps."""
+        """Return the total training loss and the step count for the steps that this process ran."""
         if not self._epochs.has_begun:
             return 0.0, 0
         steps = self.state.global_step - self._initial_global_step
@@ -89,7 +92,7 @@ class BaseTrainer(Trainer):
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         if self._manager is not None and self.state.global_step >= self.state.max_steps:
-            return  # resumed from the final checkpoint
+            return
         # On resume, Trainer iterates over its loader to skip batches. Give it an empty loader, because the
         # real batches come from get_batch_samples. The separate generator keeps that iteration from changing
         # the global random state.
@@ -100,7 +103,7 @@ class BaseTrainer(Trainer):
             pass
         except Stopped:
             self.control.should_training_stop = True
-            if not self._writer.requested:  # otherwise, this step's checkpoint is written or in progress
+            if not self._writer.requested:  # if a save was already requested at this step, do not repeat it
                 self._save_checkpoint(kwargs["model"], kwargs["trial"])
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
@@ -126,7 +129,8 @@ class BaseTrainer(Trainer):
                 super()._save_checkpoint(model, trial)
             finally:
                 self._staging_dir = None
-            self.state.best_model_checkpoint = best  # Trainer may have set it to the staging directory
+            # Restore the best checkpoint's path, which Trainer may have pointed at the staging directory.
+            self.state.best_model_checkpoint = best
             if is_first_rank:
                 self.state.save_to_json(str(directory / TRAINER_STATE_NAME))
         if is_first_rank:
@@ -138,24 +142,24 @@ class BaseTrainer(Trainer):
         return self._staging_dir or super()._get_output_dir(trial)
 
     def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
-        """Never push from the staging directory, because the upload reads the files in the background."""
+        """Skip the Hub upload while staging, because the files would move during the background upload."""
         if self._staging_dir is None:
             super()._push_from_checkpoint(checkpoint_folder)
 
     def _finalize_training(self, *args: Any) -> Any:
-        """Finish training, and keep the last checkpoint in addition to the best one.
+        """Finish training without letting ``save_total_limit`` delete the last checkpoint.
 
-        The other replicas check for the last checkpoint to confirm that it was written, and a stopped run
-        resumes from it.
+        A stopped run resumes from it, and the other replicas rely on it to confirm that the save succeeded.
         """
         if self._manager is not None:
             self._manager.verify_final_weights()
         self._writer.finish(self._replica.arguments.get("timeout", DEFAULT_TIMEOUT))
         if self._manager is not None:
-            self._manager.finish_checkpoints()  # must run before Trainer loads the best model's weights
+            # Finish pending checkpoints before Trainer loads the best model's weights.
+            self._manager.finish_checkpoints()
         loss, steps = self.own_losses()
-        # Trainer divides its total loss by the number of steps that this process ran. Adjust the total so
-        # that the quotient is the job's mean loss.
+        # Trainer reports its total loss divided by the number of steps that this process ran. Rescale the
+        # total, so that the reported mean also covers the steps that this process missed.
         self._total_loss_scalar += self._totals.mean_loss() * steps - loss
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:
@@ -164,13 +168,13 @@ class BaseTrainer(Trainer):
             self.args.save_total_limit = limit
 
     def _load_best_model(self) -> None:
-        """Load the best checkpoint, unless it is from the current step and so may still be incomplete."""
+        """Load the best checkpoint, unless it holds the current weights (it may not be fully written yet)."""
         if Path(self.state.best_model_checkpoint).name != f"checkpoint-{self.state.global_step}":
             super()._load_best_model()
 
 
 def dump_progress(trainer: Any) -> str:
-    """Return the ``TrainerState`` and the callbacks' states as JSON, the format that Transformers uses."""
+    """Serialize the ``TrainerState`` and the callbacks' states as JSON, as Transformers does."""
     names = [each.name for each in fields(trainer.state) if each.name not in LOCAL_FIELDS]
     state = {name: getattr(trainer.state, name) for name in names}
     callbacks = [callback.state()["attributes"] for callback in _stateful(trainer)]
@@ -178,13 +182,13 @@ def dump_progress(trainer: Any) -> str:
 
 
 def load_progress(trainer: Any, progress: str) -> None:
-    """Load the result of ``dump_progress`` from a replica that has the same callbacks."""
+    """Load the output of ``dump_progress``. Both trainers must have the same callbacks."""
     state, callbacks = json.loads(progress)
     missed_steps = state["global_step"] - trainer.state.global_step
     for name in COUNTED_FROM:
         if name in vars(trainer):
             vars(trainer)[name] += missed_steps
-    if "_initial_num_input_tokens_seen" in vars(trainer):  # the baseline for Trainer's throughput
+    if "_initial_num_input_tokens_seen" in vars(trainer):  # exclude missed steps from the throughput
         trainer._initial_num_input_tokens_seen += (
             state["num_input_tokens_seen"] - trainer.state.num_input_tokens_seen
         )
@@ -194,7 +198,6 @@ def load_progress(trainer: Any, progress: str) -> None:
 
 
 def _to_json_value(logged: Any) -> Any:
-    """Convert a tensor or NumPy scalar for JSON."""
     return logged.tolist()
 
 

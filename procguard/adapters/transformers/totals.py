@@ -1,4 +1,4 @@
-"""``JobTotals``: counts the tokens and floating-point operations of all replicas in committed steps."""
+"""Job-wide token, FLOP and loss totals for ``ProcGuardTrainer``."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ import torch
 
 
 class JobTotals:
-    """Adds each step's work to the ``TrainerState`` when the step commits.
+    """Accumulates the tokens and FLOPs of all replicas, excluding steps discarded after a failure.
 
     Attributes:
-        operations: the floating-point operations of this rank and the same rank in all other replicas.
-            Trainer sums this value over the ranks.
+        operations: This rank's FLOPs, summed across replicas. Trainer then sums them across ranks.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -20,7 +19,7 @@ class JobTotals:
         self._step: torch.Tensor | None = None
         self.operations = 0.0
         self._missed = 0.0, 0
-        """For the steps that the job ran without this process: the sum of their losses, and their number."""
+        """``(loss sum, step count)`` for the steps that the job ran without this process."""
 
     def state_dict(self) -> dict[str, Any]:
         (loss, steps), (missed_loss, missed_steps) = self._trainer.own_losses(), self._missed
@@ -37,7 +36,10 @@ class JobTotals:
         return float(state["loss"] / max(1, state["steps"]))
 
     def begin_step(self, batches: list[Any], *, contributes: bool) -> None:
-        """Start the all-reduce of a step's token and operation counts. ``should_commit`` waits for it."""
+        """Start an async all-reduce of the step's token and FLOP counts.
+
+        ``Manager.should_commit`` waits for the result. If ``contributes`` is false, this replica adds zeros.
+        """
         trainer = self._trainer
         tokens = sum(map(trainer.count_tokens, batches))
         operations = sum(float(trainer.floating_point_ops(each)) for each in batches)

@@ -1,9 +1,11 @@
-"""``ProcGuardTrainer``: makes each step of Transformers' ``Trainer`` one committed step.
+"""``ProcGuardTrainer``, a fault-tolerant subclass of Transformers' ``Trainer``.
 
-On the last batch of a step, ``training_step`` returns only after the step has committed. Until then,
-``training_step`` retries the step. Each retry uses a new quorum, and the batches that this replica is
-assigned in that quorum. Everything that follows (clipping, the optimizer, the schedule, callbacks,
-``global_step``) needs no change.
+As in torchft, a *quorum* is the set of replicas that train a step together, and the step *commits* if they
+agree to apply it. A replica that is behind *heals* by loading a peer's state.
+
+On the last micro-batch of a step, ``training_step`` blocks until the step commits, and retries with a new
+quorum if necessary. Trainer therefore never sees a failed step, and its gradient clipping, optimizer,
+scheduler and callbacks work unchanged.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
-# Keys in the state dict that healing copies. They contain spaces, so that no submodule has the same name.
+# Keys of the state dict that is sent to a healing replica. The spaces prevent clashes with submodule names.
 PROGRESS = "progress of the trainer"
 CALLBACKS = "state of the callbacks"
 TOTALS = "totals of the job"
@@ -74,7 +76,7 @@ class ProcGuardTrainer(BaseTrainer):
         *args: Passed to ``Trainer``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines the epoch length and the learning rate
-            schedule. Required unless the launcher announces it, ``TrainingArguments`` sets ``max_steps``, or
+            schedule. Required unless the launcher provides it, ``TrainingArguments`` sets ``max_steps``, or
             you pass ``global_batch_size``.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
         manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
@@ -113,11 +115,8 @@ class ProcGuardTrainer(BaseTrainer):
         self._reducer: Any = None
         self._batches: MicroBatches
         self._upcoming: list[Any] = []
-        """The batches of this step that have not had their forward pass."""
         self._is_nested = False
         """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
-        # _writes: this replica is the one that writes checkpoints and logs.
-        # _has_caught_up: this replica loaded a peer's state before its first step.
         self._writes, self._has_caught_up = True, False
         super().__init__(*args, **kwargs)
 
@@ -146,12 +145,12 @@ class ProcGuardTrainer(BaseTrainer):
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._take_rank, all_ranks=replica.ranks > 1
         )
-        # Keep Accelerate from dividing the training data, because ElasticLoader does that. This override
-        # is removed once Trainer has prepared the training loader, which it prepares before any other loader.
+        # ElasticLoader shards the training data, so Accelerate must not shard it again. Trainer prepares the
+        # training loader first, and ``set_initial_training_values`` then removes this patch.
         self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
         persistent = self.args.dataloader_persistent_workers
-        # Persistent evaluation workers would make the replicas' results differ. They keep their random state
-        # between evaluations, and a replica that healed has run fewer evaluations than its peers.
+        # Disable persistent DataLoader workers, which keep their RNG state between evaluations. A healed
+        # replica has run fewer evaluations than its peers, so its results would differ from theirs.
         self.args.dataloader_persistent_workers = False
         try:
             return super().train(*args, **kwargs)
@@ -174,7 +173,7 @@ class ProcGuardTrainer(BaseTrainer):
         return dataloader  # the Manager restores the data position
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
-        """Configure the whole run as one epoch. ``Epochs`` reports the real epochs to the callbacks."""
+        """Make Trainer run all steps as one long epoch. ``Epochs`` emits the real epoch events."""
         self.accelerator.__dict__.pop("prepare_data_loader", None)
         replica, max_steps = self._replica, args.max_steps
         seed = args.seed if args.data_seed is None else args.data_seed
@@ -205,7 +204,7 @@ class ProcGuardTrainer(BaseTrainer):
     def on_prepared(self, resume_from_checkpoint: Any) -> None:
         """Set up gradient averaging for the model that Trainer has wrapped, and restore the data position."""
         replica, data_ranks = self._replica, self._replica.parallelism.data_ranks
-        model = self.model_wrapped  # under a launcher, even one rank is wrapped in DDP
+        model = self.model_wrapped  # the model may be wrapped in DDP even with a single rank
         replica.synchronize(model)
         if replica.parallelism.data_ranks != data_ranks:
             raise UsageError(
@@ -213,7 +212,8 @@ class ProcGuardTrainer(BaseTrainer):
                 f"{replica.parallelism.data_ranks} data-parallel ranks; use DDP or FSDP2 over all ranks"
             )
         loop_of(self.manager).has_scaler = self.accelerator.scaler is not None
-        self._reducer = replica.wrap(self.manager, model)  # only its gradient hooks are used
+        # ``_reducer`` wraps the model only to install the gradient-averaging hooks.
+        self._reducer = replica.wrap(self.manager, model)
         if resume_from_checkpoint and not resume_from(
             self.manager, self._loader, Path(resume_from_checkpoint)
         ):
@@ -234,7 +234,10 @@ class ProcGuardTrainer(BaseTrainer):
             self._replica.undo_epoch_hooks(self.manager, rest)
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
-        """Start a step and load its batches. With a fixed global batch, return only the first batch."""
+        """Start a step and load its micro-batches.
+
+        With ``global_batch_size``, only the first is returned, and ``training_step`` runs the rest.
+        """
         if self._upcoming:
             raise UsageError(BAD_OVERRIDE_ERROR)
         self._writer.flush()
@@ -247,10 +250,10 @@ class ProcGuardTrainer(BaseTrainer):
         if self.args.average_tokens_across_devices and count is not None:
             count = count.float()
             if self._replica.global_batch_size is None:
-                # Dividing by the replicas' mean token count gives all tokens the same weight.
+                # Divide the loss by the mean token count across replicas, to weight all tokens equally.
                 self.manager.allreduce(count).wait()
             else:
-                # Trainer has summed the count over the ranks, and multiplies the loss by the number of ranks.
+                # Compensate for Trainer summing the token count and scaling the loss by the world size.
                 ranks = self._replica.parallelism.data_ranks
                 count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
         return self._upcoming[: self.args.gradient_accumulation_steps], count
@@ -263,11 +266,11 @@ class ProcGuardTrainer(BaseTrainer):
             return loss
         loss = self._finish_batches(model, num_items_in_batch, [loss])
         while not self._commits():
-            if self.manager.should_stop():  # another quorum may never form
+            if self.manager.should_stop():  # stop retrying, because a new quorum may never form
                 raise Stopped
             model.zero_grad()
             _, count = self.get_batch_samples(None, 0, self.args.device)
-            if self._epochs.needs_step_hooks:  # on_step_begin ran before the heal, so call it again
+            if self._epochs.needs_step_hooks:  # rerun on_step_begin, since healing undid its effects
                 self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             loss = self._finish_batches(model, count, [])
         self._reducer.step_counted()
@@ -277,10 +280,7 @@ class ProcGuardTrainer(BaseTrainer):
         return loss
 
     def _finish_batches(self, model: Any, count: Any, losses: list[Any]) -> Any:
-        """Train on the step's remaining batches, and return the loss to log for Trainer's last batch.
-
-        ``count`` is Trainer's ``num_items_in_batch``.
-        """
+        """Run the step's remaining micro-batches, and return the loss for Trainer to log."""
         self._is_nested = True
         try:
             while left := len(self._upcoming):
@@ -316,7 +316,7 @@ class ProcGuardTrainer(BaseTrainer):
             return super().evaluate(*args, **kwargs)
 
     def log(self, *args: Any, **kwargs: Any) -> None:
-        """Log only on the first live replica. If that replica fails, the next one takes over immediately."""
+        """Log only on the first live replica, to avoid duplicate entries."""
         if self._manager is not None:
             self.state.is_world_process_zero = (
                 not self._replica.rank and WriterElection(self._manager).is_first_alive()
@@ -334,7 +334,7 @@ class ProcGuardTrainer(BaseTrainer):
         }
 
     def _resume(self, state: dict[str, Any]) -> None:
-        """Load a built-in checkpoint. Limits and intervals come from this run's arguments."""
+        """Load a ProcGuard checkpoint, but keep the current values of ``FIELDS_FROM_TRAINING_ARGS``."""
         for name, part in self._parts().items():
             if name in state:
                 part.load_state_dict(state[name])
@@ -349,8 +349,8 @@ class ProcGuardTrainer(BaseTrainer):
         step = self.state.global_step
         self._load(state)
         if self._epochs.healed(state[EPOCHS], step):
-            # healed() has called on_epoch_begin. The peer's state already includes that hook's changes, so
-            # load the state again to avoid applying them twice.
+            # Healing into a new epoch runs ``on_epoch_begin``, but the peer's state already reflects that
+            # hook. Reload the state so that the hook does not take effect twice.
             self._load(state)
         self._writer.healed()
 
@@ -369,7 +369,7 @@ class ProcGuardTrainer(BaseTrainer):
         self._writes = rank == 0
 
     def is_world_process_zero(self) -> bool:
-        """Whether this process writes checkpoints and logs. Another replica takes over if it fails."""
+        """Whether this process writes checkpoints and logs. The role moves to another replica on failure."""
         return self._writes and self.args.process_index == 0
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
@@ -380,7 +380,6 @@ class ProcGuardTrainer(BaseTrainer):
 
 
 def reject_unsupported_options(trainer: Any) -> None:
-    """Raise ``UsageError`` if the trainer's arguments request an unsupported feature."""
     args = trainer.args
     checks = (
         (

@@ -1,7 +1,7 @@
-"""The weights that a healing replica loads. Quantized weights, such as QLoRA's base model, are left out.
+"""The model weights that a recovering replica copies from a peer.
 
-Quantized weights are frozen and identical on all replicas. bitsandbytes also adds ``state_dict`` entries for
-them that ``load_state_dict`` rejects.
+Quantized weights, such as QLoRA's base model, are excluded because they are frozen and identical on all
+replicas. In addition, ``load_state_dict`` rejects the extra entries that bitsandbytes saves for them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import Any
 from procguard.errors import UsageError
 
 QUANTIZED = ("quant_state", "SCB")
-"""Attributes that identify the 4-bit and 8-bit parameters of bitsandbytes."""
 
 
 class Weights:
