@@ -1,4 +1,8 @@
-"""Translates torchrun's address options into a rendezvous plan. This module does no I/O."""
+"""Chooses the rendezvous mode and address from torchrun's command-line options. This module does no I/O.
+
+The *lighthouse* is ProcGuard's rendezvous server. An *embedded* lighthouse is started by one of the job's
+nodes. An *external* one is started separately. The *endpoint* is the value of ``--rdzv-endpoint``.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +24,18 @@ class Mode(Enum):
     """How the nodes of a job find each other."""
 
     SINGLE = auto()
-    """There are no other nodes."""
+    """The job has a single node."""
     STATIC = auto()
-    """Node 0 hosts a lighthouse, and every node knows its rank."""
+    """Node ranks are fixed, and node 0 starts an embedded lighthouse."""
     ELECTED = auto()
-    """A node on the endpoint's host starts a lighthouse, which assigns the ranks."""
+    """A node on the endpoint's host starts an embedded lighthouse, which assigns the node ranks."""
     EXTERNAL = auto()
-    """The endpoint is a lighthouse."""
+    """The nodes connect to an external lighthouse at the endpoint."""
     TORCH = auto()
-    """A backend from torch's rendezvous registry."""
+    """The nodes use a backend from torch's rendezvous registry."""
 
 
 class RendezvousOptions(NamedTuple):
-    """The rendezvous options of one node."""
-
     run_id: str
     nodes: tuple[int, int]
     """The minimum and the maximum number of nodes."""
@@ -60,9 +62,9 @@ class Plan(NamedTuple):
 
 
 def resolve(job: RendezvousOptions, *, has_keys: bool = False) -> Plan:
-    """Apply torchrun's precedence rules, assuming that no lighthouse is listening at the endpoint yet.
+    """Choose the plan from the options alone, without probing the endpoint. Follows torchrun's precedence.
 
-    ``has_keys`` means that lighthouse credentials are configured, which suggests an external lighthouse.
+    Configured lighthouse credentials (``has_credentials``) are a hint that the lighthouse is external.
     """
     least, most = job.nodes
     if job.backend == "c10d":
@@ -103,7 +105,6 @@ def resolve(job: RendezvousOptions, *, has_keys: bool = False) -> Plan:
 
 
 def may_be_shared(job: RendezvousOptions) -> bool:
-    """Whether, given these options, the endpoint could be a lighthouse that was started separately."""
     return bool(job.endpoint) and job.run_id not in ("", NO_ID) and "is_host" not in job.conf
 
 
@@ -116,11 +117,10 @@ def split(endpoint: str, default_port: int) -> tuple[str, int]:
 
 
 def lighthouse_ports(port: int) -> tuple[int, ...]:
-    """Return the two candidate ports for a job's embedded lighthouse, the preferred one first.
+    """Return the preferred port and the fallback port for a job's embedded lighthouse.
 
-    Both are offsets from ``port``. A lighthouse also uses the port after its own, so two jobs with adjacent
-    values of ``port`` conflict on their preferred ports. Their fallback ports are different even numbers, so
-    those do not conflict.
+    A lighthouse binds two consecutive ports. Jobs whose ``port`` is 29500 and 29501 prefer 29510 and 29511,
+    and therefore collide. Their fallbacks (30500 and 31502) are always even, so they do not overlap.
     """
     offsets = PORT_OFFSET, 2001 if port % 2 else 1000
     return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

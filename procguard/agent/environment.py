@@ -1,6 +1,6 @@
-"""Builds a worker's environment variables: its ranks, rank 0's address, and the restart count. No I/O.
+"""Builds the environment variables that torchrun would set for a worker. This module does no I/O.
 
-The variables are the same as torchrun's. A ``Round`` is the result of one rendezvous of the job's nodes.
+A ``Round`` is the result of one rendezvous of the job's nodes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 
 
 def assign_ranks(round_: Round, local_world_size: int) -> list[Worker]:
-    """Return this node's workers with their global ranks."""
     sizes = [node.local_world_size for node in round_.nodes]
     first, world_size = sum(sizes[: round_.group_rank]), sum(sizes)
     return [
@@ -32,11 +31,7 @@ def assign_ranks(round_: Round, local_world_size: int) -> list[Worker]:
 def worker_environment(
     spec: WorkerSpec, round_: Round, worker: Worker, run_id: str, inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the variables to add to the agent's environment for this worker.
-
-    Raises:
-        UsageError: there is no device for the worker.
-    """
+    """Return the variables to set on top of ``inherited``. Raises ``UsageError`` if the worker has no GPU."""
     environment = {
         "RANK": worker.global_rank,
         "LOCAL_RANK": worker.local_rank,
@@ -56,7 +51,7 @@ def worker_environment(
         NCCL_ERRORS: inherited.get(NCCL_ERRORS, "1"),
     }
     if spec.local_world_size > 1 and THREADS not in inherited:
-        environment[THREADS] = 1  # each worker would otherwise start a thread for every core
+        environment[THREADS] = 1  # by default, every worker would start one OpenMP thread per core
     if spec.virtual_local_rank:
         environment |= {"LOCAL_RANK": 0, VISIBLE_DEVICES: _device(worker.local_rank, inherited)}
     return {name: str(value) for name, value in environment.items()}
@@ -72,7 +67,7 @@ def arguments_of(spec: WorkerSpec, local_rank: int) -> tuple[Any, ...]:
 
 
 def _device(local_rank: int, inherited: Mapping[str, str]) -> str:
-    """Return the only device that is visible to this worker."""
+    """Return the worker's ``CUDA_VISIBLE_DEVICES`` value under ``--virtual-local-rank``."""
     visible = inherited.get(VISIBLE_DEVICES)
     if visible is None:
         return str(local_rank)

@@ -1,10 +1,9 @@
-"""Finds the first failure, and formats the report at the end of a run. No I/O.
+"""Finds the root cause among a node's worker failures, and formats the final error report. No I/O.
 
-The first failure is the root cause, unless the analysis across all nodes (``Diagnosis``) blames another rank.
+The earliest failure is the root cause, unless the job-wide ``Diagnosis`` blames another rank.
 
-Failures are ordered by the time at which each worker wrote its error file. The exit time is used only if
-there is no error file. Exit order is unreliable: the worker that raised first may exit last, or may keep
-running until the agent terminates it.
+Failures are ordered by when each worker wrote its error file, or by exit time if it wrote none. Exit order
+alone is unreliable, because the worker that raised first may exit last.
 """
 
 from __future__ import annotations
@@ -31,15 +30,12 @@ def exit_code_of(exit_: Exit) -> int:
 
 
 def root_cause(failures: Sequence[ProcessFailure]) -> ProcessFailure:
-    """Return the earliest failure that was not caused by another rank.
-
-    If every failure was caused by another rank, return the earliest of all.
-    """
+    """Return the earliest failure, preferring those that were not caused by another rank."""
     return min(failures, key=lambda failure: (failure.is_secondary, failure.timestamp))
 
 
 def status_of(failure: ProcessFailure) -> int:
-    """Return the agent's exit code for a failure, which is the worker's own code if it has one."""
+    """Return the exit code with which the launcher reports ``failure`` to the shell."""
     if failure.ended_by_agent or failure.exitcode == 0:
         return FAILED
     return failure.exitcode if failure.exitcode > 0 else SIGNAL_BASE - failure.exitcode
@@ -53,12 +49,9 @@ def report(
     job_status: str = "",
     diagnosis: Diagnosis | None = None,
 ) -> str:
-    """Format the report that explains why the job failed.
+    """Format the report that explains why the script or function ``name`` failed.
 
-    Args:
-        name: the name of the program.
-        stopped: the ranks that had not failed when the agent terminated them.
-        job_status: the job-wide failure reason. This node has details only about its own workers.
+    ``failures`` covers only this node, while ``job_status`` is the failure reason of the whole job.
     """
     after = f" after {restarts} restart{'s' if restarts > 1 else ''}" if restarts else ""
     lines = [*_lines(f"{name} FAILED{after}.", failures, diagnosis or Diagnosis())]

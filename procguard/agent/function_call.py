@@ -1,17 +1,16 @@
-"""Runs a function as a worker: passes it to the worker process, and retrieves its return value.
+"""Runs a Python function in each worker process and retrieves its return value, for ``elastic_launch``.
 
-As with the ``spawn`` method of ``multiprocessing``, the function runs in a new interpreter, which imports its
-module even if that is the main script. The script must therefore start workers under ``if __name__ ==
-"__main__":``.
+As with the ``spawn`` start method of ``multiprocessing``, each worker is a new interpreter that imports the
+main script. The script therefore needs an ``if __name__ == "__main__":`` guard.
 
-The function, its arguments and its results are pickled, but only between the agent and its own children,
-through a directory that is private to the user. Data from the network is never unpickled.
+Pickle is safe here: the data only passes between the launcher and its own children, through a directory that
+no other user can access.
 """
 
 from __future__ import annotations
 
 import json
-import pickle  # noqa: TID251 - see above: both sides are the same program of the same user
+import pickle  # noqa: TID251 - only data from this program is unpickled
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from multiprocessing import context, reduction, resource_sharer, spawn
@@ -29,26 +28,18 @@ PROGRAM = (
     "spawn.prepare({**setup, 'authkey': bytes.fromhex(setup['authkey'])}); "
     "from procguard.agent.function_call import run; run(folder, int(rank))"
 )
-"""The worker's startup code.
-
-It restores the parent's ``sys.path`` first, because ProcGuard may be importable only through that path.
-"""
+"""Restores the parent's ``sys.path`` before importing ProcGuard, which may not be importable otherwise."""
 
 _SPAWNING: Any = SimpleNamespace(duplicate_for_child=lambda fd: fd, DupFd=resource_sharer.DupFd)
-"""A substitute for the ``Popen`` object of ``multiprocessing``, used while the call is pickled.
+"""``multiprocessing`` refuses to pickle queues and locks unless a ``Popen`` is spawning a process.
 
-``multiprocessing`` pickles queues and locks only while it has such an object. This substitute makes the
-worker fetch the file descriptors of queues and locks from the agent.
+This object stands in for that ``Popen``. The worker fetches any file descriptors from the launcher through
+``multiprocessing.resource_sharer``.
 """
 
 
 class FunctionCall:
-    """The function that all workers of a run call.
-
-    Args:
-        directory: a directory that is private to the user.
-        arguments: the function's positional arguments for each local rank.
-    """
+    """Passes a function to the workers, and their results back, through files in a private ``directory``."""
 
     def __init__(
         self, directory: Path, function: Callable[..., Any], arguments: Mapping[int, Sequence[Any]]
@@ -59,7 +50,7 @@ class FunctionCall:
         (directory / "prepare.json").write_text(json.dumps(preparation), encoding="utf-8")
 
     def command(self, local_rank: int) -> list[str]:
-        """Save the call and return the worker's command line. Raises ``UsageError`` if pickling fails."""
+        """Pickle the call and return the worker's command line. Raises ``UsageError`` if pickling fails."""
         context.set_spawning_popen(_SPAWNING)
         try:
             content = reduction.ForkingPickler.dumps((self._function, tuple(self._arguments[local_rank])))
@@ -76,7 +67,7 @@ class FunctionCall:
         return [sys.executable, "-u", "-c", PROGRAM, str(self._directory), str(local_rank)]
 
     def result(self, local_rank: int) -> Any:
-        """Return the function's result in this worker, or None if the process exited without returning."""
+        """Return the worker's return value, or None if it exited before the function returned."""
         path = self._result(local_rank)
         return pickle.loads(path.read_bytes()) if path.exists() else None
 
@@ -85,7 +76,7 @@ class FunctionCall:
 
 
 def run(directory: str, local_rank: int) -> None:
-    """Call the function. This runs in the worker process."""
+    """The entry point of the worker process."""
     function, arguments = record(pickle.loads)(Path(directory, f"call_{local_rank}").read_bytes())
     try:
         result = record(function)(*arguments)

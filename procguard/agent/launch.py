@@ -2,7 +2,7 @@
 
     values = elastic_launch(LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=4), train)(learning_rate)
 
-Names, arguments and results are those of ``torch.distributed.launcher.api``.
+The API mirrors ``torch.distributed.launcher.api``.
 """
 
 from __future__ import annotations
@@ -171,11 +171,7 @@ def _run(
 
 
 def raise_if_failed(agent: LocalElasticAgent, result: RunResult) -> None:
-    """Raise an error if the run failed.
-
-    The error is ``ChildFailedError`` with a report if one of this node's workers failed, or else
-    ``AgentError``.
-    """
+    """If the run failed, raise ``ChildFailedError``, or ``AgentError`` if no worker on this node failed."""
     if not result.is_failed():
         return
     if not (result.failures or agent.diagnosis.summary):
@@ -201,10 +197,7 @@ def _names(text: str) -> list[str]:
 
 
 def shutdown_timeout(given: float | None, environment: Mapping[str, str]) -> float:
-    """Return the seconds between the stop signal and SIGKILL.
-
-    Raises ``UsageError`` if ``given`` is None and ``TORCH_ELASTIC_SHUTDOWN_TIMEOUT`` is set to a non-number.
-    """
+    """Return the seconds between the stop signal and SIGKILL. Raises ``UsageError`` for an invalid value."""
     if given is not None:
         return given
     text = environment.get(TIMEOUT_VARIABLE) or SHUTDOWN_TIMEOUT_S

@@ -1,4 +1,8 @@
-"""Connects this node to its job: finds or starts the lighthouse that the rendezvous options select."""
+"""Connects this node's agent to the lighthouse, which is ProcGuard's rendezvous server.
+
+An *external* lighthouse is started separately from the job. Without one, a node of the job starts an
+*embedded* lighthouse. The *endpoint* is the value of ``--rdzv-endpoint``.
+"""
 
 from __future__ import annotations
 
@@ -29,19 +33,21 @@ _log = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 5.0
 STARTUP_GRACE_S = 3.0
-"""How long to wait for a lighthouse that a launch script may have just started in the background."""
+"""How long to wait for an external lighthouse, which a launch script may have started just before the job."""
 RETRY_S = 0.2
 LOG_INTERVAL_S = 10.0
 ZMQ_GREETING = b"\xff"
 
 
 def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
-    """Decide how to meet the other nodes. A lighthouse that listens at the endpoint takes precedence.
+    """Choose the rendezvous mode. If a lighthouse is already listening at the endpoint, use it.
 
-    A static endpoint is ambiguous. It may be a lighthouse that has not started yet, or the address of rank 0,
-    as in torchrun. Node 0 waits for ``STARTUP_GRACE_S``. If it can then bind the endpoint, it treats the
-    endpoint as the address of rank 0 and starts an embedded lighthouse. The other nodes wait until they find
-    a lighthouse at the endpoint, or the embedded lighthouse of node 0.
+    With the static backend, the endpoint may be either rank 0's address, as in torchrun, or an external
+    lighthouse that is still starting. To tell them apart:
+
+    - Node 0 waits ``STARTUP_GRACE_S`` for a lighthouse to appear. If the port is still free on its own host,
+      it takes the endpoint to be rank 0's address.
+    - The other nodes poll until they find either an external lighthouse or node 0's embedded one.
     """
     plan = endpoints.resolve(job, has_keys=bool(environment.get(KEYS_VARIABLE)))
     if plan.mode is Mode.EXTERNAL or not job.endpoint:
@@ -70,11 +76,12 @@ def choose_plan(job: RendezvousOptions, environment: Mapping[str, str]) -> Plan:
 def joined(
     job: RendezvousOptions, plan: Plan, environment: Mapping[str, str]
 ) -> Iterator[LighthouseRendezvous]:
-    """Join the job's lighthouse for the ``with`` block. If this node must host it, start it first.
+    """Connect to the job's lighthouse, starting it first if this node is its host. Leave the job on exit.
 
     Raises:
         UsageError: an option is invalid, or the lighthouse cannot be started.
-        LighthouseUnreachable, LighthouseRejected: there is no lighthouse, or it rejects this node.
+        LighthouseUnreachable: no lighthouse responds.
+        LighthouseRejected: the lighthouse rejects this node.
     """
     is_shared = plan.mode is Mode.EXTERNAL
     found = _parameters(job, job.endpoint or plan.host, plan, environment)
@@ -84,8 +91,8 @@ def joined(
             port = find_or_host(job, plan, found.join_timeout_s, stack)
             where_set = "--rdzv-endpoint" if job.endpoint else "--master-addr and --master-port"
             found = found._replace(lighthouse=str(Address(plan.host, port)), where_set=where_set)
-            # If this node is the endpoint's host, advertise the endpoint's hostname instead of an IP address.
-            # Other nodes can reach this host by that name, even if it resolves to a loopback address here.
+            # On the endpoint's host, advertise the endpoint's hostname rather than an IP address. The name
+            # works from other nodes even if it resolves to loopback here.
             if not address and _can_bind(plan.host):
                 address = plan.host
         rendezvous = connect(
@@ -116,9 +123,9 @@ def joined(
 
 
 def find_or_host(job: RendezvousOptions, plan: Plan, timeout_s: float, stack: ExitStack) -> int:
-    """Return the port of the job's embedded lighthouse.
+    """Return the embedded lighthouse's port.
 
-    If this node starts the lighthouse, the lighthouse runs until ``stack`` closes.
+    A lighthouse that this node starts runs until ``stack`` closes.
     """
     ports = _ports(job, plan)
     target = f"the job's lighthouse on {plan.host}, port {' or '.join(map(str, ports))}"
@@ -178,9 +185,9 @@ def _should_host(job: RendezvousOptions, plan: Plan) -> bool:
 
 
 def _win_election(port: int, stack: ExitStack) -> bool:
-    """Return True for only one of the agents on this host that try to start a lighthouse on ``port``.
+    """Try to take a host-wide lock, so that only one agent starts a lighthouse on ``port``.
 
-    The lock is an abstract Unix socket name, which is scoped to the network namespace, as ports are.
+    The lock is an abstract Unix socket. Like a TCP port, it is scoped to the network namespace.
     """
     lock = socket.socket(socket.AF_UNIX)
     try:
@@ -196,14 +203,14 @@ def _host(host: str, ports: Sequence[int]) -> EmbeddedLighthouse:
     bind = "::" if any(family == socket.AF_INET6 for family, _ in _addresses(host, 0)[:1]) else "0.0.0.0"
     for port in ports[:-1]:
         if _can_bind(bind, port) and _can_bind(bind, port + 1):
-            # Another job may bind ``port`` or ``port + 1`` before the lighthouse does.
+            # Another job may win the race for this port. In that case, try the next candidate.
             with suppress(UsageError):
                 return EmbeddedLighthouse(port, bind)
     return EmbeddedLighthouse(ports[-1], bind)
 
 
 def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
-    """Families and socket addresses, IPv4 first. Empty if the name does not resolve yet."""
+    """Return ``(family, sockaddr)`` pairs, IPv4 first, or an empty list if ``host`` does not resolve."""
     try:
         return sorted(
             (found[0], found[4]) for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -224,7 +231,7 @@ def _can_bind(host: str, port: int = 0) -> bool:
 def _is_lighthouse(host: str, port: int) -> bool:
     """Detect a lighthouse by its ZeroMQ greeting, which it sends even if it requires authentication.
 
-    Nothing is sent, because the port may belong to a TCPStore.
+    The probe only reads, because the port may belong to a TCPStore.
     """
     try:
         with socket.create_connection((host, port), CONNECT_TIMEOUT_S) as connection:
@@ -234,7 +241,7 @@ def _is_lighthouse(host: str, port: int) -> bool:
 
 
 def _attempts(target: str, timeout_s: float) -> Iterator[float]:
-    """Pace a polling loop. Yields the time waited, and raises ``LighthouseUnreachable`` on timeout."""
+    """Yield the elapsed seconds once per retry. Raises ``LighthouseUnreachable`` on timeout."""
     began_at = logged_at = time.monotonic()
     while (now := time.monotonic()) < began_at + timeout_s:
         if now - logged_at >= LOG_INTERVAL_S:

@@ -1,6 +1,6 @@
-"""``Preparation``: builds the files, command and environment for each worker of a round.
+"""Builds the log paths, command line and environment with which the agent starts each worker.
 
-A round is one start of the worker group. Each restart begins a new round.
+A *round* is one attempt to run the workers. Each restart begins a new round.
 """
 
 from __future__ import annotations
@@ -26,12 +26,7 @@ from procguard.wire import progress_messages
 
 
 class Preparation:
-    """Prepares the workers for all rounds of one run.
-
-    Args:
-        directory: the run directory, or None to write no files.
-        stack: owns the resources that must last for the whole run.
-    """
+    """Prepares the workers for every round. If ``directory`` is None, no logs or error files are written."""
 
     def __init__(
         self,
@@ -45,8 +40,7 @@ class Preparation:
         self.hook = hook
         self._spec, self._logs, self.directory, self._run_id = spec, logs, directory, run_id
         self._reified: dict[int, dict[str, str]] = {}
-        """The workers' environment variables by local rank, including any that a torch ``LogsSpecs`` added.
-        """
+        """The environments passed to torch's ``LogsSpecs.reify``, which may modify them. By local rank."""
         self._call: FunctionCall | None = None
         if callable(function := spec.entrypoint):
             private = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_call_")))
@@ -54,7 +48,7 @@ class Preparation:
             self._call = FunctionCall(private, function, arguments)
 
     def files(self, round_: Round) -> list[WorkerFiles]:
-        """Return the workers' files by local rank."""
+        """Return the paths of each worker's logs and error file, by local rank."""
         attempt, ranks = round_.number - 1, range(self._spec.local_world_size)
         if reify := getattr(self._logs, "reify", None):
             self._reified = {
@@ -72,12 +66,12 @@ class Preparation:
         files: Sequence[WorkerFiles],
         variables: Mapping[str, str],
     ) -> list[WorkerStart]:
-        """Create the workers' directories, and return their start settings by local rank.
+        """Create the log directories, and return each worker's command, environment and output files.
 
         ``variables`` are added to each worker's environment.
 
         Raises:
-            UsageError: a worker has no device, or the function cannot be pickled.
+            UsageError: there are too few visible GPUs, or the entrypoint cannot be pickled.
             OSError: a directory cannot be created.
         """
         return [
@@ -85,7 +79,7 @@ class Preparation:
         ]
 
     def result(self, local_rank: int) -> Any:
-        """Return a function worker's result, or None for a command."""
+        """Return the worker's return value, or None if the entrypoint is a command rather than a function."""
         return self._call.result(local_rank) if self._call else None
 
     def _start_of(

@@ -1,4 +1,8 @@
-"""``Readiness``: before each start of workers, waits for free GPU memory and runs the user's node check."""
+"""Checks that a node is ready before the agent starts or restarts its workers.
+
+It waits for the previous workers' GPU memory to be released, and then runs the user's health check command
+(``--node-check``).
+"""
 
 from __future__ import annotations
 
@@ -28,13 +32,7 @@ TOLERANCE_MIB = 512
 
 
 class Readiness:
-    """Checks whether this node can start workers. Only ``stop`` is thread-safe.
-
-    Args:
-        check: a program and its arguments, or empty for no check.
-        check_timeout_s: how long the program may run.
-        environment: the agent's environment.
-    """
+    """``check`` is the health check's command line, or empty to skip it. Only ``stop`` is thread-safe."""
 
     def __init__(self, check: Sequence[str], check_timeout_s: float, environment: Mapping[str, str]) -> None:
         self._check, self._check_timeout_s = check, check_timeout_s
@@ -42,9 +40,9 @@ class Readiness:
         self._gpu_memory = GpuMemory(environment, self._commands)
 
     def await_ready(self) -> str:
-        """Wait for free GPU memory and run the node check. Return why the node is unfit, or an empty string.
+        """Run the checks, and return an error message if the node is unhealthy, or else an empty string.
 
-        A check that cannot run or times out is inconclusive, so it is skipped with a warning.
+        A health check that cannot start or times out is inconclusive, and only causes a warning.
         """
         self._gpu_memory.await_free()
         if not self._check or self._commands.is_stopped:
@@ -68,13 +66,9 @@ class Readiness:
 class GpuMemory:
     """Waits until the GPU memory of exited workers is released. Without ``nvidia-smi``, it never waits.
 
-    The driver frees memory some time after a process exits, which takes seconds for tens of gigabytes. A
-    worker that allocates in the meantime runs out of memory, which costs a restart. Per-process usage is not
-    visible inside a container, so each GPU's total usage is compared with its usage before the first start.
-
-    Args:
-        environment: the agent's environment.
-        clock: returns monotonic seconds.
+    The driver can take seconds to free the memory of an exited process, and a new worker could run out of
+    memory in the meantime. Per-process usage is not visible inside a container, so each GPU's total usage is
+    compared with a baseline from before the first workers started.
     """
 
     def __init__(
@@ -90,7 +84,7 @@ class GpuMemory:
         self._before: dict[str, int] | None = None
 
     def await_free(self) -> None:
-        """Wait, with a timeout, until as much memory is free as at the first call."""
+        """Wait, with a timeout, for usage to return to the baseline. The first call records the baseline."""
         if not self._command:
             return
         began_at, used = self._clock(), self._used()
@@ -105,15 +99,14 @@ class GpuMemory:
                 _log.warning(
                     "GPU memory from the previous attempt is still in use after %.0f s: %s", TIMEOUT_S, held
                 )
-                # Assume that an unrelated process holds the memory. Use the current usage as the new
-                # baseline.
+                # Assume that an unrelated process holds the memory, and reset the baseline.
                 self._before = used
                 return
             self._commands.sleep(INTERVAL_S)
             used = self._used()
 
     def _used(self) -> dict[str, int]:
-        """Return the used memory in MiB of each GPU that reports it."""
+        """Return the memory usage in MiB by GPU index."""
         try:
             code, output = self._commands.run(self._command, QUERY_TIMEOUT_S)
         except OSError:  # includes TimeoutError
@@ -126,7 +119,7 @@ class GpuMemory:
 
 
 class Commands:
-    """Runs one program at a time, with limits on its duration and output. Only ``stop`` is thread-safe."""
+    """Runs one subprocess at a time, with a timeout. Only ``stop`` is thread-safe."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -134,17 +127,14 @@ class Commands:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether ``stop`` has been called."""
         return self._is_stopped.is_set()
 
     def run(self, words: Sequence[str], timeout_s: float) -> tuple[int, str]:
-        """Run a program, and return its exit code and the end of its output.
+        """Run a program, and return its exit code and the tail of its output.
 
-        Raises:
-            OSError: it cannot be started.
-            TimeoutError: it timed out, and its process group was killed.
+        Raises ``OSError`` if it cannot be started. On timeout, kills it and raises ``TimeoutError``.
         """
-        with TemporaryFile() as output:  # the program's children could keep a pipe open
+        with TemporaryFile() as output:  # not a pipe, which the program's children could hold open
             with fork_lock:
                 self._process = process = subprocess.Popen(
                     words,
@@ -153,7 +143,7 @@ class Commands:
                     stderr=subprocess.STDOUT,
                     start_new_session=True,
                 )
-            if self.is_stopped:  # stop() may have missed the new process
+            if self.is_stopped:  # stop() may have raced with Popen
                 _kill(process)
             try:
                 code = process.wait(timeout_s)
@@ -170,14 +160,14 @@ class Commands:
         self._is_stopped.wait(time_s)
 
     def stop(self) -> None:
-        """Kill the running program and any that is started later."""
+        """Kill the running program. Any program that is started later is killed immediately."""
         self._is_stopped.set()
         if self._process is not None:
             _kill(self._process)
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    """Kill the process group, unless the process has exited and its PID may have been reused."""
+    """Kill the process group. Skip a process that has exited, because its PID may have been reused."""
     if process.poll() is None:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)

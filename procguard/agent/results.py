@@ -1,6 +1,6 @@
-"""``RoundState``: tracks the ranks, PIDs and exits of the current round's workers, and derives the result.
+"""Tracks the ranks, PIDs and exits of a node's workers, and builds the agent's ``RunResult`` from them.
 
-A round is one rendezvous, and the run of the workers that follows it.
+A *round* is one attempt to run the workers. Each restart begins a new round.
 """
 
 from __future__ import annotations
@@ -27,22 +27,21 @@ _MEANINGS = {
     DO_NOT_RETRY: " (not retryable)",
     UNFIT_NODE: " (cannot run on this node)",
 }
-"""Explanations of special exit codes."""
 _ENDED_BY_AGENT = "raised an exception and was terminated by the agent while exiting"
 
 
 @dataclass
 class _ExitRecord:
     hung: str = ""
-    """A description of the timeout that made the agent terminate the worker, or an empty string."""
+    """Empty unless the worker timed out."""
     has_own_signal: bool = False
-    """Whether the worker's watchdog timer expired, and the worker was sent the signal that it had chosen."""
+    """Whether a timer that the worker set with torch's ``FileTimerClient`` has expired."""
     exit: Exit | None = None
     at: float = inf
 
 
 class RoundState:
-    """The workers of the current round, by local rank. The round number is 0 before the first round."""
+    """The state of the current round's workers. ``round.number`` is 0 before the first round."""
 
     def __init__(self, group: WorkerGroup) -> None:
         self.group, self.hostname = group, socket.gethostname()
@@ -52,7 +51,6 @@ class RoundState:
         self._stop_began_at = inf
 
     def begin(self, round_: Round, files: Sequence[WorkerFiles]) -> None:
-        """Assign the ranks and reset the records before a round's workers start."""
         self.round, self.files, group = round_, files, self.group
         group.workers = assign_ranks(round_, group.spec.local_world_size)
         group.group_rank, group.group_world_size = round_.group_rank, len(round_.nodes)
@@ -60,17 +58,19 @@ class RoundState:
         self._exits, self._stop_began_at = [_ExitRecord() for _ in files], inf
 
     def ended(self, local_rank: int, exit_: Exit, at: float) -> None:
-        """Record that a worker has exited."""
         end = self._exits[local_rank]
         end.exit, end.at = exit_, min(end.at, at)
 
     def mark_hung(self, local_rank: int, why: str, *, has_own_signal: bool) -> None:
-        """Record that a worker has timed out, so that its termination counts as its own failure."""
+        """Record that a worker timed out, so that it is reported as failed when the agent terminates it."""
         end = self._exits[local_rank]
         end.hung, end.has_own_signal, end.at = end.hung or why, has_own_signal, time.time()
 
     def save_stacks(self, local_rank: int, text: str) -> Path | None:
-        """Save a worker's stack dump unless ``text`` is empty. Return the file's path if it exists."""
+        """Save ``text``, if any, as the worker's stack dump.
+
+        Return the dump's path, or None if it has none.
+        """
         path = self.files[local_rank].error_file
         if path is None:
             return None
@@ -87,7 +87,7 @@ class RoundState:
 
     @property
     def pids(self) -> dict[int, int]:
-        """The PIDs of the running workers."""
+        """The PIDs of the running workers, by local rank."""
         started = zip(self.group.workers, self._exits, strict=False)
         return {worker.local_rank: worker.id for worker, end in started if worker.id and not end.exit}
 
@@ -98,7 +98,6 @@ class RoundState:
         return frozenset(rank for rank, exit_ in ended if exit_ and exit_.kind is ExitKind.CLEAN)
 
     def result(self, state: WorkerState) -> RunResult:
-        """Return the result of the run."""
         if state is WorkerState.SUCCEEDED:
             return RunResult(state, {one.global_rank: None for one in self.group.workers[: len(self._exits)]})
         return RunResult(state, failures={one.rank: one for one in self.failures().values()})
@@ -110,14 +109,14 @@ class RoundState:
 
     @property
     def hung_ranks(self) -> set[int]:
-        """The local ranks that the agent terminated for a timeout."""
+        """The local ranks that timed out."""
         return {rank for rank, end in enumerate(self._exits) if end.hung}
 
     def _failure(self, worker: Worker) -> ProcessFailure | None:
         """Return a worker's failure, or None if it has not failed.
 
-        Being terminated by the agent at the end of a round is not a failure. However, a worker that had
-        already written its error file has failed, and its error may be the root cause.
+        A healthy worker that the agent terminates has not failed. A worker that wrote an error file before
+        the agent began terminating it has failed, and may be the root cause.
         """
         end, files = self._exits[worker.local_rank], self.files[worker.local_rank]
         error = read_error(files.error_file) if files.error_file else None

@@ -1,7 +1,7 @@
-"""``RoundCalls``: runs the agent's rendezvous calls on a separate thread, because they may block.
+"""Runs the agent's blocking rendezvous calls on a background thread.
 
-The results are posted as events to the agent's state machine (``core``). A round is one rendezvous and the
-run of the workers that follows it.
+The results are posted as events to the agent's state machine, ``AgentCore``. A *round* is one rendezvous and
+the attempt to run the workers that follows it. When a round is *canceled*, all nodes stop their workers.
 """
 
 from __future__ import annotations
@@ -20,12 +20,15 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
-"""How long to wait for an interrupted call to return."""
+"""How long ``end`` waits for the background thread to exit."""
 _JOB_WIDE_ENDINGS = (Ending.SUCCEEDED, Ending.FAILED)
 
 
 class RoundCalls:
-    """Calls the rendezvous, and passes each result to ``post``. Only ``end`` blocks."""
+    """An asynchronous wrapper around ``Rendezvous``.
+
+    Results go to the ``post`` callback. Only ``end`` blocks.
+    """
 
     def __init__(
         self,
@@ -37,22 +40,20 @@ class RoundCalls:
         self._rendezvous, self._readiness, self._post, self._events = rendezvous, readiness, post, events
         self._thread = JobThread("procguard-rounds")
         self.is_joining = False
-        """Whether this node is ready and waiting for other nodes."""
+        """Whether this node is waiting in the rendezvous for other nodes."""
         self._others_run = False
-        """Whether other nodes were still running when the exit barrier timed out."""
         self.error: Exception | None = None
-        """The error that occurred while joining a round or waiting in the exit barrier."""
+        """The exception from a failed rendezvous or exit barrier."""
         self.failure_reason = ""
-        """If the run has failed, the reason for which its last round was canceled on all nodes."""
+        """Why the last round was canceled. ``end`` sets this if the job failed."""
         rendezvous.on_called_off(lambda: post(core.RoundCanceled(rendezvous.called_off())))
 
     @property
     def worker_environment(self) -> Mapping[str, str]:
-        """The environment variables that the rendezvous provides for workers."""
         return self._rendezvous.worker_environment
 
     def waits_for(self) -> str:
-        """Describe what the next round waits for."""
+        """Describe why the rendezvous has not completed yet."""
         return self._rendezvous.waits_for()
 
     def join(self) -> None:
@@ -64,21 +65,24 @@ class RoundCalls:
         self._thread.call(lambda: self._post(core.FailureCounted(self._rendezvous.workers_failed(text))))
 
     def await_others(self, timeout_s: float) -> None:
-        """Report that the local workers have succeeded, and wait for the other nodes."""
+        """Report that the local workers have succeeded, and enter the exit barrier."""
         self._thread.call(lambda: self._await_others(timeout_s))
 
     def leave(self) -> None:
-        """Notify the other nodes that this one is leaving."""
         self._thread.call(self._rendezvous.leave)
 
     def end(self, outcome: Outcome) -> None:
-        """Leave, or end the run for all nodes. This interrupts a blocked call and takes a bounded time."""
+        """Interrupt any pending call and shut down, in bounded time.
+
+        If the job has succeeded or failed as a whole, close the rendezvous for all nodes. Otherwise, only
+        this node leaves.
+        """
         self._readiness.stop()
         if outcome.ending is Ending.FAILED:
             self.failure_reason = self._rendezvous.called_off()
         if outcome.ending in _JOB_WIDE_ENDINGS and not self._others_run:
             self._rendezvous.close(outcome.text or "all workers succeeded")
-        else:  # a node that was rejected, for example, must not end the job for the others
+        else:  # a local problem, such as being rejected, must not end the job for the other nodes
             self._rendezvous.leave()
         self._thread.close(CLOSE_TIMEOUT_S)
 
@@ -92,8 +96,7 @@ class RoundCalls:
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
             self._post(core.Joined(joined))
-            # AgentCore ignores RoundCanceled events until it receives Joined. If this round has already been
-            # canceled, post RoundCanceled again.
+            # AgentCore ignores a RoundCanceled event that arrives before Joined, so post it again.
             if why := self._rendezvous.called_off():
                 self._post(core.RoundCanceled(why))
         except RendezvousClosed as error:
@@ -114,7 +117,7 @@ class RoundCalls:
             return
         if not succeeded:
             if self._rendezvous.called_off():
-                return  # the cancellation callback posts the event
+                return  # the on_called_off callback has posted RoundCanceled
             self._others_run = True
             _log.warning("Stopped waiting for the other nodes. The exit code covers only this node's workers")
         self._post(core.OthersFinished())

@@ -1,6 +1,7 @@
-"""``python -m procguard.agent.run_path SCRIPT ARGUMENTS``: a worker of ``procguard-run --run-path``.
+"""The worker entry point for ``procguard-run --run-path``.
 
-The script runs as ``__main__``, and an uncaught exception is recorded for the agent.
+``python -m procguard.agent.run_path SCRIPT ARGUMENTS`` runs the script as ``__main__``, and writes an
+uncaught exception to the worker's error file.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from procguard.agent.files.error_files import record
 
 @record
 def main() -> None:
-    """Run the script."""
     del sys.argv[0]
     runpy.run_path(sys.argv[0], run_name="__main__")
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 DEFAULT_ROLE = "default"
 LOCAL_RANK_MACRO = "${local_rank}"
-"""In a worker's arguments, this is replaced with its local rank."""
+"""A placeholder in ``WorkerSpec.args`` that is replaced with each worker's local rank."""
 
 Entrypoint = Callable[..., Any] | str
 OnAgentDeath = Literal["keep", "kill"]
@@ -88,22 +88,21 @@ class WorkerSpec:
 
 
 class AgentOptions(NamedTuple):
-    """The arguments of ``LocalElasticAgent`` that its components need."""
+    """The ``LocalElasticAgent`` arguments that are passed on to its helper classes."""
 
     barrier_timeout_s: float
     shutdown_timeout_s: float
     restart_timeout_s: float
     """The time between SIGTERM and SIGKILL when workers are restarted."""
     stuck_timeout_s: float | None
-    """How long a worker may stay in uninterruptible sleep."""
+    """How long a worker may stay in uninterruptible sleep (D state)."""
     prefix: str | None
-    """The template for the prefix of each teed line of worker output."""
     on_agent_death: OnAgentDeath
     signal_names: str
     diagnoses: bool
-    """Whether Python workers report their collectives, stacks and exceptions."""
+    """Whether Python workers report their collectives, stacks and exceptions for root cause analysis."""
     preload: tuple[str, ...] | None
-    """Additional packages to import in the standby process from which workers restart. None: no standby."""
+    """Extra packages to import ahead of time, so that workers restart faster. None disables warm restarts."""
 
 
 @dataclass

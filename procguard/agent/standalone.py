@@ -1,4 +1,7 @@
-"""``StandaloneRendezvous``: the rendezvous of a single-node job."""
+"""An in-process implementation of the ``Rendezvous`` protocol for single-node jobs.
+
+A *round* is one attempt to run the workers. Each restart begins a new round.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from procguard.system.servers import HeldPort
 
 
 class StandaloneRendezvous:
-    """Forms each round (one attempt to run the workers) immediately, with a new free port for rank 0."""
+    """A rendezvous that completes immediately, because there are no other nodes to wait for."""
 
     def __init__(
         self,
@@ -33,7 +36,7 @@ class StandaloneRendezvous:
         self._lock = threading.Lock()
 
     def join(self) -> Round:
-        """Return the next round."""
+        """Return the next round, with a newly reserved ``MASTER_PORT``."""
         with self._lock:
             self._release_port()
             self._port = HeldPort()
@@ -41,18 +44,18 @@ class StandaloneRendezvous:
             return Round(number, self._restart_count, 0, (self._node,), LOOPBACK, self._port.port)
 
     def waits_for(self) -> str:
-        """Return an empty string, because there are no other nodes."""
+        """Return why ``join`` is blocked. Always empty, because it never blocks."""
         return ""
 
     def called_off(self) -> str:
-        """Return an empty string, because no other node can cancel the round."""
+        """Return why the round was canceled. Always empty, because no other node can cancel it."""
         return ""
 
     def on_called_off(self, callback: Callable[[], None]) -> None:
         """Ignore the callback, because rounds are never canceled."""
 
     def workers_failed(self, text: str) -> bool:
-        """Count a failure, and return whether a restart is allowed."""
+        """Count a worker failure, and return whether a restart is allowed."""
         if self._restart_count >= self._max_restarts:
             return False
         self._restart_count += 1
@@ -62,16 +65,13 @@ class StandaloneRendezvous:
         """Do nothing, because no other node is waiting."""
 
     def all_finished(self, timeout_s: float) -> bool:
-        """Return True, because there are no other nodes."""
         return True
 
     def close(self, reason: str) -> None:
-        """Release the port."""
         with self._lock:
             self._release_port()
 
     def leave(self) -> None:
-        """Release the port."""
         self.close("")
 
     def _release_port(self) -> None:

@@ -1,7 +1,8 @@
-"""Serves torch's default store on request from rank 0. See ``procguard.agent.hook.default_store``.
+"""Hosts the ``TCPStore`` of ``init_process_group`` outside rank 0, so that the store outlives that rank.
 
-The store is torch's own ``TCPStore``, in a separate process, because the agent does not import torch. That
-process is reused across restarts, so it imports torch only once.
+Rank 0 asks the agent to open the store (see ``procguard.agent.hook.default_store``). The agent does not
+import torch, so it runs the store in a subprocess. The subprocess is reused across worker restarts, so it
+imports torch only once.
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ BUSY_TIMEOUT_S = 1.0
 
 
 class StoreHost:
-    """Listens for rank 0's requests at ``path``. Raises ``OSError``."""
+    """Listens for rank 0's requests on the Unix socket ``path``. Raises ``OSError`` if it cannot bind."""
 
     def __init__(self, path: Path) -> None:
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket | None = None
         self._lock = threading.Lock()
-        """Held during a request to the store process."""
+        """Serializes requests to the subprocess."""
         self._is_closed = False
         self._listener = socket.socket(socket.AF_UNIX)
         try:
@@ -51,7 +52,10 @@ class StoreHost:
         self._thread.start()
 
     def end_round(self) -> None:
-        """Close the current rendezvous round's store. Call this before any node can restart its workers."""
+        """Close the store, but keep the subprocess for reuse.
+
+        Call this before any node restarts its workers.
+        """
         while not self._lock.acquire(timeout=BUSY_TIMEOUT_S):
             self._kill()
         try:
@@ -61,7 +65,7 @@ class StoreHost:
             self._lock.release()
 
     def close(self) -> None:
-        """Terminate the store's process."""
+        """Stop listening and terminate the subprocess."""
         self._is_closed = True
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
@@ -77,14 +81,15 @@ class StoreHost:
                 worker = self._listener.accept()[0]
             except OSError:
                 with suppress(OSError):
-                    self._listener.shutdown(socket.SHUT_RDWR)  # rank 0 must not wait for an answer
+                    # Refuse connections, so that rank 0 does not hang
+                    self._listener.shutdown(socket.SHUT_RDWR)
                 return
             with worker, suppress(OSError, ValueError):
                 worker.settimeout(ANSWER_TIMEOUT_S)
                 request = channel.receive(worker)
                 with self._lock:
                     problem = self._open(request)
-                channel.send(worker, not problem)  # fails if the worker has been stopped meanwhile
+                channel.send(worker, not problem)  # the reply fails if rank 0 has exited in the meantime
                 if problem:
                     _log.warning("Rank 0 serves the default store, which will close with it: %s", problem)
 
@@ -101,8 +106,8 @@ class StoreHost:
         return self._call({key: request[key] for key in ("path", "port", "use_libuv")}, OPEN_TIMEOUT_S)
 
     def _start(self, python: str, environment: dict[str, str]) -> None:
-        # This environment variable marks the processes that are terminated along with a worker. Give the
-        # store process the agent's value instead of the worker's, so that the store outlives the worker.
+        # When a worker is terminated, so is every process that has the worker's value of START_VARIABLE in
+        # its environment. Give the subprocess the agent's value, so that it survives.
         environment[START_VARIABLE] = str(Variable(START_VARIABLE, str).read(os.environ) or "")
         self._control, theirs = socket.socketpair()
         with theirs, fork_lock:

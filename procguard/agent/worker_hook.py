@@ -1,7 +1,7 @@
-"""Enables the worker hook through environment variables, and queries it.
+"""The agent's side of the worker hook: installs it through environment variables, and queries it.
 
-The *hook* is code that ``procguard-run`` loads into each Python worker before the script starts. A *round*
-lasts from a start of the workers until they are stopped or restarted.
+The *hook* is code that ``procguard-run`` loads into each Python worker before the script starts. It answers
+the agent's queries on a Unix socket. A *round* is one attempt to run the workers.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ STORE = "store.sock"
 
 
 class WorkerHook:
-    """Owns the directory of the workers' sockets, which only this user can access.
+    """Configures the hooks, and owns the private temporary directory that holds their sockets.
 
     Args:
-        diagnose: Whether workers report collectives, stacks and exceptions.
-        log_imports: Whether workers record their imports, which a standby process preloads to restart faster.
-        hosts_store: Whether this process serves torch's default store in place of rank 0. Ignored unless
+        diagnose: Whether workers report their collectives, stacks and exceptions.
+        log_imports: Whether workers record their imports, so that the agent can preload them for a restart.
+        hosts_store: Whether the agent, instead of rank 0, hosts the default ``TCPStore``. Ignored unless
             ``diagnose`` or ``log_imports`` is set.
         interval_s: How often workers check their collectives for progress.
     """
@@ -54,18 +54,18 @@ class WorkerHook:
                 _log.warning("Hang diagnosis and warm restarts are unavailable: %s", error)
 
     def begin_round(self) -> None:
-        """Delete the files of the previous workers."""
+        """Delete the sockets and other files that the previous round's hooks left behind."""
         for path in self._directory.glob("[0-9]*") if self._directory else ():
             path.unlink(missing_ok=True)
 
     def repair(self) -> None:
-        """Recreate the directory if it was deleted. Each hook then recreates its socket and other files."""
+        """Recreate the socket directory if it was deleted. The hooks then recreate their own files in it."""
         if self._directory:
             with suppress(OSError):
                 self._directory.mkdir(0o700, parents=True)
 
     def is_running_in(self, pid: int) -> bool:
-        """Return False if a process's hook has stopped, for example because the script closed its socket."""
+        """Return False if the hook in ``pid`` has stopped, e.g. because the script closed its socket."""
         for path in self._directory.glob(f"*-{pid}.sock") if self._directory else ():
             try:
                 query_hook(path, "import count", 0.1)
@@ -74,12 +74,12 @@ class WorkerHook:
         return True
 
     def end_round(self) -> None:
-        """Close the store of the previous workers."""
+        """Close the ``TCPStore``, if the agent hosts it."""
         if self._store:
             self._store.end_round()
 
     def environment(self, local_rank: int, inherited: Mapping[str, str], progress: str) -> dict[str, str]:
-        """Return the variables that load the hook. ``progress`` is the socket for its reports."""
+        """Return the environment variables that load and configure the hook in a worker."""
         if self._directory is None:
             return {}
         settings = {
@@ -93,7 +93,7 @@ class WorkerHook:
         return {hook.VARIABLE: json.dumps(settings), "PYTHONPATH": os.pathsep.join(paths)}
 
     def processes(self, local_rank: int) -> dict[int, Path]:
-        """Return the socket of each Python process of a worker by PID, newest first."""
+        """Return the hook sockets of a worker and its Python subprocesses, newest first."""
         with suppress(OSError):
             paths = self._directory.glob(f"{local_rank}-*.sock") if self._directory else ()
             newest_first = sorted(paths, key=lambda path: -path.stat().st_mtime_ns)
@@ -102,7 +102,7 @@ class WorkerHook:
 
 
 def query_hook(path: Path, request: str, timeout_s: float) -> Any:
-    """Send a request to a worker's hook. Raises ``TimeoutError``, or ``OSError`` if it has exited."""
+    """Return the hook's reply. Raises ``TimeoutError``, or ``OSError`` if the worker has exited."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(timeout_s)
         with channel.short_path(str(path)) as address:

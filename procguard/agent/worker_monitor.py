@@ -1,6 +1,8 @@
-"""``WorkerMonitor``: detects hung workers, and collects the evidence for a diagnosis.
+"""Detects hung workers for the agent, and collects their stacks and exits for root cause analysis.
 
-A *round* is one run of the workers on all nodes. Each restart of the workers begins a new round.
+A *round* is one attempt to run the workers on all nodes. A node's *idle time* is the time since any of its
+workers last made progress. The *progress timeout* expires when all nodes have been idle for too long. Workers
+can pause this timeout, which keeps their node's idle time at zero.
 """
 
 from __future__ import annotations
@@ -30,22 +32,19 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 NOTE = struct.Struct(">Qd?")
-"""A node's message: the round number, its idle time, and whether it requests the other nodes' idle times.
-
-A node's *idle time* is the time since one of its workers last made progress or paused the progress timeout.
-"""
+"""The wire format: round number, idle time in seconds, and whether the other nodes should publish theirs."""
 INTERVALS = 2
-"""The time between exchanges with the other nodes, in multiples of ``StepWatch.interval_s``."""
+"""How often the nodes exchange idle times, in multiples of ``StepWatch.interval_s``."""
 
 
 class WorkerMonitor:
     """Monitors one node's workers until ``stack`` closes. Call it only from the agent's main thread.
 
     Args:
-        directory: The run directory, if there is one.
-        share: Exchanges data with the other nodes. None if the rendezvous does not support that.
-        post: Passes an event to the main thread. That thread calls ``on_hang`` for a ``Hang`` (one process's
-            timeout) and ``on_stall`` for a ``Stall`` (the progress timeout of the whole round).
+        directory: The job's log directory, if there is one.
+        exchange_values: Publishes this node's value and returns those of all nodes. None if the rendezvous
+            backend cannot do this.
+        post: Queues an event for the main thread, which passes it to ``on_hang`` or ``on_stall``.
     """
 
     def __init__(
@@ -74,12 +73,10 @@ class WorkerMonitor:
         self.liveness = Liveness(os.environ, directory, options.stuck_timeout_s, steps, post, stack)
 
     def begin_round(self) -> None:
-        """Begin collecting evidence for the workers of the current round."""
         self.hook.begin_round()
         self.investigator.begin_round(self._state.round, self._state.group.workers)
 
     def check(self, *, is_round_active: bool) -> None:
-        """Run the periodic checks."""
         self.liveness.check(self._state.pids)
         self.hook.repair()
         if is_round_active:
@@ -88,16 +85,19 @@ class WorkerMonitor:
                 self._other_nodes.check(self._state.round.number)
 
     def on_hang(self, hang: Hang, workers: Workers) -> core.WorkerHangs | None:
-        """Log one worker's timeout, and return an event if the round must fail.
+        """Handle the timeout of a single worker.
 
-        If a timer set with torch's ``FileTimerClient`` has expired, also send the worker that timer's signal.
+        Return an event for the agent, unless a warning is enough.
+
+        If the timeout is a timer set with torch's ``FileTimerClient``, also send the worker that timer's
+        signal.
         """
         rank = owner_of(hang.pid, {pid: rank for rank, pid in self._state.pids.items()})
         if hang.timer is not None:
             fields = {"scope_id": hang.timer.scope, "expiration_time": hang.timer.expires_at}
             fields |= {"signal": hang.timer.signal, "worker_pid": hang.pid, "local_rank": rank}
             self._events.write("timer expired", **fields)
-        if rank is None:  # the process has already exited, or belongs to none of this agent's workers
+        if rank is None:  # the hung process has already exited, or does not belong to a worker
             return None
         path = self._state.save_stacks(rank, hang.stacks)
         if hang.why:
@@ -111,9 +111,9 @@ class WorkerMonitor:
         return core.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_stuck=hang.is_stuck)
 
     def on_stall(self, stall: Stall) -> core.WorkerHangs | None:
-        """Log an expired progress timeout, and mark the culprits as hung.
+        """Handle an expired progress timeout: mark the blamed workers as hung, and return an event.
 
-        Return None if ``stall`` is outdated.
+        Return None if ``stall`` is from an earlier round, or if all workers have exited.
         """
         running, workers = self._state.pids, self._state.group.workers
         if stall.round is not self._state.round or not running:
@@ -128,17 +128,17 @@ class WorkerMonitor:
         return core.WorkerHangs(min(hung), text)
 
     def record_exits(self) -> None:
-        """Add the workers' exits to the evidence, except those that the agent forced after a timeout."""
+        """Pass the workers' exits to the analysis. Skip hung workers, unless they recorded an error."""
         failures, hung = self._state.failures(), self._state.hung_ranks
         own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}
         self.investigator.stop_ends(own, self._state.finished - hung)
 
 
 class OtherNodes:
-    """Exchanges the nodes' idle times through the lighthouse, so that progress on any node counts for all.
+    """Exchanges idle times between nodes, so that progress on any node resets the progress timeout on all.
 
-    Each node publishes a small message (``NOTE``). The message is empty unless some node has been idle for a
-    quarter of the progress timeout. Total traffic is therefore usually linear in the number of nodes.
+    To limit traffic, the nodes publish empty messages until one of them has been idle for a quarter of the
+    timeout. That node then asks all nodes to publish their idle times.
     """
 
     def __init__(self, steps: StepWatch, share: Share) -> None:
@@ -149,7 +149,7 @@ class OtherNodes:
         self._is_requested = self._was_answered = False
 
     def check(self, round_number: int) -> None:
-        """Call regularly while a round with several nodes is active."""
+        """Start an exchange in the background if it is time for one. Call this periodically."""
         now = time.monotonic()
         if now >= self._due_at and (self._exchanging is None or self._exchanging.done()):
             self._due_at = now + INTERVALS * self._steps.interval_s
@@ -160,8 +160,8 @@ class OtherNodes:
         note = NOTE.pack(round_number, idle_s, is_requesting) if is_requesting or self._is_requested else b""
         values = self._share("progress", note)
         if values is None:
-            # The lighthouse is unreachable, so this node cannot see whether another node has paused the
-            # timeout. Do not count this time as idle.
+            # The rendezvous server is unreachable. Another node may have paused the timeout without this node
+            # knowing, so reset the idle time.
             if self._was_answered:
                 self._steps.on_other_nodes(0.0)
             return
