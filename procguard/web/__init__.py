@@ -1,7 +1,7 @@
-"""The HTTP API and dashboard, for operators, scripts, and remote launchers.
+"""ProcGuard's HTTP API and web dashboard.
 
-Start with ``server``, which runs them on a background thread. ``routes/`` implements the endpoints, ``app``
-assembles them, and ``access/`` authenticates requests. ``page/`` holds the dashboard's files.
+``server`` is the entry point, and serves both from a background thread. ``routes/`` implements the endpoints,
+``app`` assembles them, and ``access/`` authenticates requests. ``page/`` holds the dashboard's static files.
 """
 
 from __future__ import annotations

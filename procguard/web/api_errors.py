@@ -1,4 +1,4 @@
-"""API error responses: an HTTP status and ``{"error": {"what", "why", "remedy"}}``."""
+"""Error responses of the HTTP API. The body is ``{"error": {"what": ..., "why": ..., "remedy": ...}}``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ErrorBody(BaseModel):
 
 
 class ApiError(Exception):
-    """An exception that becomes an error response."""
+    """Raise this in a route to send an error response."""
 
     def __init__(
         self, status: int, what: str, why: str = "", remedy: str = "", headers: dict[str, str] | None = None
@@ -53,9 +53,9 @@ _STATUSES: tuple[tuple[type[Exception], int, str], ...] = (
 
 
 def as_api_error(error: Exception, status: int | None = None) -> ApiError:
-    """Convert an exception to a response. The text after the message's last semicolon becomes ``remedy``.
+    """Convert an exception to an ``ApiError``. By default, ``status`` depends on the exception's type.
 
-    ``status`` overrides the default status for the exception's type.
+    A message of the form "problem; suggested fix" is split into ``what`` and ``remedy``.
     """
     why = ""
     if status is None:
@@ -67,7 +67,7 @@ def as_api_error(error: Exception, status: int | None = None) -> ApiError:
 
 
 def validation_error(errors: Sequence[Any]) -> ApiError:
-    """Return the response for pydantic's validation ``errors`` in a body or parameter."""
+    """Convert pydantic's validation errors to a 422 error."""
     if errors[0]["type"] == "json_invalid":
         place, why = errors[0]["loc"][-1], errors[0].get("ctx", {}).get("error", "")
         return invalid_json_error(f"{why}, character {place}")
@@ -77,5 +77,4 @@ def validation_error(errors: Sequence[Any]) -> ApiError:
 
 
 def invalid_json_error(why: str) -> ApiError:
-    """Return the response for a body that is not valid JSON."""
     return ApiError(422, "the body is not valid JSON", why, "see /docs for the request schema")

@@ -23,7 +23,7 @@ API_PAGE = Path(__file__).parent / "api_page"
 SWAGGER = ("fastapi_offline", "static")
 """The package that ships Swagger UI, and its asset directory."""
 TAGS = ("guard", "logs", "failures", "workers of other machines", "lighthouse", "health")
-"""The route groups, in the order of the API documentation."""
+"""The OpenAPI tags, in display order."""
 _INLINE_SCRIPT = (PAGE / "index.html").read_text("utf-8").partition("<script>")[2].partition("</script>")[0]
 _INLINE_SCRIPT_HASH = base64.b64encode(hashlib.sha256(_INLINE_SCRIPT.encode()).digest()).decode()
 HEADERS = {
@@ -39,7 +39,6 @@ HEADERS = {
 
 
 def make_app(routers: Sequence[APIRouter]) -> FastAPI:
-    """Return an application that serves these routers and the dashboard."""
     app = _App(
         title="ProcGuard",
         version=procguard.__version__,
@@ -74,7 +73,6 @@ class _App(FastAPI):
     """An application that takes each route's OpenAPI summary from the first paragraph of its docstring."""
 
     def openapi(self) -> dict[str, Any]:
-        """Return the OpenAPI schema, which is built once."""
         if self.openapi_schema is None:
             schema = super().openapi()
             routes = [route for methods in schema["paths"].values() for route in methods.values()]
@@ -102,7 +100,6 @@ class _JsonLine(JSONResponse):
 
 
 def _sender(file: Path) -> Callable[[], Awaitable[Response]]:
-    """Return a route handler that serves a file."""
 
     async def send() -> Response:
         return FileResponse(file, headers={"Cache-Control": "no-cache"})
@@ -138,7 +135,7 @@ async def _handle_http_error(request: Request, error: Exception) -> Response:
 
 
 async def _handle_internal_error(request: Request, error: Exception) -> Response:
-    """Respond with status 500. ``Gate`` logs the exception."""
+    """The exception is not logged here, because the ``Gate`` middleware logs it."""
     return _answer(
         ApiError(500, "internal server error", "see the server log for details", "please report this bug")
     )

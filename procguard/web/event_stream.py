@@ -1,7 +1,7 @@
-"""Sends server-sent events to many clients from a single poll of the guard.
+"""Streams the events of the guard (the process supervisor) to HTTP clients as server-sent events (SSE).
 
-Polling runs only while a client is connected. A client that falls behind is disconnected, and can resume from
-its last event ID.
+One task polls the guard on behalf of all clients, and only while at least one is connected. A client that
+falls behind is disconnected, and can resume from its last event ID.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ POLL_INTERVAL_S = 0.1
 KEEP_ALIVE_S = 15.0
 """The idle time after which an SSE comment is sent, to keep proxies connected and to detect dead clients."""
 CHUNKS_COUNT_MAX = 100
-"""The queue limit per client."""
 READERS_COUNT_MAX = 200
 
 
@@ -47,10 +46,10 @@ class _Reader:
 
 
 class EventStream:
-    """The guard's event stream. Use it only on the server's event loop.
+    """Fans out the guard's events to the connected clients. Use it only on the server's event loop.
 
     Args:
-        started: A number that is unique to this start of the guard.
+        run_id: Changes whenever the guard restarts. Event IDs have the form ``<run_id>-<sequence number>``.
     """
 
     def __init__(self, guard: GuardApi, snapshots: Snapshots, pools: Pools, started: int) -> None:
@@ -68,14 +67,14 @@ class EventStream:
 
     @property
     def is_full(self) -> bool:
-        """Whether the client limit is reached."""
         return len(self._readers) >= READERS_COUNT_MAX
 
     async def read(self, last_id: str, count: int, status: bool) -> AsyncIterator[bytes]:
-        """Yield past events, and then new events as they occur.
+        """Replay past events, and then yield new ones as they occur.
 
-        The past events are those after ``last_id``. Without a valid ID, they are the last ``count`` events.
-        If ``status`` is true, also yield the guard's full status once, and then each change to it.
+        The replay starts after ``last_id``. If that ID is missing or malformed, the last ``replay_count``
+        events are replayed. With ``include_status``, the stream also carries one full status snapshot,
+        followed by diffs.
         """
         reader = _Reader(self._seq_of(last_id), count, status)
         self._readers.add(reader)
@@ -96,7 +95,6 @@ class EventStream:
             self._readers.discard(reader)
 
     def close(self) -> None:
-        """End all streams."""
         self.closed = True
         for reader in self._readers:
             while not reader.chunks.empty():
@@ -106,10 +104,9 @@ class EventStream:
             self._task.cancel()
 
     def _seq_of(self, last_id: str) -> int | None:
-        """Return the sequence number after which to resume the stream.
+        """Return the sequence number in an event ID, or None if the ID is malformed.
 
-        The result is None if ``last_id`` is not a valid event ID, and 0 if it is from an earlier run of the
-        guard.
+        An ID from before the guard restarted yields 0, so that the client replays from the beginning.
         """
         started, _, seq = last_id.partition("-")
         if not (started.isdecimal() and seq.isdecimal()):
@@ -119,7 +116,7 @@ class EventStream:
     async def _run(self) -> None:
         try:
             while self._readers:
-                with suppress(ProcGuardError):  # the guard is shutting down
+                with suppress(ProcGuardError):  # polling fails while the guard shuts down
                     await self._poll()
                 with suppress(asyncio.TimeoutError):
                     await asyncio.wait_for(self._poll_now.wait(), POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Builds the web server from a guard's configuration."""
+"""Builds the web server of a guard (the process supervisor) from its configuration."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from procguard.web.server import WebServer
 def guard_server(
     config: GuardConfig, guard: GuardApi, remote: RemoteApi, directory: Path, has_started: Callable[[], bool]
 ) -> WebServer:
-    """Return a server that has not been started yet.
+    """Create the server without starting it.
 
     Args:
-        remote: The guard's API for the ``procguard-worker`` processes that run remote workers.
+        remote: The API through which ``procguard-worker`` processes on other machines reach the guard.
         directory: The guard's state directory.
-        has_started: Returns whether the guard has taken control of its workers.
+        has_started: Returns whether the guard has finished starting up.
 
     Raises:
-        ConfigError: The lighthouse key cannot be read.
+        ConfigError: The key for authenticating to the lighthouse (the quorum server) cannot be read.
     """
     lighthouse = lighthouse_of(config)
     logs_to_console = config.logging.file is None or own_descriptor(config.logging.file) in (1, 2)

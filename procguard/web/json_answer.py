@@ -11,7 +11,7 @@ _ANY: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 def as_json(value: Any) -> bytes:
-    """Serialize records, enums, tuples, and plain values as compact JSON."""
+    """Serialize a value as compact JSON. Dataclasses and enums are supported."""
     return _ANY.dump_json(value, warnings=False)
 
 

@@ -1,7 +1,7 @@
-"""``python -m procguard.web.lighthouse_page OPTIONS``: the dashboard process that a lighthouse starts.
+"""The subprocess that serves the dashboard of a lighthouse (the quorum server).
 
-``OPTIONS`` is JSON from ``lighthouse.page_process``. The process exits on SIGTERM. The kernel also kills
-the process when the lighthouse exits (see ``HelperProcess``), which frees the port for the next lighthouse.
+``lighthouse.page_process`` runs it as ``python -m procguard.web.lighthouse_page OPTIONS_JSON``. It exits on
+SIGTERM, and is killed if the lighthouse dies, so that a restarted lighthouse can reuse the port.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def main(text: str) -> int:
     options = json.loads(text)
     signal.signal(signal.SIGTERM, lambda number, frame: os._exit(0))
 
-    # These imports are slow, so the signal handler is installed first.
+    # Defer the slow imports until the SIGTERM handler is installed.
     import socket
     from pathlib import Path
 

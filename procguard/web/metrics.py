@@ -1,4 +1,4 @@
-"""Converts status snapshots to metrics that follow Prometheus's naming and unit conventions."""
+"""Exports the status of the guard (process supervisor) and lighthouse (quorum server) to Prometheus."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def exposition(guard: GuardSnapshot | None, lighthouse: Snapshot | None, *, has_
     """Return the metrics in the Prometheus text format.
 
     Args:
-        guard: None if the server has only a lighthouse.
-        lighthouse: None if no lighthouse responded.
+        guard: The guard's status, or None if this server has no guard.
+        lighthouse: The lighthouse's status, or None if it is unreachable or not configured.
         has_lighthouse: Whether a lighthouse is configured.
     """
     registry = CollectorRegistry()

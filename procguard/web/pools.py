@@ -1,7 +1,7 @@
-"""Thread pools for blocking calls, which keep the event loop responsive.
+"""Thread pools that keep blocking calls off the web server's event loop.
 
-Reads, file operations, and commands have separate pools, so that neither a worker that takes ten minutes to
-stop nor a hung disk blocks status requests.
+In-memory reads, file I/O and commands use separate pools, so that a hung disk or a slow command cannot starve
+status requests.
 """
 
 from __future__ import annotations
@@ -54,11 +54,10 @@ class Pools:
         return await self._reads.run(call)
 
     async def use_files(self, call: Callable[[], T]) -> T:
-        """Run a call that performs I/O."""
         return await self._files.run(call)
 
     async def command(self, call: Callable[[], T]) -> T:
-        """Run a command, which may take a long time."""
+        """Run an operator command, such as stopping a worker, which may block for minutes."""
         return await self._commands.run(call)
 
     def close(self) -> None:

@@ -1,4 +1,8 @@
-"""Serves HTTP on a background thread, so that clients cannot block the guard."""
+"""Runs the HTTP API and dashboard on a background thread, so that clients cannot block the host process.
+
+The server exposes a *guard* (the process supervisor), a *lighthouse* (the quorum server), or both. A
+*launcher* is a ``procguard-worker`` process that runs a worker on another machine for the guard.
+"""
 
 from __future__ import annotations
 
@@ -50,12 +54,12 @@ class WebServer:
     Args:
         config: The address and access settings.
         guard: The guard to show and control, or None for a standalone lighthouse.
-        remote: The API for launchers. If None, they cannot register.
+        remote: The guard's API for launchers. If None, launchers cannot register.
         lighthouse: The lighthouse to show, if any.
         directory: Where to save the API token, if the server generates one.
         has_started: Returns whether the guard is ready. Called frequently from the server's thread.
         listener: A socket that is already listening, to use instead of binding one.
-        logs_to_console: False if the log goes to a file. A generated token is then also printed to stderr.
+        logs_to_console: Whether logs go to the console. If not, a generated token is printed to stderr.
     """
 
     def __init__(
@@ -84,7 +88,8 @@ class WebServer:
             snapshots = Cached(lambda: self._pools.read(guard.status), STATUS_AGE_S_MAX)
             stream = EventStream(guard, snapshots, self._pools, int(time.time() * 1000))
             logs = LogRoutes(guard, self._pools)
-            if remote is not None:  # launcher routes go first, because their paths are more specific
+            # Register the launcher routes first, because their paths are more specific.
+            if remote is not None:
                 self._launchers = LauncherRoutes(remote, snapshots, self._pools)
                 self._closers.append(self._launchers.close)
                 routers.append(self._launchers.router())
@@ -124,9 +129,9 @@ class WebServer:
             lifespan="off",
             loop="asyncio",
             log_config=None,
-            # At a lower log level, any client could flood the log. ``Gate`` logs internal errors itself.
+            # Silence uvicorn so that clients cannot flood the log. Our middleware logs internal errors.
             log_level="critical",
-            access_log=False,  # a URL may hold a token
+            access_log=False,  # URLs may contain the token
             proxy_headers=False,  # use the real peer address, not a forwarded one
             server_header=False,
             headers=list(HEADERS.items()),
@@ -183,7 +188,7 @@ class WebServer:
         return listener
 
     def _announce(self, *, is_generated: bool) -> None:
-        """Log the dashboard URL and the command that connects a launcher."""
+        """Log the dashboard URL and the command line for starting a launcher."""
         config = self._config
         scheme = "https" if config.certfile else "http"
         is_local = config.host in ("127.0.0.1", "::1", "localhost")

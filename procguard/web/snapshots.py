@@ -1,4 +1,4 @@
-"""A short-lived cache that concurrent requests share, and diffs between snapshots of a guard's status."""
+"""Caches and diffs status snapshots of the guard (the process supervisor) for the web server."""
 
 from __future__ import annotations
 
@@ -13,16 +13,11 @@ from procguard.web.json_answer import as_json
 T = TypeVar("T")
 
 STATUS_AGE_S_MAX = 0.25
-"""The minimum time between worker status samples, regardless of the number of clients."""
+"""How long a snapshot is cached. This bounds the load on the guard, however many clients poll."""
 
 
 class Cached(Generic[T]):
-    """Caches the result of an async call. Use it only on the server's event loop.
-
-    Args:
-        fetch: Fetches a new value.
-        age_s_max: How long a value stays valid, in seconds.
-    """
+    """Caches the result of ``fetch`` for ``age_s_max`` seconds. Use it only on the server's event loop."""
 
     def __init__(self, fetch: Callable[[], Awaitable[T]], age_s_max: float) -> None:
         self._fetch = fetch
@@ -44,7 +39,6 @@ class Cached(Generic[T]):
             raise
 
     def forget(self) -> None:
-        """Invalidate the cache after a change."""
         self._answer = None
 
 

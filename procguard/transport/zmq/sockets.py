@@ -1,7 +1,7 @@
-"""Opens and binds ZeroMQ sockets, and defines all of their options and limits.
+"""Opens and binds the ZeroMQ sockets between the lighthouse (the quorum server) and its clients.
 
 libzmq's defaults can drop messages silently, use unbounded memory or hang at exit, so every relevant option
-is set explicitly. A *listener* is a client that subscribes to the lighthouse's failure notifications.
+is set explicitly. A *subscriber* is a client that receives the lighthouse's failure notifications.
 """
 
 from __future__ import annotations
@@ -26,26 +26,18 @@ CONNECT_TIMEOUT_MS = 2000
 RECONNECT_MS = 20
 RECONNECT_MS_MAX = 250
 BACKLOG_COUNT = 4096
-"""The listen backlog. It is large because all members reconnect simultaneously after a restart."""
+"""Large, because all clients reconnect simultaneously after a lighthouse restart."""
 PEER_QUEUE_COUNT_MAX = 128
-"""Frames queued at the lighthouse per member and direction.
-
-The limit is small because each frame may be ``FRAME_BYTES_MAX`` long.
-"""
+"""The lighthouse's high-water mark per client. It is low because a frame may be ``FRAME_BYTES_MAX`` long."""
 MEMBER_QUEUE_COUNT_MAX = 1000
 NOTICE_QUEUE_COUNT_MAX = 250
-"""Notifications queued per listener. A listener that falls further behind loses some and requests a resync.
+"""The high-water mark per subscriber. Beyond it, notifications are dropped and the subscriber resyncs.
 
-A full queue fits in libzmq's initial allocation, so 1,000 listeners that never read cost only 16 MiB.
+At this size, a full queue fits in libzmq's initial allocation, so 1,000 stalled subscribers cost only 16 MiB.
 """
 SUBSCRIPTION_BYTES_MAX = ONE_WAY_BYTES_MAX = 2048
-"""The largest frame that a listener can send on its notification connection.
-
-The lighthouse enforces ``SUBSCRIPTION_BYTES_MAX``. A client sends a message that needs no reply on that
-connection only if the message fits in ``ONE_WAY_BYTES_MAX``.
-"""
+"""The largest frame that a subscriber may send upstream: a subscription, or a message that needs no reply."""
 CURVE_BYTES = 33
-"""Encryption overhead per frame."""
 WAIT_S_MAX = 3600.0
 PORT_MAX = (1 << 16) - 1
 EPHEMERAL_PORTS_FILE = "/proc/sys/net/ipv4/ip_local_port_range"
@@ -59,7 +51,7 @@ Options = dict[int, int | bytes]
 EVERY_SOCKET: Options = {
     zmq.LINGER: LINGER_MS,
     zmq.HANDSHAKE_IVL: HANDSHAKE_MS,
-    # Detect an unreachable machine within 25 s. ``TCP_MAXRT`` covers connections with unacknowledged data.
+    # TCP keepalive detects an unreachable host within 25 s. ``TCP_MAXRT`` covers unacknowledged data.
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 10,
     zmq.TCP_KEEPALIVE_INTVL: 5,
@@ -69,9 +61,8 @@ EVERY_SOCKET: Options = {
 }
 SERVER: Options = {
     zmq.BACKLOG: BACKLOG_COUNT,
-    # Setting a ZAP domain, even without a handler, makes libzmq reject protocols older than ZMTP 3, which it
-    # otherwise accepts without a handshake. This also rejects HTTP requests, which resemble those protocols.
-    # ProcGuard peers are unaffected.
+    # Set a ZAP (authentication) domain so that libzmq rejects protocols older than ZMTP 3. Otherwise, it
+    # would accept them without a handshake, and mistake stray HTTP requests for such a protocol.
     zmq.ZAP_DOMAIN: b"procguard",
 }
 ROUTER: Options = SERVER | {
@@ -102,7 +93,7 @@ def server_context() -> Context:
     """Return a context with zero-copy receive disabled, for servers that queue frames from many peers.
 
     By default, a queued frame pins the 8 KiB buffer that it was received into, even if it is a 60-byte
-    heartbeat. After a burst from 1,000 members, copying reduces memory from 173 to 96 MiB at the same speed.
+    heartbeat. After a burst from 1,000 clients, copying reduces memory from 173 to 96 MiB at the same speed.
     """
     context: Context = zmq.Context(io_threads=1)
     with suppress(zmq.ZMQError):  # an older libzmq just uses more memory
@@ -111,7 +102,7 @@ def server_context() -> Context:
 
 
 def open_socket(context: Context, kind: int, options: Options, keys: Options | None = None) -> Socket:
-    """Create a socket with the common options, these options, and optional CURVE keys."""
+    """Create a socket with ``COMMON_OPTIONS`` plus ``options``. ``keys`` enables CURVE encryption."""
     chosen = EVERY_SOCKET | options | (keys or {})
     if keys:  # the size limit applies to the encrypted frame
         chosen[zmq.MAXMSGSIZE] = int(chosen.get(zmq.MAXMSGSIZE, -1)) + CURVE_BYTES
@@ -122,14 +113,13 @@ def open_socket(context: Context, kind: int, options: Options, keys: Options | N
 
 
 class Advice(NamedTuple):
-    """Suggested fixes for bind errors. Each server has its own, because the option names differ."""
+    """Suggested fixes to append to bind errors. Each server has its own, naming its CLI options."""
 
     in_use: str
-    """What to do if the port is in use."""
     port: str
     """How to choose another port, such as "with --port"."""
     address: str
-    """What to do about any other error, such as an address of another machine."""
+    """The hint for all other errors, such as a non-local address."""
 
 
 LIGHTHOUSE_ADVICE = Advice(
@@ -146,7 +136,7 @@ def bind_socket(server: Socket, bind: str, port: int, advice: Advice = LIGHTHOUS
     """Bind a socket and return its port. Port 0 picks a free one.
 
     Raises:
-        UsageError: the address is not of this machine, or the port is in use or not allowed.
+        UsageError: The address is not local, or the port is in use or privileged.
     """
     _check_port(port, advice)
     address = _address(bind)
@@ -159,12 +149,16 @@ def bind_socket(server: Socket, bind: str, port: int, advice: Advice = LIGHTHOUS
 
 
 def listen_together(servers: Sequence[Socket], reference: Socket, bind: str, port: int) -> int:
-    """Bind all sockets to one port on the address of ``reference``, and return the port.
+    """Bind all ``servers`` to one port with ``SO_REUSEPORT``, and return the port.
 
-    The kernel distributes connections among them. Port 0 picks a free one.
+    The kernel load-balances connections across the sockets. Port 0 picks a free port.
+
+    Args:
+        reference: A socket that is already bound. The servers listen on the same IP address.
+        bind: The configured address, for error messages only.
 
     Raises:
-        UsageError: the port is in use or not allowed. ``bind`` is used only in this message.
+        UsageError: The port is in use or privileged.
     """
     _check_port(port, LIGHTHOUSE_ADVICE)
     host = _last_endpoint(reference)[0]
@@ -198,7 +192,7 @@ def _listen_shared(host: str, port: int) -> socket.socket:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        # Mark the socket, so that forked children close it (see ``after_fork``).
+        # Tag the socket with a distinctive ``SO_SNDBUF``, so that forked children can find and close it.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MARK_BYTES)
         listening.setblocking(False)
         listening.bind(address)
@@ -210,7 +204,6 @@ def _listen_shared(host: str, port: int) -> socket.socket:
 
 
 def _last_endpoint(server: Socket) -> tuple[str, int]:
-    """Return the host and port that the socket is bound to."""
     host, _, port = server.get_string(zmq.LAST_ENDPOINT).rstrip("\0").removeprefix("tcp://").rpartition(":")
     return host.strip("[]"), int(port)
 
@@ -220,26 +213,25 @@ def endpoint(host: str, port: int | str) -> str:
 
 
 def endpoint_from_shared_port(host: str, port: int) -> str:
-    """Return a connect endpoint for an outgoing connection whose local port a server can still bind.
+    """Return an endpoint for ``connect`` that makes libzmq set ``SO_REUSEADDR`` on the outgoing socket.
 
-    While a lighthouse is down, the kernel may assign its port to an outgoing connection. Normally, the next
-    lighthouse could then not bind the port until a minute after that connection closed. libzmq makes the
-    local port reusable if the endpoint includes a source address.
+    While the lighthouse is down, the kernel may pick its port as the local port of an outgoing connection.
+    Without ``SO_REUSEADDR``, a restarted lighthouse could not bind that port until TIME_WAIT expires.
 
-    The source address is ``*`` because for any other address, libzmq lists all interfaces on each attempt and
-    aborts the process if no descriptor is free. The ``*`` is in brackets because an endpoint cannot begin
-    with that character.
+    libzmq sets the option only if the endpoint has a source address, so this adds the wildcard ``[*]`` (a
+    leading ``*`` is rejected). A specific address would make libzmq enumerate the network interfaces on every
+    attempt, which aborts the process if it has run out of file descriptors.
     """
     return endpoint(host, port).replace("//", "//[*]:0;")
 
 
 def milliseconds(timeout_s: float) -> int:
-    """Convert a poll timeout, rounding up so that a short wait does not become a busy loop."""
+    """Convert a poll timeout to milliseconds. Rounding up keeps a short wait from becoming a busy loop."""
     return math.ceil(min(max(timeout_s, 0.0), WAIT_S_MAX) * 1000)
 
 
 def _address(bind: str) -> str:
-    """Resolve ``bind``, preferring IPv4 as members do. libzmq accepts interfaces but not host names."""
+    """Resolve a host name, because libzmq cannot bind to one. Prefer IPv4, as clients do."""
     if bind == "*":
         return bind
     try:

@@ -1,7 +1,7 @@
 """Authentication and resource limits for HTTP clients.
 
-Start with ``gate``, the middleware in front of all routes. ``admission`` makes access decisions without I/O,
-and ``connections`` limits connections before a request is complete.
+``gate`` is the middleware in front of all routes, and enforces the access policy in ``admission``.
+``connections`` limits the number of connections and times out slow clients.
 """
 
 from __future__ import annotations

@@ -1,14 +1,13 @@
-"""Decides whether a request is authorized, given its relevant fields and the time. Performs no I/O.
+"""The web server's access policy: decides whether a request is authorized. Performs no I/O.
 
-- A bearer token in a header is accepted from any address.
-- Browsers send the token in a cookie, and local processes need no token. A page from another site could abuse
-  both rules. In a cookie-authenticated or local request, any ``Origin`` header must therefore match ``Host``.
-- A local request with an unrecognized ``Host`` needs the token, which prevents DNS rebinding.
-- A request forwarded by a local proxy counts as remote.
+- The API token is accepted from any address, as a bearer token or in a cookie.
+- Loopback requests need no token, unless they came through a proxy or have an unrecognized ``Host`` header
+  (which may indicate DNS rebinding).
+- To prevent CSRF, a request that relies on the cookie or on loopback access must be same-origin.
 
-Wrong tokens are rate limited, and repeating the same wrong token counts as a single guess. The correct token
-is accepted even from a rate-limited address, because a valid client may share an address with an attacker.
-The real protection against guessing is the token's length.
+Wrong tokens are rate limited per address, and repeats of the same wrong token count once. The correct token
+always works, because a legitimate client may share an address with an attacker. Protection against brute
+force therefore comes from the token's length.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ VARIABLE = "PROCGUARD_TOKEN"
 OPEN_PATH = "/healthz"
 """The path that needs no token, because it reveals only that the server is running."""
 PAGES = ("/", "/docs")
-"""The paths that accept a token in the URL and move it into a cookie."""
+"""Paths that accept a ``?token=`` query parameter, which is then moved into a cookie."""
 GUESSES_COUNT_MAX = 10
 GUESSES_WINDOW_S = 60.0
 ADDRESSES_COUNT_MAX = 10_000
@@ -37,12 +36,9 @@ FORWARDED = {
     *("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-forwarded-server"),
     *("x-real-ip", "x-client-ip", "cf-connecting-ip", "true-client-ip"),
 }
-"""Headers that only a proxy sends."""
 
 
 class RequestInfo(NamedTuple):
-    """The fields of a request that determine access."""
-
     peer: str
     """The client's IP address."""
     method: str
@@ -104,7 +100,7 @@ class Admission:
         return hmac.compare_digest(_digest_of(token), self._digest)
 
     def _check_token(self, token: str, peer: str, now: float) -> bool:
-        """Check a token and count wrong guesses. Raises ``ApiError`` after too many."""
+        """Return whether the token is correct. Raises ``ApiError`` (429) after too many wrong guesses."""
         if not token:
             return False
         if self._matches(token):
@@ -131,7 +127,7 @@ class Admission:
         return False
 
     def _is_own_host(self, host: str) -> bool:
-        """Whether ``host`` is safe from DNS rebinding by another site."""
+        """Whether ``host`` is an IP address or a name of this machine, which rules out DNS rebinding."""
         if not host or host == "localhost" or host.endswith(".localhost") or host in self._own_names:
             return True
         try:
@@ -142,7 +138,7 @@ class Admission:
 
 
 def _check_origin(request: RequestInfo) -> None:
-    """Reject cross-origin browser requests, except for following a link."""
+    """Reject cross-origin browser requests, except for GET navigations such as a clicked link."""
     origin = request.headers.get("origin")
     if origin is None:
         site = request.headers.get("sec-fetch-site", "none")
@@ -217,7 +213,7 @@ def is_loopback(peer: str) -> bool:
 
 
 def _network_of(peer: str) -> str:
-    """Return the rate limit key. IPv6 is limited by prefix, because a client has many addresses."""
+    """IPv6 clients are grouped by /64 prefix, because one client can use many addresses."""
     if ":" in peer and "." not in peer:
         with suppress(ValueError):
             return str(ipaddress.ip_network((peer.partition("%")[0], 64), strict=False))

@@ -1,7 +1,7 @@
-"""Limits the number of HTTP connections, and the time each may take to send and receive.
+"""Limits the number of HTTP connections, and times out slow clients.
 
-The guard needs its file descriptors for workers, so connections over the limit are closed immediately, even
-before the TLS handshake.
+The server shares a process with the supervisor, which needs file descriptors for its workers. Excess
+connections are therefore closed immediately, before any TLS handshake.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from procguard.system.open_files import raise_limit
 from procguard.web.access.admission import is_loopback
 
 CONNECTIONS_COUNT_MAX = 4096
-"""Enough for three connections from each of a thousand launchers, plus operators."""
+"""Enough for 1,000 remote workers with three connections each, plus operators."""
 RESERVED_COUNT = 64
-"""Extra connections reserved for loopback, so that a local operator can still connect."""
+"""Loopback clients may exceed the limit by this many connections, so that a local operator can get in."""
 OPEN_FILES_WANTED = 4 * CONNECTIONS_COUNT_MAX
 RECEIVE_S = 30.0
-"""The time allowed for a client to begin a request. It then has the same time again to send the rest."""
+"""How long to wait for a request to begin. The timer restarts at the first byte to cover the rest."""
 SEND_S = 60.0
-"""The time allowed for a client to read pending output."""
+"""How long a client may take to read buffered output."""
 HEAD_BYTES_MAX = 1 << 16
 
 
 def connections_max() -> int:
-    """Try to raise the open file limit. Return the connection limit, which is at most half the file limit."""
+    """Raise the open file limit if possible, and return a connection limit of at most half of it."""
     return min(CONNECTIONS_COUNT_MAX, raise_limit(OPEN_FILES_WANTED) // 2)
 
 
@@ -71,19 +71,16 @@ class BoundedProtocol(HttpToolsProtocol):
     _in_head = True
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Start the timeout for the first request."""
         super().connection_made(transport)
-        transport.set_write_buffer_limits(high=1, low=0)  # any unsent output starts the write timeout
+        transport.set_write_buffer_limits(high=1, low=0)  # any unsent output starts the send timeout
         self._expect_request()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the timeouts."""
         self._stop_receive_timer()
         self._stop_send_timer()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Parse the data, and abort if incomplete headers exceed the limit."""
         if self._in_head:
             self._head_bytes += len(data)
         super().data_received(data)
@@ -91,34 +88,29 @@ class BoundedProtocol(HttpToolsProtocol):
             self.transport.abort()
 
     def on_message_begin(self) -> None:
-        """Restart the receive timeout at a request's first byte."""
         super().on_message_begin()
         self._expect_request()
 
     def on_headers_complete(self) -> None:
-        """Enforce the size limit on complete headers."""
         self._in_head = False
-        # Headers that arrive in one piece bypass the check in data_received.
+        # Check the header size here too, because ``data_received`` only checks incomplete headers.
         if len(self.url) + sum(len(name) + len(value) + 4 for name, value in self.headers) > HEAD_BYTES_MAX:
             raise ValueError(
                 "the request headers are too large"
-            )  # uvicorn responds with status 400 and closes the connection
+            )  # uvicorn turns the ValueError into a 400 response
         super().on_headers_complete()
 
     def on_message_complete(self) -> None:
-        """Cancel the receive timeout."""
         self._stop_receive_timer()
         self._in_head, self._head_bytes = True, 0
         super().on_message_complete()
 
     def pause_writing(self) -> None:
-        """Start the write timeout, because the client has stopped reading."""
         super().pause_writing()
         self._stop_send_timer()
         self._send_timer = self.loop.call_later(SEND_S, self.transport.abort)
 
     def resume_writing(self) -> None:
-        """Cancel the write timeout."""
         self._stop_send_timer()
         super().resume_writing()
 

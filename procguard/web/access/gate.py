@@ -22,7 +22,7 @@ App = Callable[[MutableMapping[str, Any], Receive, Send], Awaitable[None]]
 
 BODY_BYTES_MAX = 1 << 18
 REPORT_BODY_BYTES_MAX = 1 << 23
-"""The body size limit for a launcher's heartbeat, which may carry several failure reports."""
+"""Heartbeats from remote workers get a higher limit, because they may carry several failure reports."""
 COOKIE_AGE_S = 30 * 24 * 3600
 READY_PATH = "/readyz"
 """The path of the readiness probe. A request without a token gets only a status code, and no body."""
@@ -32,9 +32,7 @@ _LOG_UPLOAD = re.compile(r"/api/workers/[^/]+/logs/[^/]+")
 class Gate:
     """Authorizes requests before passing them to ``app``.
 
-    Args:
-        admission: The server's access policy.
-        cookie: The name of the token cookie. It includes the port, because cookies are not scoped by port.
+    ``cookie`` is the name of the token cookie. It includes the port, because cookies are not scoped by port.
     """
 
     def __init__(self, app: App, admission: Admission, cookie: str) -> None:
@@ -43,7 +41,6 @@ class Gate:
         self._cookie = cookie
 
     async def __call__(self, scope: MutableMapping[str, Any], receive: Receive, send: Send) -> None:
-        """Forward the request, or respond with an error."""
         if scope["type"] != "http":
             return
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
@@ -55,7 +52,7 @@ class Gate:
             if "\0" in scope["path"]:
                 raise ApiError(404, "path not found", "the path contains a NUL character", "see /docs")
             if scope["method"] == "HEAD":
-                scope = {**scope, "method": "GET"}  # uvicorn still omits the body of a response to HEAD
+                scope = {**scope, "method": "GET"}  # serve HEAD as GET; uvicorn drops the response body
             elif scope["method"] != "GET":
                 receive = await _body(scope, headers, receive)
         except ApiError as error:
@@ -66,7 +63,7 @@ class Gate:
             send = _status_only(send)
         try:
             await self._app(scope, receive, send)
-        except Exception:  # noqa: BLE001 - the client already got a 500, so just log it
+        except Exception:  # noqa: BLE001 - the app has already sent a 500 response
             _log.exception("Internal error in %s %s; please report this bug", scope["method"], scope["path"])
 
     def _request_info(self, scope: MutableMapping[str, Any], headers: dict[str, str]) -> RequestInfo:
@@ -82,10 +79,10 @@ class Gate:
         )
 
     async def _move_token_to_cookie(self, scope: MutableMapping[str, Any], token: str, send: Send) -> None:
-        """Move the token from the URL to an HttpOnly cookie, out of sight of scripts, logs, and onlookers.
+        """Redirect to the same URL without the token, and store the token in an HttpOnly cookie.
 
-        With SameSite=Lax, a browser sends the cookie from another site only when the user follows a link.
-        Such a request cannot change anything.
+        This hides the token from scripts, logs and the address bar. ``SameSite=Lax`` is safe, because it
+        allows the cookie on cross-site requests only for GET navigations, which have no side effects.
         """
         rest = urlencode([(name, value) for name, value in _query(scope) if name != "token"])
         location = scope["path"] + (f"?{rest}" if rest else "")
@@ -119,7 +116,8 @@ async def _body(scope: MutableMapping[str, Any], headers: dict[str, str], receiv
         bytes_max = LOG_PART_BYTES_MAX
     else:
         bytes_max = REPORT_BODY_BYTES_MAX if path.endswith("/heartbeat") else BODY_BYTES_MAX
-        # Always parse JSON, even if `curl -d` labels it a form. The Origin check is what prevents CSRF.
+        # Treat the body as JSON whatever its Content-Type, so that plain ``curl -d`` works. CSRF protection
+        # relies on the Origin check, not on the content type.
         scope["headers"] = [pair for pair in scope["headers"] if pair[0] != b"content-type"]
         scope["headers"].append((b"content-type", b"application/json"))
     length = headers.get("content-length", "")

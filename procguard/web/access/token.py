@@ -1,6 +1,6 @@
-"""Resolves the API token: from the settings, from ``PROCGUARD_TOKEN``, or generated.
+"""Gets the web server's API token from the configuration or ``PROCGUARD_TOKEN``, or else generates one.
 
-A generated token is saved in an owner-only file, so that launchers and browsers keep working after a restart.
+A generated token is saved in an owner-only file, so that clients stay authenticated after a restart.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FILE_BYTES_MAX = 1 << 12
 
 
 class Token(NamedTuple):
-    """The API token, and whether the user set it. A token that the user set is never printed."""
+    """The API token. A user-provided token is never printed."""
 
     text: str
     is_chosen: bool
@@ -58,7 +58,7 @@ def _parse(text: str) -> str:
 
 
 def _load_or_generate(path: Path) -> str:
-    with suppress(OSError, ValueError):  # missing or invalid, so generate a new one
+    with suppress(OSError, ValueError):  # if the token file is missing or invalid, generate a new token
         if not path.stat().st_mode & 0o077:
             with path.open(encoding="ascii") as file:
                 return token_text(file.read(FILE_BYTES_MAX).strip())

@@ -1,4 +1,4 @@
-"""Routes for a guard's failure reports."""
+"""HTTP routes for the worker failure reports that the guard (the process supervisor) records."""
 
 from __future__ import annotations
 
@@ -29,14 +29,13 @@ class Failure(BaseModel):
 
 
 class FailureRoutes:
-    """Reads reports on a thread pool, because they are files."""
+    """Serves failure reports. They are stored on disk, so they are read in a thread pool."""
 
     def __init__(self, guard: GuardApi, pools: Pools) -> None:
         self._guard = guard
         self._pools = pools
 
     def router(self) -> APIRouter:
-        """Return a router with these routes."""
         router = APIRouter(prefix="/api/failures", tags=["failures"])
         router.get("", response_model=list[Failure])(self.failures)
         router.get("/{failure_id}", response_model=dict[str, object])(self.failure)

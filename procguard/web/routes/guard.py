@@ -1,4 +1,4 @@
-"""Routes for a guard's workers, commands, tasks, and events."""
+"""HTTP routes for monitoring and controlling the workers of a guard (the process supervisor)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ class Command(BaseModel):
     """A command for one worker.
 
     `stop` with `force: true` sends SIGKILL immediately, and the worker stays stopped. `kill` sends `signal`,
-    and the guard recovers the worker as after a crash. `kill` with `restart: false` is a forced stop.
+    and the guard treats the exit as a crash and recovers the worker. `kill` with `restart: false` is a forced
+    stop.
     """
 
     model_config = ConfigDict(extra="forbid")
@@ -73,7 +74,6 @@ class GuardRoutes:
         self._pools = pools
 
     def router(self) -> APIRouter:
-        """Return a router with these routes."""
         router = APIRouter(prefix="/api", tags=["guard"])
         router.get("/workers", response_model=GuardSnapshot)(self.workers)
         router.get("/workers/{worker_id}", response_model=WorkerSnapshot)(self.worker)
@@ -133,7 +133,7 @@ class GuardRoutes:
         return outcome
 
     def _perform(self, ids: Sequence[str], command: Command) -> dict[str, CommandOutcome]:
-        """Run a command. This is called on a pool thread, because it may wait for a worker to stop."""
+        """Runs on a pool thread, because a command may block until a worker stops."""
         verb = command.command
         arguments: dict[str, Any] = {"ids": list(ids)}
         if not command.restart and verb is not Verb.STOP:
@@ -166,7 +166,7 @@ _EVENTS: dict[int | str, dict[str, Any]] = {
 
 
 def check_workers(guard: GuardApi, worker_ids: Sequence[str]) -> None:
-    """Raise a 404 ``ApiError`` that suggests similar names if a worker does not exist."""
+    """Raise a 404 ``ApiError`` if any worker ID is unknown. The error suggests similar IDs."""
     known_ids = guard.worker_ids()
     known = set(known_ids)
     if unknown := [worker_id for worker_id in worker_ids if worker_id not in known]:

@@ -23,11 +23,11 @@ class Healthy(BaseModel):
 
 
 class HealthRoutes:
-    """The health routes of a guard or a standalone lighthouse.
+    """The health routes of a guard (the process supervisor) or a standalone lighthouse (the quorum server).
 
     Args:
-        snapshots: Provides the status of the guard and its workers. None without a guard.
-        has_started: Returns whether the guard has taken control of its workers.
+        snapshots: The guard's cached status, or None for a standalone lighthouse.
+        has_started: Returns whether the guard has finished starting up.
     """
 
     def __init__(
@@ -38,7 +38,6 @@ class HealthRoutes:
         self._has_started = has_started
 
     def router(self) -> APIRouter:
-        """Return a router with these routes."""
         router = APIRouter(tags=["health"])
         router.get("/healthz")(self.healthz)
         router.get("/readyz")(self.readyz)
