@@ -1,6 +1,6 @@
-"""Records which modules a worker imports, in which order, and with which environment and search path.
+"""Records a worker's imports in order, with the environment and ``sys.path`` in effect for each.
 
-Warm restarts use this record. A *standby* process imports the packages in advance, and forks the new workers.
+For warm restarts, a *standby* process replays these imports in advance and then forks the new workers.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ from .locations import is_installed
 STARTUP_MODULES = ("sitecustomize", "usercustomize")
 """Modules that each worker imports itself, after it is forked from the standby process."""
 GENERATED = "_remote_module_"
-"""Prefix of the modules that torch writes to a temporary directory during its own import."""
+"""Name prefix of the modules that torch generates in a temporary directory when it is imported."""
 SEARCH_PATH = "=sys.path"
-"""The key of ``sys.path`` in a dict of environment changes. No environment variable can have this name."""
+"""Pseudo environment variable that holds ``sys.path``. The ``=`` prevents a clash with a real variable."""
 SEEDED = "=random.seed"
-"""A key in a dict of environment changes, set once the script may have seeded ``random``.
+"""Pseudo environment variable that is set once the script may have seeded ``random``.
 
-From then on, an import that draws random numbers affects the script's results.
+After seeding, an import that draws random numbers would affect the script's results.
 """
 UNUSED_STATE = 0x80000000, 624
-"""The first state word and the index that Python's random generator has immediately after seeding."""
+"""The first word and the position of the Mersenne Twister state right after ``random.seed()``."""
 
 
 class ImportLog:
-    """A meta path finder that records imports, and leaves the loading to the other finders."""
+    """A ``sys.meta_path`` finder that only records imports. It loads nothing."""
 
     def __init__(self) -> None:
         self._initial = dict(os.environ)
         self._seen = self._raw_environment().copy()
         self._path = sys.path[:]
-        self._random = __import__("random")  # not at the top, because most workers have no import log
+        self._random = __import__("random")  # imported lazily: most workers do not record imports
         self._random_state, self._is_seeded = self._random.getstate(), False
         self._changes: list[dict[str, str | None]] = [{}]
         self._names: dict[str, int] = {}
-        """For each module, in import order, the index in ``_changes`` of its environment at import time."""
+        """Maps each module, in import order, to an index into ``_environment_diffs``."""
         sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
@@ -48,18 +48,16 @@ class ImportLog:
             self._changes.append({**differences(self._initial, current), SEARCH_PATH: path})
             if self._is_seeded:
                 self._changes[-1][SEEDED] = "1"
-        # If the name is already recorded, the earlier lookup did not import the module. Move the name to the
-        # end of the import order.
+        # A module can be looked up before it is imported, so order the modules by their last lookup.
         self._names.pop(name, None)
         self._names[name] = len(self._changes) - 1
 
     @property
     def count(self) -> int:
-        """The number of modules that were imported. A search for a missing one does not count."""
+        """The number of modules imported so far, excluding failed imports."""
         return sum(name in sys.modules for name in self._names.copy())
 
     def report(self) -> dict[str, Any]:
-        """Return the installed modules with their files and environments, and the user's own packages."""
         modules, own = [], set()
         for name, index in self._names.copy().items():
             file = file_of(name)
@@ -71,10 +69,10 @@ class ImportLog:
         return {"modules": modules, "changes": self._changes[:], "own": sorted(own), "command": command}
 
     def _detect_seed(self) -> bool:
-        """Return True the first time that the script appears to have seeded ``random``.
+        """Return True once, when the script first appears to have seeded ``random``.
 
-        Any change of the generator's state is treated as seeding, except when a package draws random numbers
-        during its import.
+        Any change of the RNG state counts as seeding, unless an installed package drew random numbers at
+        import time.
         """
         if self._is_seeded or (state := self._random.getstate()) == self._random_state:
             return False
@@ -84,7 +82,7 @@ class ImportLog:
 
     @staticmethod
     def _raw_environment() -> dict[bytes, bytes]:
-        """Return the environment variables as bytes, which are fast enough to compare on every import."""
+        """Return the undecoded environment, which is cheap enough to compare on every import."""
         return getattr(os.environ, "_data", {})
 
 
@@ -104,7 +102,7 @@ def differences(before: dict[str, str], after: dict[str, str]) -> dict[str, str 
 
 
 def file_of(name: str) -> str:
-    """Return the file of a loaded module, without triggering the lazy loading that some modules implement."""
+    """Return the file of a loaded module, without triggering a lazy module's ``__getattr__``."""
     try:
         spec = object.__getattribute__(sys.modules[name], "__dict__")["__spec__"]
         return str(spec.origin) if spec.has_location and spec.name == name else ""
@@ -113,6 +111,5 @@ def file_of(name: str) -> str:
 
 
 def is_user_code(name: str) -> bool:
-    """Whether a loaded module comes from a file outside the installed packages."""
     file = file_of(name)
     return bool(file) and not is_installed(file) and not name.startswith((GENERATED, "_procguard_hook"))

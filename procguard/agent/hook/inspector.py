@@ -1,11 +1,11 @@
-"""The worker's side of diagnosis: describes this process to the agent, and records how it exits.
+"""Collects a worker's stacks, collectives and exceptions, so that its agent can diagnose hangs and crashes.
 
-Each process creates these files in the agent's private directory, named ``PREFIX-PID``:
+Runs inside the worker, and writes these files to the agent's private directory:
 
-- ``.stacks`` receives ``faulthandler`` output, after a fatal signal or ``HOOK_SIGNAL``. Child processes of
-  ``multiprocessing`` dump to it too.
-- ``.threads`` holds the address of the GIL and the ID of the thread that receives ``HOOK_SIGNAL``.
-- ``.json`` holds the state at an uncaught exception, or else at exit.
+- ``PREFIX-PID.stacks``: ``faulthandler`` output, on a fatal signal or when the agent requests a stack dump
+  with ``HOOK_SIGNAL``. The worker's ``multiprocessing`` children write to the same file.
+- ``PREFIX-PID.threads``: the address of the GIL, and the ID of the thread that handles ``HOOK_SIGNAL``.
+- ``PREFIX-PID.json``: the worker's state at an uncaught exception, or otherwise at exit.
 """
 
 from __future__ import annotations
@@ -38,10 +38,7 @@ else:
 LOCK_TIMEOUT_S = 5.0
 THREADS_MAX = 16
 STALLED_S = 1.0
-"""How long collectives must have been stalled before an exit is attributed to a watchdog thread.
-
-A watchdog thread is any thread, except the main thread, that exits the process during such a stall.
-"""
+"""If collectives stall this long and a background thread calls ``os._exit``, assume that a watchdog fired."""
 ERROR_MARKER = "writtenByHook"
 """A key that marks a torchelastic error file as written by this module, not by the script."""
 _REGISTER = """\
@@ -52,7 +49,7 @@ with contextlib.suppress(OSError):
 
 
 class Inspector:
-    """Describes one worker process. Create it on the main thread. ``path`` is the prefix of its files."""
+    """Inspects the current process. Create it on the main thread. ``path`` is ``PREFIX-PID``."""
 
     def __init__(self, path: str) -> None:
         self._path, self._pid = path, os.getpid()
@@ -67,11 +64,10 @@ class Inspector:
         self._counters: list[str] = []
         self._changed_at = self._polled_at = 0.0
         self._uncaught: Exception | None = None
-        """The uncaught exception, while it is being recorded."""
         self._has_recorded = self._has_exited = False
 
     def install(self) -> None:
-        """Record crashes, exceptions and the exit from now on. Call it before starting any thread."""
+        """Install the crash, exception and exit handlers. Call this before starting any thread."""
         self._threads["gil"] = gil.locate()
         self.reopen()
         faulthandler.register(stacks.HOOK_SIGNAL, self._stacks_fd)
@@ -82,8 +78,8 @@ class Inspector:
         config = getattr(multiprocessing.current_process(), "_config", {})
         config["procguard_stacks"] = _RegisterInChild(f"{self._path}.stacks")
         with suppress(OSError), open(self._error_file, encoding="utf-8") as file:
-            # A wrapper script may run several Python commands, and continue after one fails. Delete the error
-            # file that this module wrote for such an earlier command.
+            # A shell script may run several Python commands and ignore a failure. Delete any stale error file
+            # that this module wrote for an earlier command.
             if ERROR_MARKER in file.read():
                 os.unlink(self._error_file)
         previous = sys.excepthook
@@ -97,7 +93,7 @@ class Inspector:
         atexit.register(self._exit)
 
     def attach(self) -> None:
-        """Receive ``HOOK_SIGNAL`` on the calling thread, so that no thread of the script is interrupted."""
+        """Handle ``HOOK_SIGNAL`` on the calling thread, so that stack dumps do not interrupt the script."""
         if self._threads:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [stacks.HOOK_SIGNAL])
             self._threads.update(monitor=threading.get_ident(), monitor_task=threading.get_native_id())
@@ -105,7 +101,7 @@ class Inspector:
                 _write(f"{self._path}.threads", self._threads)
 
     def reopen(self) -> None:
-        """Create this process's diagnosis files, or recreate deleted ones. Raises ``OSError``."""
+        """Create the ``.stacks`` and ``.threads`` files, or recreate them if deleted. Raises ``OSError``."""
         if not self._threads:
             return
         fd = os.open(f"{self._path}.stacks", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -129,9 +125,9 @@ class Inspector:
         if self._uncaught is not None:
             return self._failed_state(self._uncaught)
         state: dict[str, Any] = {"is_exiting": bool(getattr(threading, "_SHUTTING_DOWN", False))}
-        with suppress(Exception):  # reading the script's objects can raise; partial evidence is useful
+        with suppress(Exception):  # inspecting user objects can raise; keep the partial state
             self._add_threads(state)
-        with suppress(Exception):  # Python 3.9 lacks this function, and before 3.12 it returns tuples
+        with suppress(Exception):  # sys._current_exceptions() needs Python 3.10
             handled: Any = sys._current_exceptions().get(self._main_thread)
             error = handled[1] if isinstance(handled, tuple) else handled
             state.update(self._exceptions.latest(error, is_exiting=state["is_exiting"]))
@@ -139,8 +135,7 @@ class Inspector:
 
     def _add_threads(self, state: dict[str, Any]) -> None:
         frames = {ident: list(stacks.walk(frame)) for ident, frame in sys._current_frames().items()}
-        # ``frames`` contains this function's own frame, which refers back to ``frames``. Break that cycle,
-        # or it would keep the frames of all threads alive.
+        # Drop this thread's frames to avoid a reference cycle that would keep all threads' frames alive.
         del frames[threading.get_ident()]
         main = frames.pop(self._main_thread, [])
         state["stack"] = stacks.stack_of(main)
@@ -178,8 +173,9 @@ class Inspector:
         if self._has_recorded or os.getpid() != self._pid or not isinstance(error, Exception):
             return
         self._has_recorded, self._uncaught = True, error
-        with suppress(Exception):  # the traceback is printed regardless
-            if self._error_file and not os.path.exists(self._error_file):  # @record writes the same format
+        with suppress(Exception):  # a failure to write the files must not hide the traceback
+            # The script's @record decorator (torchelastic) may already have written the error file.
+            if self._error_file and not os.path.exists(self._error_file):
                 text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
                 extra = {"py_callstack": text, "timestamp": str(int(time.time())), ERROR_MARKER: True}
                 _write(self._error_file, {"message": {"message": message_of(error), "extraInfo": extra}})
@@ -188,24 +184,21 @@ class Inspector:
 
     def _failed_state(self, error: BaseException | None) -> dict[str, Any]:
         state = self._collectives(with_stacks=True)
-        with suppress(Exception):  # reading the script's objects can raise
+        with suppress(Exception):
             state["exception"] = self._exceptions.describe(error, "uncaught")
         return state
 
     def _record_exit(self, *, is_hard: bool) -> None:
-        """Save the state at exit.
-
-        ``is_hard`` means an exit by ``os._exit``. That call must not block, so the collectives are not read.
-        """
+        """Save the worker's state at exit. Skips the collectives on ``os._exit``, which must not block."""
         if not self._has_recorded:
             self._has_recorded = True
-            with suppress(Exception):  # the process must exit regardless
+            with suppress(Exception):
                 state = {"is_exiting": True, **self._exceptions.latest(None, is_exiting=True)}
                 state |= self._watchdog_exit() if is_hard else self._collectives(with_stacks=False)
                 _write(f"{self._path}.json", state)
 
     def _watchdog_exit(self) -> dict[str, Any]:
-        """Describe the main thread if another thread exits the process while collectives are stalled."""
+        """If a watchdog thread is exiting the process, return where the main thread is stuck."""
         if threading.get_ident() == self._main_thread or self._polled_at < self._changed_at + STALLED_S:
             return {}
         stack = stacks.stack_of(stacks.walk(sys._current_frames().get(self._main_thread)))
@@ -215,9 +208,11 @@ class Inspector:
     def _exit(self) -> None:
         if os.getpid() != self._pid:
             return
-        error = getattr(sys, "last_value", None)  # in case the script replaced sys.excepthook
+        # Fall back on sys.last_value, because the script may have replaced sys.excepthook.
+        error = getattr(sys, "last_value", None)
         trace = getattr(error, "__traceback__", None)
-        if trace is not None and trace.tb_frame.f_back is None:  # pytest also sets last_value
+        # Check that the exception reached the top of the stack, because pytest also sets sys.last_value.
+        if trace is not None and trace.tb_frame.f_back is None:
             self._record_uncaught(error)
         self._record_exit(is_hard=False)
         self._has_exited = True

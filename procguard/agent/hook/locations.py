@@ -17,14 +17,15 @@ rendezvous plugin, would appear to import the user's own code.
 
 
 def is_installed(path: str) -> bool:
-    """Whether a file belongs to the standard library, ProcGuard, or a package that is not editable."""
+    """Whether a file belongs to the standard library, ProcGuard, or a non-editable installed package."""
     return path.startswith(_PROCGUARD) or bool(_INSTALLED.search(path))
 
 
 def unlisted_package(path: str, patterns: Iterable[str]) -> str:
-    """Return the name of the installed package that contains a file.
+    """Return the name of the package in ``site-packages`` that contains ``path``, unless it is allowlisted.
 
-    Return an empty string if the name matches one of ``patterns``, such as ``torch*``.
+    ``patterns`` is the allowlist, with globs such as ``torch*``. Returns an empty string for allowlisted
+    packages and for files outside ``site-packages``.
     """
     match = _PACKAGE.match(path)
     return match[1] if match and not any(fnmatchcase(match[1], each) for each in patterns) else ""

@@ -1,7 +1,7 @@
-"""A thread in the worker that reports progress and answers the agent's requests.
+"""A background thread in each worker that reports progress to the agent and answers its requests.
 
-The thread is part of the *hook*: the code that ``procguard-run`` loads into a worker before its script
-starts. Each process listens on ``PREFIX-PID.sock`` in the agent's private directory.
+The thread is part of the *hook*, the code that the ``procguard-run`` agent injects into a worker before the
+training script starts. It listens on ``PREFIX-PID.sock`` in the agent's private directory.
 """
 
 from __future__ import annotations
@@ -23,27 +23,24 @@ REQUEST_TIMEOUT_S = 5.0
 
 
 class Monitor:
-    """The hook's entry point in one worker process."""
-
     def __init__(self, settings: dict[str, Any]) -> None:
         self._settings, self._pid = settings, os.getpid()
         self._path = f"{settings['prefix']}-{self._pid}"
         self._inspector = Inspector(self._path)
         self._imports = ImportLog() if settings["log_imports"] else None
         self._counters: list[str] = []
-        """The collective counters at the last progress report. A change in them counts as progress."""
+        """The flight recorder's counters at the last report. Any change counts as progress."""
 
     def start(self) -> None:
-        """Install the handlers and start the thread."""
         fd = self._listen()
         self._survive_exec()
-        # The program that ran before an exec may have paused the progress timeout. The first progress report
-        # cancels that pause. Send it before the script starts, so that it cannot cancel the script's pauses.
+        # After an exec, the first report cancels any pause of the agent's progress timeout. Send it now,
+        # before the new script can request a pause of its own.
         self._report_progress()
         if self._settings["diagnose"]:
             self._inspector.install()
-        # Hide the thread from the threading module, because some scripts join every thread that it lists. The
-        # thread blocks all signals, so that signals are delivered to the script's threads.
+        # Use _thread, because some scripts join every thread in threading.enumerate(). Block all signals in
+        # the new thread, so that they are delivered to the script's threads.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             _thread.start_new_thread(self._serve, (fd,))
@@ -55,15 +52,15 @@ class Monitor:
             if os.stat(os.path.dirname(address)).st_uid != os.geteuid():
                 raise PermissionError(f"{os.path.dirname(self._path)} belongs to another user")
             with suppress(FileNotFoundError):
-                os.unlink(address)  # left by this process before an exec
+                os.unlink(address)  # a stale socket file remains after an exec
             listener.bind(address)
             listener.listen()
             return listener.detach()
 
     def _survive_exec(self) -> None:
-        """Load the hook again if the script replaces itself with ``exec``.
+        """Patch ``os.execv`` and ``os.execve`` so that the new program loads the hook too.
 
-        Wrapping ``os.execv`` and ``os.execve`` is enough, because the other ``os.exec*`` functions call them.
+        All other ``os.exec*`` functions call these two.
         """
         execv, execve = os.execv, os.execve
 
@@ -81,7 +78,7 @@ class Monitor:
 
     def _serve(self, fd: int) -> None:
         self._inspector.attach()
-        with suppress(OSError):  # the script closed the hook's descriptor
+        with suppress(OSError):  # stop serving if the script closes the socket's file descriptor
             while True:
                 poll = select.poll()
                 poll.register(fd, select.POLLIN)
@@ -92,7 +89,7 @@ class Monitor:
                     finally:
                         listener.detach()
                 if not os.path.exists(f"{self._path}.sock"):
-                    # If the socket's directory was deleted too, _listen fails until the agent recreates it.
+                    # Recreate the deleted socket file. This fails while its directory is missing.
                     with suppress(OSError):
                         fd, old = self._listen(), fd
                         os.close(old)
@@ -111,13 +108,13 @@ class Monitor:
 
     def _report_progress(self) -> None:
         if self._settings.get("is_exec") and self._send(collectives=False) and self._send(is_state=True):
-            del self._settings["is_exec"]  # the previous program's process group and pauses are gone
+            del self._settings["is_exec"]
         counters = self._inspector.counters() if self._settings["diagnose"] else []
         if counters != self._counters and self._send(collectives=bool(counters)):
             self._counters = counters
 
     def _send(self, **fields: bool) -> bool:
-        """Send a ``procguard.wire.progress_messages.Report``, and return whether it has arrived."""
+        """Send a progress report (``progress_messages.Report``) to the agent. Returns True on success."""
         report = json.dumps({"pid": self._pid, **fields})
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)

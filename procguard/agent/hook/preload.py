@@ -1,17 +1,16 @@
-"""Imports modules in the standby process, and finds those that are unsafe to share between forked workers.
+"""Imports modules in the standby process, and detects those that are not fork-safe.
 
-The *standby* is a process that imports modules in advance, so that workers forked from it start quickly. The
-agent sends it a *plan*, which names the modules to import. A plan contains only packages listed as safe. As a
-second check, a module is marked as unsafe if its import does any of the following:
+The *standby* imports modules in advance, so that workers forked from it start quickly. The ``procguard-run``
+agent sends it a *plan*: the modules to import, all from an allowlist of packages. As a second check, a module
+is marked as unsafe if its import does any of the following:
 
 - Reads an environment variable that differs between workers.
 - Initializes CUDA.
 - Leaves behind a thread, an open file or a temporary file.
 - Changes other process state (see ``side_effects``).
-- Imports the user's code, a package that is not listed as safe, or an unsafe module.
+- Imports user code, a package outside the allowlist, or an unsafe module.
 
-An import cannot be undone. If a standby finds unsafe modules, the agent therefore starts a new standby that
-skips those modules.
+Imports cannot be undone, so if any module is unsafe, the agent starts a new standby that skips it.
 """
 
 from __future__ import annotations
@@ -32,51 +31,46 @@ from .side_effects import SideEffects, importable
 
 FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
-"""Makes ``torch.cuda.is_available()`` answer without initializing the driver."""
+"""With this variable set, ``torch.cuda.is_available()`` does not initialize the CUDA driver."""
 CODE_GENERATOR = "torch.distributed.nn.jit.instantiator"
-"""A module that, in older versions of torch, creates a temporary directory that workers can safely share."""
+"""In older torch versions, importing this module creates a temporary directory, which is safe to share."""
 STANDARD_LIBRARY = getattr(sys, "stdlib_module_names", ())
 
 
 class Preloader:
-    """Holds what the standby has imported so far."""
-
     def __init__(self) -> None:
         self.environment = dict(os.environ)
         self.changes: dict[str, str | None] = {}
-        """Variables that the imports themselves set, which workers must inherit."""
+        """Environment variables set by the imported modules. Workers must inherit them."""
         self.readers: dict[str, list[str]] = {}
-        """The modules that read each variable during their import."""
+        """Maps each environment variable to the modules that read it at import time."""
         self.versions: dict[str, tuple[int, int] | None] = {}
-        """For each imported file, a value that changes when the file is edited or replaced."""
+        """The modification time and size of each imported file."""
         self.generators: list[Any] = []
-        """``random.Random`` objects that imports seeded from the operating system."""
+        """``random.Random`` objects created without an explicit seed. Each worker must reseed them."""
         self.directories: list[str] = []
-        """Temporary directories that must exist when a worker starts. An earlier worker may delete them."""
+        """Temporary directories that each new worker recreates, because an exiting worker may delete them."""
         self._temporary: dict[str, str] = {}
-        """Maps each temporary path that is not in ``directories`` to the module that created it."""
+        """Maps all other temporary files and directories to the modules that created them."""
         self._packages: list[str] = []
         self._searched_paths: set[str] = set()
         self._searched_names: set[str] = set()
         self._found: set[str] = set()
         self._changed = ""
-        """The path of a module that appeared or disappeared between two plans, if any."""
         self._unchecked: list[str] = []
-        """The modules that were loaded since the last check for side effects."""
         self._stack: list[str] = []
         self._importers: dict[str, set[str]] = {}
         self._unsafe: dict[str, str] = {}
         self._own: set[str] = set()
-        """The modules that the workers reported as the user's code."""
         self._creators = dict.fromkeys(_resources(), "")
-        """Maps each thread and open descriptor to the module whose import created it, if any."""
+        """Maps each thread and file descriptor to the module whose import created it, if any."""
         self._copier: tuple[int, int] | None = None
-        """The frame and instruction that last listed the environment, as ``dict(os.environ)`` does."""
-        self._is_active = self._may_draw = False  # _may_draw: imports may use random's global generator
+        """Call site of the last ``os.environ.keys()``, used to recognize ``dict(os.environ)``."""
+        self._is_active = self._may_draw = False
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
-        """Import the planned modules. Returns the unsafe ones, each with a reason."""
-        # Remember any module that has appeared or disappeared since the previous plan was loaded.
+        """Import the modules in ``plan``. Returns the unsafe ones, each with a reason."""
+        # Check for added or removed module files now, because this call overwrites the list of known files.
         self._changed = self.changed_module()
         self._own, self._packages = set(plan["own"]), plan["packages"]
         with self._observing():
@@ -99,22 +93,19 @@ class Preloader:
         return self._with_importers()
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        """Record searches for top-level modules, including those for optional packages."""
+        """Record each top-level module name that is looked up, even if the module is not installed."""
         if path is None:
             self._searched_names.add(name)
 
     def changed_module(self) -> str:
-        """Return the path of a module that has appeared or disappeared since the imports searched for it.
-
-        Returns an empty string if there is none.
-        """
+        """Return the path of a module that was added or removed since preloading, or an empty string."""
         return self._changed or min(self._found ^ self._importable(), default="")
 
     def _importable(self) -> set[str]:
         return importable(self._searched_paths, self._searched_names)
 
     def _import(self, name: str, changes: dict[str, str | None]) -> None:
-        """Import a module with the environment and ``sys.path`` that were in effect in the worker."""
+        """Import a module with the environment and ``sys.path`` that the worker had when it imported it."""
         changes, own_path = dict(changes), sys.path[:]
         given, self._may_draw = changes.pop(SEARCH_PATH, None), not changes.pop(SEEDED, None)
         path = list(dict.fromkeys([*(given.split("\0") if given else ()), *own_path]))
@@ -151,10 +142,9 @@ class Preloader:
             self._importers.setdefault(name, set()).add(self._stack[-1])
 
     def _note_side_effects(self) -> None:
-        """If the process state has changed since the last check, mark the suspected modules as unsafe.
+        """If process state has changed, mark the module being imported as unsafe.
 
-        The suspects are the module being imported, and the modules of the same package that were loaded since
-        the last check.
+        Also marks the modules of the same package that were loaded since the last check.
         """
         loaded, self._unchecked = self._unchecked, []
         if (effect := self._side_effects.take(may_draw=self._may_draw)) and self._stack:
@@ -168,7 +158,8 @@ class Preloader:
         self._creators = {each: self._creators.get(each, current) for each in _resources()}
 
     def _check_resources(self) -> None:
-        if (pid := os.fork()) == 0:  # thread pools that support fork shut down here
+        # Fork once, so that fork-safe thread pools stop their threads and are not flagged.
+        if (pid := os.fork()) == 0:
             os._exit(0)
         os.waitpid(pid, 0)
         for path, name in self._creators.items():
@@ -208,7 +199,7 @@ class Preloader:
     def _patch(self, owner: Any, name: str, observer: Callable[..., Any]) -> None:
         original = getattr(owner, name)
 
-        # A module may keep a reference to this wrapper, so it must still work after observation has ended.
+        # A module may keep a reference to this wrapper, so it must still work after the patch is removed.
         def patched(*args: Any, **kwargs: Any) -> Any:
             return observer(original, *args, **kwargs) if self._is_active else original(*args, **kwargs)
 
@@ -256,7 +247,7 @@ class Preloader:
         fromlist: Any = (),
         level: int = 0,
     ) -> Any:
-        """Record dependencies on modules that are already loaded, which bypass ``_find_and_load``."""
+        """Wrap ``__import__`` to record imports of already loaded modules, which skip ``_find_and_load``."""
         module = original(name, globals, locals, fromlist, level)
         with suppress(ImportError, AttributeError):
             full = (
@@ -309,7 +300,7 @@ class Preloader:
 
 
 def set_environment(wanted: dict[str, str | None]) -> None:
-    """Make ``os.environ`` equal to ``wanted``, in which None marks an unset variable."""
+    """Replace the contents of ``os.environ`` with ``wanted``. A value of None unsets the variable."""
     present = {key: value for key, value in wanted.items() if value is not None}
     for key, value in differences(dict(os.environ), present).items():
         if value is None:
@@ -319,7 +310,6 @@ def set_environment(wanted: dict[str, str | None]) -> None:
 
 
 def version_of(file: str) -> tuple[int, int] | None:
-    """Return a value that changes when a file is edited or replaced."""
     try:
         status = os.stat(file)
     except OSError:
@@ -332,8 +322,7 @@ def _is_shareable(target: str) -> bool:
 
 
 def _resources() -> list[str]:
-    """Return the paths of this process's threads and open descriptors."""
     paths = [
         f"/proc/self/{kind}/{each}" for kind in ("task", "fd") for each in os.listdir(f"/proc/self/{kind}")
     ]
-    return [path for path in paths if os.path.lexists(path)]  # the listing itself used a descriptor
+    return [path for path in paths if os.path.lexists(path)]  # skip the descriptor that listdir() opened

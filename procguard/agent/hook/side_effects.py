@@ -1,4 +1,4 @@
-"""Detects process-wide state that an import has changed, and that forked workers would share or lose."""
+"""Detects import side effects that make a module unsafe to import before forking workers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 class SideEffects:
-    """Detects changes of process-wide state between consecutive calls to ``take``."""
+    """Tracks the global RNG states, the root logger's configuration and shared memory mappings."""
 
     def __init__(self) -> None:
         self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()
@@ -18,8 +18,8 @@ class SideEffects:
         """Describe what has changed since the last call, or return an empty string.
 
         Args:
-            may_draw: Ignore changes to the global generator of Python's ``random`` module. Common libraries
-                use it to generate identifiers when they are imported.
+            ignore_python_rng: Ignore the global RNG of the ``random`` module. Common libraries use it to
+                generate IDs at import time.
         """
         generators, logging, mappings = self._generators, self._logging, self._mappings
         self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()
@@ -32,7 +32,6 @@ class SideEffects:
 
 
 def _loaded(name: str) -> Any:
-    """Return a module if its import has finished."""
     module = sys.modules.get(name)
     return None if getattr(getattr(module, "__spec__", None), "_initializing", False) else module
 
@@ -58,14 +57,14 @@ def _root_logger() -> object:
 
 
 def _mappings() -> set[bytes]:
-    """Return the writable shared mappings, which include the semaphores of ``multiprocessing``."""
+    """Return the writable shared memory mappings, including ``multiprocessing`` semaphores."""
     with open("/proc/self/maps", "rb") as file:
         content = file.read()
     return {line for line in content.splitlines() if b" rw-s " in line} if b" rw-s " in content else set()
 
 
 def importable(paths: set[str], names: set[str]) -> set[str]:
-    """Return the files and directories in ``paths`` that an import of one of these names would consider."""
+    """Return the module files and package directories in ``paths`` that match a module name in ``names``."""
     found = set()
     for path in paths:
         with suppress(OSError):

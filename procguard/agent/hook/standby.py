@@ -1,9 +1,9 @@
-"""The standby: a process that has imported a script's packages and forks its workers.
+"""The standby: a fork server that imports a script's packages in advance, so that workers restart quickly.
 
-The standby runs the same command line as the workers, but stays inside ``sitecustomize``. Each forked worker
-returns from ``sitecustomize``, so the interpreter starts the script exactly as in a cold start. The standby
-forks twice and the intermediate process exits. The worker then becomes a child of the agent, which is a
-subreaper and monitors it like any other worker.
+The standby runs the same command line as the workers, but blocks inside ``sitecustomize``. Each forked worker
+returns from ``sitecustomize``, so the interpreter runs the script exactly as in a cold start. A double fork
+reparents the worker to the ``procguard-run`` agent, which is a subreaper and monitors it like any other
+worker.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CUDA_NOT_INITIALIZED = 3
 
 
 def serve() -> None:
-    """Answer the agent's requests. Returns only in a new worker."""
+    """Serve the agent's preload and fork requests. Returns only in a forked worker."""
     try:
         Standby().run()
     except BaseException:  # noqa: BLE001 - the standby must never continue into the script
@@ -36,13 +36,11 @@ def serve() -> None:
 
 
 class Standby:
-    """The request loop of a node's standby process."""
-
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None)
         self._libc.getenv.restype = ctypes.c_void_p
         self._addresses = {key: (self._libc.getenv(key), len(value)) for key, value in os.environb.items()}
-        """The address and length of each environment value that ``/proc/PID/environ`` shows."""
+        """The address and length of each value in ``/proc/PID/environ``."""
         self._name = ctypes.create_string_buffer(16)
         self._libc.prctl(PR_GET_NAME, self._name, 0, 0, 0)
         self._libc.prctl(PR_SET_NAME, NAME, 0, 0, 0)
@@ -53,12 +51,11 @@ class Standby:
         self._preloader = Preloader()
 
     def run(self) -> None:
-        """Preload and fork on request."""
         while True:
             request, fds = channel.receive_with_fds(self._control)
             if "modules" in request:
                 unsafe = self._preloader.load(request)
-                gc.freeze()  # otherwise each worker's first collection would copy the shared pages
+                gc.freeze()  # keep garbage collection in workers from triggering copy-on-write
                 channel.send(self._control, {"unsafe": unsafe, "modules": len(sys.modules)})
                 continue
             problem = self._find_problem(request["environment"])
@@ -81,7 +78,7 @@ class Standby:
         return "an imported package initialized CUDA" if _is_cuda_initialized() else ""
 
     def _fork(self) -> bool:
-        """Return True in the new worker."""
+        """Double-fork. Returns True in the new worker and False in the standby."""
         if (pid := os.fork()) == 0:
             if os.fork() == 0:
                 return True
@@ -94,7 +91,8 @@ class Standby:
         os.setsid()
         self._libc.prctl(PR_SET_NAME, self._name, 0, 0, 0)
         set_environment({**request["environment"], **self._preloader.changes})
-        # Also update /proc/PID/environ, where the agent looks for the start token that identifies a worker.
+        # The agent identifies its workers by an environment variable in /proc/PID/environ. That file does not
+        # reflect changes to os.environ, so overwrite the values in place.
         for key, value in request["environment"].items():
             address, size = self._addresses.get(os.fsencode(key), (None, -1))
             if address and len(encoded := os.fsencode(value)) == size and key not in self._preloader.changes:
@@ -102,8 +100,7 @@ class Standby:
         *streams, handshake = fds
         with socket.socket(fileno=handshake) as agent:
             channel.send(agent, os.getpid())
-            # Wait until the agent confirms that it is monitoring this process. If the agent closes the
-            # connection instead, receive() raises.
+            # Wait for the agent to acknowledge the new worker. This raises if the agent disconnects.
             channel.receive(agent)
         for target, fd in enumerate(streams):
             os.dup2(fd, target)
@@ -115,7 +112,7 @@ class Standby:
         self._reseed()
 
     def _reseed(self) -> None:
-        """Seed the global generators like a new process would. The ``random`` module reseeds itself."""
+        """Reseed the RNGs so that workers do not share their state. ``random`` reseeds itself on fork."""
         for generator in self._preloader.generators:
             generator.seed()
         if numpy_random := sys.modules.get("numpy.random"):
@@ -125,10 +122,7 @@ class Standby:
 
 
 def _reopen_streams() -> None:
-    """Recreate ``sys.stdin``, ``sys.stdout`` and ``sys.stderr`` for the worker's file descriptors.
-
-    The old objects have cached properties of the standby's descriptors.
-    """
+    """Recreate the standard streams, because the inherited ones were configured for the standby's files."""
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
         old = getattr(sys, f"__{name}__")
         is_unbuffered = bool(fd and old.write_through)
@@ -143,7 +137,7 @@ def _reopen_streams() -> None:
 
 
 def _is_cuda_initialized() -> bool:
-    """Whether CUDA is initialized. Queries the driver, because other packages can bypass torch."""
+    """Query the CUDA driver directly, because packages other than torch can initialize it too."""
     try:
         driver = ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD)
     except OSError:

@@ -1,7 +1,8 @@
-"""Serves the workers' default ``TCPStore``. The agent runs this file with rank 0's Python interpreter.
+"""Hosts the workers' default ``TCPStore`` in a separate process instead of in rank 0.
 
-Stdin is a socket to the agent, with one JSON value per line. A request opens the store, and null closes it.
-The answer is an error message, or an empty string. The program exits with the agent.
+The ``procguard-run`` agent runs this file with rank 0's Python interpreter. Stdin is a socket to the agent,
+with one JSON value per line: an object opens a store, and ``null`` closes all stores. Each reply is an error
+message, or an empty string on success. The program exits when the agent does.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def main() -> None:
                 stores.clear()
             elif request["port"] not in stores:
                 stores[request["port"]] = open_store(request)
-        except Exception as error:  # noqa: BLE001 - rank 0 then serves the store itself
+        except Exception as error:  # noqa: BLE001 - on any error, rank 0 hosts the store instead
             problem = repr(error)
         agent.sendall(f"{json.dumps(problem)}\n".encode())
     os._exit(0)

@@ -1,4 +1,4 @@
-"""Determines from a thread's stack frames what the thread is waiting for. Runs only during a diagnosis."""
+"""Infers from a thread's stack frames what it is blocked on. Used to diagnose hangs and crashes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 C10D = "/torch/distributed/distributed_c10d.py"
 PEERS = {"send": "dst", "recv": "src"}
-"""For each point-to-point function of c10d, the argument that holds the peer's rank."""
+"""Maps each point-to-point function of c10d to its argument that holds the peer's rank."""
 _NATIVE_CALL = re.compile(r"([\w.]*)\.(wait|get|multi_get|queue_pop|check|add)\(")
 _POLLING_LOOP = re.compile(r"\s*(while .*):\s*(#.*)?\n.*\bsleep\(")
 
@@ -21,10 +21,10 @@ Frames = Sequence[tuple[FrameType, int]]
 
 
 def for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | None:
-    """Describe a wait for other ranks that the flight recorder does not show.
+    """Detect blocking on other ranks that the flight recorder misses, such as in ``new_group`` or a store.
 
-    Return the fields of an ``evidence.Wait``, or None if the frames show no such wait. Pass
-    ``is_blocked=False`` if the frames come from an exception's traceback rather than a live thread.
+    Returns the fields of an ``evidence.Wait``, or None if the thread is not waiting for other ranks. Pass
+    ``is_blocked=False`` if the frames come from a traceback rather than a live thread.
     """
     for frame, _ in reversed(frames):
         name = frame.f_code.co_name if frame.f_code.co_filename.endswith(C10D) else ""
@@ -38,7 +38,7 @@ def for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | No
 
 
 def joined_thread(frames: Frames) -> int | None:
-    """Return the ID of the thread that these frames wait for, in ``join()`` or at interpreter shutdown."""
+    """Return the ID of the thread being joined, either by ``Thread.join()`` or by interpreter shutdown."""
     for frame, _ in reversed(frames):
         if frame.f_code.co_filename != threading.__file__:
             break
@@ -51,10 +51,10 @@ def joined_thread(frames: Frames) -> int | None:
 
 
 def _is_native_wait(frame: FrameType, line: int) -> bool:
-    """Whether the innermost frame is blocked in a ``Work``, ``Future`` or ``Store``, or polls a store.
+    """Whether ``frame`` is waiting on a torch ``Work``, ``Future`` or ``Store``.
 
-    These classes are implemented in C++, so the innermost Python frame is the caller's. In contrast,
-    ``wait()`` on the standard library's events and processes has its own Python frame.
+    Their methods are implemented in C++ and have no Python frames, so this inspects the caller's source line.
+    A call such as ``threading.Event.wait()`` does not match, because it has a frame of its own.
     """
     before, text = (linecache.getline(frame.f_code.co_filename, (line or 0) - n).rstrip() for n in (1, 0))
     loop = _POLLING_LOOP.match(f"{before}\n{text}")

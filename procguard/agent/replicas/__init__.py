@@ -1,8 +1,12 @@
-"""``procguard-run --replicas``: one agent per replica group, and a lighthouse if the job has none.
+"""Implements ``procguard-run --replicas``, which runs one agent per replica group.
 
-``layout`` assigns replica groups to nodes and GPUs, and ``core`` decides which groups run. ``supervisor``
-runs the agents. The agents report to the supervisor through ``link``. The supervisor exchanges the job's
-status with the lighthouse through ``reporter``.
+It also starts a lighthouse (the quorum server) if the job has none.
+
+- ``layout`` assigns replica groups to nodes and GPUs.
+- ``core`` decides when to start and stop each group.
+- ``supervisor`` runs the agents.
+- ``link`` carries each agent's status to the supervisor.
+- ``reporter`` exchanges the job's status with the lighthouse.
 """
 
 from __future__ import annotations

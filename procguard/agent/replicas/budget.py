@@ -4,11 +4,7 @@ from __future__ import annotations
 
 
 class RestartBudget:
-    """A restart counter.
-
-    If ``refills`` is True, each committed step resets the counter. The limit then applies only to consecutive
-    restarts without a committed step.
-    """
+    """A restart counter. With ``reset_on_progress``, each committed training step resets it to zero."""
 
     def __init__(self, limit: int, *, refills: bool) -> None:
         self.limit = limit
@@ -16,11 +12,10 @@ class RestartBudget:
         self._used = 0
 
     def stepped(self) -> None:
-        """Record that the current attempt has committed a step."""
         if self._refills:
             self._used = 0
 
     def take(self) -> bool:
-        """Count a restart. Returns False if the limit does not allow it."""
+        """Count a restart. Returns False if it exceeds the limit."""
         self._used += 1
         return self._used <= self.limit

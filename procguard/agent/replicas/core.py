@@ -1,13 +1,14 @@
-"""Decides which replica groups run on this node, and the node's exit code. Performs no I/O.
+"""The launcher's state machine: decides which replica groups run on this node, and the node's exit code.
 
-The lighthouse keeps a job record (``lighthouse.outcome``) that determines whether the job has ended. This
-state machine reports the states of this node's groups to the lighthouse, and acts on the job status that the
-lighthouse returns. If the lighthouse does not answer, the state machine computes the status from the last job
-record that it received.
+The *launcher* is ``procguard-run --replicas``. It runs one *agent* per replica group, and each agent runs
+that group's workers. This module performs no I/O.
 
-A group that is stopped because the job has ended is called *parked*. A parked group restarts if the job turns
-out to be still running. For example, one replica may have left early, or the script may start a second
-training run.
+The launcher reports the state of its groups to the lighthouse (the quorum server). The lighthouse replies
+with the *job record*, which holds the job's progress and whether it has ended. If the lighthouse is
+unreachable, the launcher falls back on the last record that it received.
+
+A group that is stopped because the job has ended is *parked*. It restarts if training resumes, for example
+because the script begins a second training phase.
 """
 
 from __future__ import annotations
@@ -42,20 +43,17 @@ from procguard.wire.outcome_messages import (
 )
 
 SILENCE_S, SILENCE_OF_NODES_S = 5.0, 60.0
-"""Seconds without an answer from the lighthouse after which a launcher evaluates the job record itself.
+"""How long to wait for a lighthouse reply before determining the job's outcome locally.
 
-``SILENCE_S`` applies to single-node jobs, and ``SILENCE_OF_NODES_S`` to multi-node jobs. A multi-node job
-waits longer because only the lighthouse knows the state of the other nodes.
+Multi-node jobs wait longer, because only the lighthouse knows the state of the other nodes.
 """
 LATE_EXIT_S = 10.0
-"""Seconds after the job has finished at which the launcher logs the replicas that are still running."""
+"""Log the replicas that are still running this long after the job has finished."""
 _FINAL_EXIT_CODES = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
 """Exit codes after which an agent is not restarted."""
 
 
 class Settings(NamedTuple):
-    """The settings of this node's launcher. See ``LaunchReport`` and ``job.Job`` for the fields."""
-
     job_id: str
     launch_id: str
     replicas: int
@@ -63,30 +61,27 @@ class Settings(NamedTuple):
     nodes: int = 1
     node_rank: int = 0
     may_be_late: bool = False
-    """Whether the nodes share no ``launch_id``.
+    """Whether each node generated its own ``launch_id``, which identifies one run of the job.
 
-    The lighthouse then checks whether this node belongs to a launch that the other nodes have already ended.
+    If so, the lighthouse cannot use the ID to distinguish a late node from a new run.
     """
     hosts_lighthouse: bool = False
     max_restarts: int = 3
     refills: bool = True
-    """Whether each committed step resets the restart count that ``max_restarts`` limits."""
+    """Whether each committed step resets the count toward ``max_restarts``."""
     stop_timeout_s: float = 35.0
     quorum_timeout_s: float = 600.0
 
 
 class AgentStatus(NamedTuple):
-    """What an agent and its trainers have published."""
+    """The latest status that an agent and its workers have reported to the launcher."""
 
     attempt: int = 0
-    """The agent's current attempt, counted from 1."""
+    """How many times the agent has started its workers."""
     step: int | None = None
-    """The newest step in that attempt."""
+    """The latest training step since the workers last started."""
     has_result: bool = False
-    """Whether the agent is exiting with a final result, such as success or a reached restart limit.
-
-    Restarting such an agent would not help.
-    """
+    """Whether the agent is exiting and must not be restarted, such as after success."""
     departure: Departure | None = None
 
 
@@ -121,11 +116,10 @@ class _State(Enum):
     RUNNING = auto()
     STOPPING = auto()
     EXITED = auto()
-    """The group's agent has exited, and the launcher has not yet decided whether to restart it."""
+    """The agent has exited, and the launcher has not yet decided whether to restart it."""
     PARKED = auto()
-    """The group's agent has exited, and is restarted only if the job turns out to continue."""
     DONE = auto()
-    """The group's agent is not running and will not be started, whether or not it succeeded."""
+    """The agent is not running and will not be restarted. This does not imply success."""
 
 
 @dataclass
@@ -141,7 +135,7 @@ class _Group:
 
 
 class Supervision:
-    """One node's launcher. Pass it events, send ``report()`` to the lighthouse, and call ``step``."""
+    """The state machine. Feed it events, send ``report()`` to the lighthouse, and call ``step``."""
 
     def __init__(self, settings: Settings, now: float) -> None:
         self._settings = settings
@@ -152,21 +146,17 @@ class Supervision:
         self._serial = 1
         self._status: LaunchStatus | None = None
         self._known: LaunchStatus | None = None
-        """The lighthouse's last answer that included a job record."""
+        """The last lighthouse reply that included a job record."""
         self._received_at = now
         self._suspensions = Suspensions(now)
         self._is_unsupported = False
         self._signal: int | None = None
-        # The job's count of lost steps: in the first job record received, and when a loss was last logged.
         self._lost_before = self._lost_shown = 0
         self._log_late_at: float | None = None
         self.forbids_restarts = False
-        """Whether agents must not restart failed workers, because the job has ended."""
-
-    # --- events
+        """True once the job has ended, so agents must not restart failed workers."""
 
     def observe(self, name: str, status: AgentStatus) -> None:
-        """Record what a group's agent has published."""
         group = self._groups[name]
         if group.state in (_State.RUNNING, _State.STOPPING):
             self._serial += status.departure != group.status.departure
@@ -175,21 +165,17 @@ class Supervision:
                 group.budget.stepped()
 
     def agent_exited(self, name: str, exit_code: int, text: str) -> None:
-        """Record an agent's exit. Pass its last status to ``observe`` first.
-
-        ``exit_code`` is negative for a signal.
-        """
+        """Call this after passing the agent's last status to ``observe``. Negative codes are signals."""
         group = self._groups[name]
         group.was_stopped, group.state = group.state is _State.STOPPING, _State.EXITED
         group.exit_code, group.exit_text = exit_code if exit_code >= 0 else SIGNAL_BASE - exit_code, text
         self._serial += 1
 
     def signaled(self, number: int) -> None:
-        """Record a stop signal, which the caller forwards to the agents."""
+        """Record a stop signal. The caller must forward it to the agents."""
         self._signal = self._signal or number
 
     def receive(self, status: LaunchStatus, now: float) -> None:
-        """Record the lighthouse's answer."""
         self._received_at, self._is_unsupported = now, False
         if self._status is not None and (status.epoch, status.serial) < self._status[:2]:
             return
@@ -200,11 +186,10 @@ class Supervision:
             self._known = status
 
     def lighthouse_is_older(self) -> None:
-        """Record that the lighthouse runs an older release that keeps no job record."""
+        """Record that the lighthouse is too old to support job records."""
         self._is_unsupported = True
 
     def report(self) -> LaunchReport:
-        """Return this node's state for the lighthouse."""
         settings, known = self._settings, self._known
         return LaunchReport(
             settings.job_id,
@@ -222,10 +207,8 @@ class Supervision:
     def has_started(self) -> bool:
         return any(group.starts for group in self._groups.values())
 
-    # --- decisions
-
     def step(self, now: float) -> list[Effect]:
-        """Return what to do now. Call it several times per second."""
+        """Return the effects that the caller must execute. Call this several times per second."""
         self._received_at += self._suspensions.since_last(now)
         return list(self._step(now))
 
@@ -243,7 +226,7 @@ class Supervision:
         for name, group in self._groups.items():
             yield from self._maintain(name, group, status, now)
         is_idle = all(group.state in (_State.DONE, _State.PARKED) for group in self._groups.values())
-        # If a group's state has just changed, the change must be reported to the lighthouse before exiting.
+        # Do not exit in the same call that changed a group's state: the lighthouse must be notified first.
         if is_idle and serial == self._serial:
             if self._signal is not None:
                 yield from self._exit(SIGNAL_BASE + self._signal, view)
@@ -263,9 +246,9 @@ class Supervision:
                 )
 
     def _current_status(self, now: float) -> LaunchStatus | None:
-        """Return the lighthouse's answer to the current report, or None while that answer is pending.
+        """Return the lighthouse's reply to the latest report, or None while the reply is pending.
 
-        If the lighthouse has been silent for too long or keeps no job record, compute the status locally.
+        Computes the status locally if the lighthouse has timed out or does not support job records.
         """
         limit_s = SILENCE_S if self._settings.nodes == 1 else SILENCE_OF_NODES_S
         if not self._is_unsupported and now - self._received_at < limit_s:
@@ -310,7 +293,7 @@ class Supervision:
         if view is None:
             view = self._known.record if self._known else None
             if self._has_result(group) or group.was_stopped:
-                return  # wait for the job's outcome, which decides whether this is a failure
+                return  # the job's outcome determines whether this exit is a failure
         if group.was_stopped or (view is not None and view.is_final) or self.forbids_restarts:
             self._settle(group, _State.PARKED)
         elif not self._has_result(group) and group.budget.take():
@@ -343,12 +326,10 @@ class Supervision:
             name, is_restart, status.step, status.departure, group.exit_code if has_ended else None
         )
 
-    # --- the exit
-
     def _must_deliver(self, view: OutcomeView | None, now: float) -> bool:
-        """Return whether this node must deliver its last report to the lighthouse before it exits.
+        """Whether to delay exiting until the lighthouse acknowledges this node's final report.
 
-        Without the report, other nodes would not know that the job has ended, and would restart training.
+        Without that report, other nodes would not know that the job has ended, and would restart training.
         """
         if self._settings.nodes == 1 or self._is_unsupported or view is None or not view.is_final:
             return False
@@ -358,8 +339,7 @@ class Supervision:
     def _exit_code(self, status: LaunchStatus | None) -> int | None:
         """Return this node's exit code, or None if it cannot exit yet.
 
-        The node must wait while its exit code depends on the results of other nodes. It must also wait while
-        other nodes use the lighthouse that it hosts.
+        The node waits if its exit code depends on other nodes, or if they still use its lighthouse.
         """
         if status is None or (view := status.record) is None:
             return None
@@ -411,7 +391,6 @@ class Supervision:
 
 
 def _continues(view: OutcomeView, group: _Group) -> bool:
-    """Return whether the job needs a parked group again."""
     if view.is_final or view.outcome is JobOutcome.FINISHED:
         return False
     return view.outcome is JobOutcome.RUNNING or group.was_stopped

@@ -1,4 +1,7 @@
-"""Turns a ``--replicas`` command line into the commands and environments of the groups' agents."""
+"""Builds the command and environment of each replica group's agent for ``procguard-run --replicas``.
+
+An agent runs one group's workers on one node, like ``torchrun``. The lighthouse is the job's quorum server.
+"""
 
 from __future__ import annotations
 
@@ -20,24 +23,23 @@ from procguard.errors import UsageError
 
 MAX_RESTARTS = 3
 UNLIMITED_RESTARTS = 1_000_000
-"""The agents' ``--max-restarts`` value if ``Job.refills`` is set, so that total restarts are unlimited."""
+"""Disables the agents' limit on total restarts when ``Job.reset_on_progress`` is set."""
 OWN_OPTIONS = {
     *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
     *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),
 }
-"""Options that are not passed on to the agents unchanged, because they describe the whole job."""
+"""Options that describe the whole job, and so are not forwarded to the agents as given."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """The job as this node sees it. Without an ``external`` lighthouse, node 0 starts one at ``host``."""
+    """This node's view of the job. If ``external_lighthouse`` is None, node 0 starts one at ``host``."""
 
     job_id: str
     replicas: int
     nodes: int
     node_rank: int
     shares: list[Share]
-    """For each replica group with workers on this node, the part of the group that runs here."""
     workers: int
     """The number of workers that each group runs on this node."""
     max_restarts: int
@@ -46,12 +48,12 @@ class Job:
     port: int | None
     launch_id: str = ""
     may_be_late: bool = False
-    """Whether the job has several nodes that share no ``launch_id`` (the ID of one run of the command).
+    """Whether each node of a multi-node job generated its own ``launch_id``, which identifies one run.
 
-    The lighthouse then checks whether this node belongs to a launch that the other nodes have already ended.
+    If so, the lighthouse cannot use the ID to distinguish a late node from a new run.
     """
     refills: bool = False
-    """Whether each committed step resets the restart count that ``max_restarts`` limits."""
+    """Whether each committed step resets the count toward ``max_restarts``."""
     quorum_timeout_s: float = QUORUM_TIMEOUT.total_seconds()
 
     @property
@@ -60,7 +62,7 @@ class Job:
 
 
 def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
-    """Validate the options. Raises ``UsageError``."""
+    """Build a ``Job`` from the command line. Raises ``UsageError`` for invalid options."""
     options, settings = line.options, TrainerSettings.read(environment)
     least, nodes = (1, 1) if options["standalone"] else options["nnodes"]
     if least != nodes:
@@ -91,8 +93,8 @@ def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         )
     wanted = options["nproc_per_node"]
     workers, gpus = wanted if isinstance(wanted, int) else None, devices.visible_gpus(environment)
-    # No GPU was detected, so the entries of CUDA_VISIBLE_DEVICES may not exist. Use them only if the user
-    # requested GPUs, or if there are enough entries for all workers.
+    # If GPU detection finds nothing, CUDA_VISIBLE_DEVICES may list devices that do not exist. Trust it only
+    # with --nproc-per-node=gpu, or if it lists enough devices for all workers.
     if not gpus:
         listed, groups = devices.unverified_gpus(environment), max(1, options["replicas"] // nodes)
         gpus = listed if wanted == "gpu" or len(listed) >= groups * (workers or 1) else []
@@ -116,7 +118,6 @@ def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
 
 
 def group_command(job: Job, share: Share, line: CommandLine, lighthouse: Address) -> list[str]:
-    """Return the arguments of one group's agent."""
     max_restarts = UNLIMITED_RESTARTS if job.refills else job.max_restarts
     words = [f"--nproc-per-node={job.workers}", f"--max-restarts={max_restarts}"]
     words.append(f"--rdzv-id={job.job_id}-replica{share.replica}")
@@ -129,7 +130,7 @@ def group_command(job: Job, share: Share, line: CommandLine, lighthouse: Address
                 words.append(f"--{option.name}={line.written[option.dest].value}")
             elif line.options[option.dest]:
                 words.append(f"--{option.name}")
-    # Let the agents wait for an unreachable lighthouse for as long as the trainers do.
+    # Agents should tolerate a lighthouse outage for as long as the workers do.
     if share.nodes > 1:
         conf = {"connect_timeout": job.quorum_timeout_s, **line.options["rdzv_conf"]}
         words.append("--rdzv-conf=" + ",".join(f"{key}={value}" for key, value in conf.items()))
@@ -139,9 +140,9 @@ def group_command(job: Job, share: Share, line: CommandLine, lighthouse: Address
 def group_environment(
     job: Job, share: Share, lighthouse: Address, inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the variables to add for one group. An empty value counts as unset."""
+    """Return the environment overrides for one group's agent. An empty value means unset."""
     cleared = [VARIABLE.format(name.upper()) for name in OWN_OPTIONS] + ["REPLICA_ID", health_port.VARIABLE]
-    if job.external is None:  # a lighthouse started here has no encryption keys
+    if job.external is None:  # a lighthouse that procguard-run starts does not use encryption
         cleared.append("PROCGUARD_KEYS")
     variables = {name: "" for name in cleared if name in os.environ} | {
         "PROCGUARD_LIGHTHOUSE": str(lighthouse),

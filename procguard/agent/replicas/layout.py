@@ -1,4 +1,4 @@
-"""Assigns replica groups to nodes, and a node's GPUs to its groups. This module does no I/O."""
+"""Assigns replica groups to nodes, and divides each node's GPUs among its groups."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ class Share(NamedTuple):
 def shares(
     replicas: int, nodes: int, node_rank: int, gpus: Sequence[str], workers: int | None
 ) -> list[Share]:
-    """Return one ``Share`` for each replica group that runs on this node.
+    """Return the placement of each replica group that runs on this node.
 
-    ``workers`` is the number of workers that each group has on one node. None means one worker per GPU.
+    ``workers`` is the number of workers per group on each node. None means one worker per GPU.
     """
     if node_rank >= nodes:
         raise UsageError(f"--node-rank {node_rank} must be less than --nnodes {nodes}")

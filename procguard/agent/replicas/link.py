@@ -1,6 +1,7 @@
-"""The files through which a replica group's agent and its supervisor communicate.
+"""File-based communication between a replica group's agent and its supervisor.
 
-An *attempt* is one start of the group's workers.
+The supervisor is ``procguard-run --replicas``, which starts one agent per group. Each agent runs its group's
+workers, and each start of those workers is an *attempt*.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from procguard.wire.messages import LeaveReason
 
 VARIABLE = "PROCGUARD_REPLICA_STATUS"
 BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
-"""Environment variable that limits consecutive restarts that commit no step. Replaces ``--max-restarts``."""
+"""Environment variable that limits consecutive restarts without progress, in place of ``--max-restarts``."""
 FINISHED = "finished"
-"""A marker file beside the status files. While it exists, the job counts as ended: no worker restarts."""
+"""The supervisor creates this file when the job has ended, so that agents stop restarting workers."""
 
 
 class SupervisorLink:
-    """One group's status file. ``path`` is None if the agent has no supervisor, and no file is written."""
+    """Reads and writes one group's status file. Does nothing if ``path`` is None (there is no supervisor)."""
 
     def __init__(self, path: Path | None, budget: RestartBudget | None = None) -> None:
         self._path = path
@@ -31,7 +32,7 @@ class SupervisorLink:
 
     @classmethod
     def take(cls, environment: MutableMapping[str, str]) -> SupervisorLink:
-        """Create the link from its environment variables, and remove them so that workers inherit neither."""
+        """Create the link from environment variables, and remove them so that workers do not inherit them."""
         path, limit = environment.pop(VARIABLE, ""), environment.pop(BUDGET_VARIABLE, "")
         return cls(Path(path) if path else None, RestartBudget(int(limit), refills=True) if limit else None)
 
@@ -44,11 +45,11 @@ class SupervisorLink:
         return self._budget is not None
 
     def forbids_restart(self, *, has_stepped: bool, has_failed: bool) -> str:
-        """Return why the workers must not be restarted after an attempt, or an empty string.
+        """Return why the workers must not be restarted, or an empty string if they may be.
 
         Args:
-            has_stepped: whether the attempt committed a step, which resets the count of restarts.
-            has_failed: whether the attempt failed, so that a restart counts toward the limit.
+            has_stepped: The last attempt committed a training step. This resets the restart count.
+            has_failed: The last attempt failed. Only failures count toward the restart limit.
         """
         if self._path is not None and self._path.with_name(FINISHED).exists():
             return "not restarting, because the job has ended"
@@ -61,7 +62,7 @@ class SupervisorLink:
         return ""
 
     def report(self, attempt: int, step: int | None, *, has_result: bool = False) -> None:
-        """Publish the agent's attempt, its newest step, and whether it is exiting with a final result."""
+        """Write the agent's status. ``has_final_result`` tells the supervisor not to restart the agent."""
         if self._path is not None and self._reported != (attempt, step, has_result):
             self._reported = attempt, step, has_result
             with suppress(OSError):
@@ -70,19 +71,18 @@ class SupervisorLink:
                 partial.replace(self._path)
 
     def interrupt(self, reason: LeaveReason | None) -> None:
-        """Publish why the agent is about to signal the trainers. Pass None to clear the reason."""
+        """Tell the workers why the agent is about to signal them. None clears the reason."""
         if self._path is not None:
             with suppress(OSError):
                 path = self._path.with_suffix(INTERRUPTION_SUFFIX)
                 path.write_text("" if reason is None else reason.name, encoding="utf-8")
 
     def clear(self) -> None:
-        """Forget the status of the previous agent."""
         if self._path is not None:
             self._path.unlink(missing_ok=True)
 
     def read(self) -> tuple[int, int | None, bool]:
-        """Return the ``attempt``, ``step`` and ``has_result`` that the agent last passed to ``report``."""
+        """Return the last reported ``(attempt, step, has_final_result)``."""
         with suppress(OSError, ValueError):
             if self._path is not None:
                 attempt, step, has_result = json.loads(self._path.read_bytes())

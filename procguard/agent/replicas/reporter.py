@@ -1,4 +1,4 @@
-"""Sends a launcher's reports to the lighthouse, and receives the job's status in return."""
+"""Reports this node's replica groups to the lighthouse (the quorum server), and receives the job's status."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ ANSWER_WAIT_S = 0.05
 RECONNECT_S = 2.5
 RECEIVE_MAX = 100
 PROBES_UNTIL_OLDER = 3
-"""A lighthouse that has answered this many probes but no report is considered to be an older release.
+"""Assume an old lighthouse version if it answers this many probes without answering a report.
 
-A probe is a status request that every release answers. Older releases keep no job records and ignore reports.
+A probe is a status request that all versions support. Old versions silently ignore reports.
 """
 
 
 class Reporter:
-    """One launcher's connection. It never blocks for longer than ``ANSWER_WAIT_S``."""
+    """A connection to the lighthouse that never blocks for longer than ``ANSWER_WAIT_S``."""
 
     def __init__(self, transport: MemberTransport) -> None:
         self._transport = transport
@@ -34,11 +34,10 @@ class Reporter:
 
     @property
     def is_answered(self) -> bool:
-        """Whether the lighthouse has ever answered a report."""
         return self._has_record
 
     def exchange(self, supervision: Supervision) -> None:
-        """Send the launcher's current report, and give ``supervision`` each job status that has arrived."""
+        """Send the current report of ``supervision``, and pass it any replies from the lighthouse."""
         if self._probes_answered >= PROBES_UNTIL_OLDER:
             supervision.lighthouse_is_older()
             return
@@ -60,5 +59,5 @@ class Reporter:
 
     def close(self) -> None:
         if time.monotonic() - self._received_at > 10 * ANSWER_WAIT_S or not self._has_record:
-            self._transport.reconnect()  # drops undelivered reports, for which close() would wait
+            self._transport.reconnect()  # discard unsent reports so that close() does not block
         self._transport.close()
