@@ -1,7 +1,7 @@
-"""``procguard failures`` and ``procguard report``: show failures, their causes, and the lost time.
+"""``procguard failures`` and ``procguard report``: show failures, their causes, and the training time lost.
 
-``failure_sources`` runs the queries. ``incidents`` formats job failures, ``worker_failures`` formats worker
-failures, and ``report`` builds the Markdown report.
+Replica failures come from the lighthouse (the quorum server). Worker process failures come from the guard
+(the process supervisor), which keeps a detailed report of each one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from procguard.errors import UsageError
 from procguard.system.text import printable
 
 REPORTS_SHOWN_MAX = 5
-"""The number of full worker reports in the Markdown report."""
+"""The maximum number of workers whose detailed failure report is included in the Markdown output."""
 TARGET_HELP = (
     "By default, this command queries the local guard and the lighthouse in PROCGUARD_LIGHTHOUSE. If "
     "there is neither, it queries the lighthouse on localhost. Passing options for only one of them "
@@ -32,7 +32,6 @@ TARGET_HELP = (
 
 
 def _source_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that select the guard and the lighthouse."""
     job = click.option(
         "--job", default="", metavar="ID", callback=not_empty, help="Show only this job (lighthouse only)."
     )
@@ -42,14 +41,13 @@ def _source_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _exit_on_errors(failure_data: FailureData) -> None:
-    """Print the errors from sources that did not respond, and exit with code 1 if there are any."""
     for error in failure_data.errors:
         click.echo(f"\n{error}", err=True)
     if failure_data.errors:
         raise SystemExit(1)
 
 
-# --- the list
+# --- procguard failures
 
 
 @click.command(epilog=TARGET_HELP)
@@ -69,7 +67,7 @@ def failures(*, which: str | None, count: int, json_wanted: bool, **options: Any
     """Show recent replica and worker failures and their cost.
 
     WHICH is a worker name or a report ID. If given, the full report is shown, including the end of stderr,
-    earlier runs, and the stack traces of a hung worker.
+    the worker's earlier runs, and the stack traces of a hung worker.
     """
     sources = find_sources(options)
     if which:
@@ -98,9 +96,9 @@ def _show_report(guard: FailureSource | None, which: str, json_wanted: bool) -> 
 
 
 def _as_json(failure_data: FailureData) -> dict[str, Any]:
-    """Return the lighthouse's ``jobs`` and the guard's ``failures``, newest first, as JSON values.
+    """Build the ``--json`` output, with the keys ``jobs`` (lighthouse) and ``failures`` (guard).
 
-    A key is omitted if its source was not queried or did not respond.
+    A key is omitted if its server was not queried or did not respond. Failures are listed newest first.
     """
     result: dict[str, Any] = {}
     if failure_data.jobs is not None:
@@ -145,7 +143,7 @@ def _print_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: 
         click.echo("\n".join([*lines, ""]))
 
 
-# --- the report
+# --- procguard report
 
 
 @click.command(epilog=TARGET_HELP)
@@ -168,7 +166,7 @@ def report(**options: Any) -> None:
 
 
 def _newest_reports(guard: FailureSource, failures: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the latest report of each of the most recently failed workers."""
+    """Return one report per worker, for its latest failure. ``failures`` must be sorted newest first."""
     newest: dict[str, str] = {}
     for failure in failures:
         newest.setdefault(failure["worker_id"], failure["id"])

@@ -1,13 +1,14 @@
 """Finds the guard (the process supervisor) that a subcommand should connect to.
 
-``--socket PATH`` or ``--config FILE`` takes precedence over ``PROCGUARD_GUARD_SOCKET``. Without any of them,
-the registry of running guards (``guard.control.registry``) is used. If several guards are running, the error
-lists them with the option that selects each one.
+In order of precedence, the guard is selected by:
 
-``--config`` selects a guard by the path of its configuration file, so it works even if an edit has made the
-file invalid. Several guards can share one file if its ``state_file`` setting contains an environment
-variable. In that case, ``state_file`` is expanded in the current environment, and the guard that uses the
-resulting path is selected.
+1. ``--socket PATH`` or ``--config FILE``.
+2. The ``PROCGUARD_GUARD_SOCKET`` environment variable.
+3. The registry of running guards, if it has exactly one entry for this user.
+
+``--config`` matches on the path of the file, so it still works after an edit has made the file invalid.
+Several guards can share one file by using an environment variable in ``state_file``, such as ``${JOB}.json``.
+The caller's value of that variable then selects the guard.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ START_HINT = "Start one with `procguard --config FILE`"
 
 
 class GuardLocation(NamedTuple):
-    """A guard's socket path and how it was found. The guard may not be reachable."""
+    """A guard's socket path, and the source of that path, such as ``--socket``. The guard may be down."""
 
     socket: Path
     origin: str
@@ -56,7 +57,7 @@ def find_guard(config: str | None = None, socket: str | None = None) -> GuardLoc
 
 
 def named_guard(config: str | None, socket: str | None) -> GuardLocation | None:
-    """Return the guard that an option or ``PROCGUARD_GUARD_SOCKET`` selects, or None."""
+    """Return the guard given by ``--config``, ``--socket`` or ``PROCGUARD_GUARD_SOCKET``, or None."""
     if config and socket:
         raise UsageError("--config and --socket are mutually exclusive; remove one")
     if socket:
@@ -78,7 +79,7 @@ def only_guard() -> GuardLocation | None:
 
 
 def _listed(guards: Sequence[Entry], *, by_config: bool = True) -> str:
-    """List the option that selects each guard: ``--config`` if its file is unique, else ``--socket``."""
+    """Format one line per guard, showing the ``--config`` or ``--socket`` option that selects it."""
     served = Counter(guard.config for guard in guards)
     lines = []
     for guard in guards[:GUARDS_SHOWN_MAX]:
@@ -109,16 +110,11 @@ def _find_by_config(config: Path) -> GuardLocation:
 
 
 def _select_by_state_file(guards: Sequence[Entry], config: Path) -> Entry | None:
-    """Choose among the guards that use ``config``. Return None if none matches.
-
-    Raises:
-        UsageError: Several guards use the file, and its ``state_file`` does not identify one of them.
-    """
     from procguard.config.loader import ConfigLoader  # imported lazily, because only --config needs it
 
     try:
         state_file = os.path.realpath(state_file_in(config))
-    except UsageError as error:  # the file is now invalid, or needs an unset environment variable
+    except UsageError as error:  # the config file is invalid or uses an unset environment variable
         if len(guards) == 1:
             return guards[0]
         listed = _listed(guards, by_config=False)
@@ -135,11 +131,12 @@ def _has_listener(place: Path) -> bool:
     try:
         return listener_pid(place) is not None
     except PermissionError:
-        return True  # the later connection attempt fails with an error that names the socket's owner
+        # Assume that another user's guard owns the socket. Connecting to it will report the permission error.
+        return True
 
 
 def state_file_in(config: Path) -> Path:
-    """Return the file's ``state.state_file``, even if other settings are invalid."""
+    """Read the ``state.state_file`` setting from ``config`` without validating the other settings."""
     from procguard.config.loader import ConfigLoader  # imported lazily, because only --config needs it
 
     try:
@@ -153,14 +150,13 @@ def _user() -> str:
 
 
 def not_empty(context: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
-    """Reject an empty option, so that ``--config "$UNSET"`` does not select the default target."""
+    """Reject an empty option value, so that ``--config "$UNSET"`` does not fall back to the default."""
     if value == "" and context.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE:
         raise UsageError(f"{parameter.opts[0]} is empty; provide a value or omit the option")
     return value
 
 
 def guard_flags(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the ``--config`` and ``--socket`` options that select a guard."""
     socket = click.option(
         "--socket",
         metavar="PATH",

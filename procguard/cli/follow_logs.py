@@ -1,13 +1,14 @@
-"""``procguard logs``: tails and follows a worker's log files across rotations.
+"""``procguard logs``: prints and follows a worker's log files, like ``tail -F``.
 
-The CLI reads the files directly, which puts no load on the guard. A log can be rotated in three ways: its
-oldest part is moved to ``x.log.1``, the whole file is copied and truncated, or the file is renamed and
-replaced. A rename is detected by the changed inode. In the other two cases, the new backups followed by the
-log file contain the same bytes as the old file, so reading continues at the old offset within those files. To
-verify the offset, the reader checks that the bytes before it are the last bytes that it read. The check fails
-if the needed backups were deleted between two polls. Reading then restarts at the top of the file.
+The CLI reads the files directly and only asks the guard (the process supervisor) for their paths. It opens
+only regular files, so a read never blocks.
 
-Only regular files are read, so reading never blocks.
+Two kinds of log rotation are supported:
+
+- Rename: the log is replaced by a new file, which is detected by its inode.
+- Copy and truncate: all or part of the log moves to a backup such as ``x.log.1``. ``RotatingFile`` treats the
+  new backups and the log as one stream, and resumes at its previous offset. If those backups have already
+  been deleted, it restarts from the beginning of the log.
 """
 
 from __future__ import annotations
@@ -32,18 +33,15 @@ from procguard.system.files import is_at_path
 
 POLL_S = 0.2
 POLLS_PER_PATH_REQUEST = 10
-"""The number of polls between requests for a worker's current log paths."""
 BLOCK_BYTES = 64 << 10
 TAIL_BYTES_MAX = 16 << 20
 READ_BYTES_MAX = 4 << 20
-"""The maximum number of bytes to read per poll. The next poll reads the rest."""
 LOST_POLLS_MAX = 10
-"""How many polls to wait for the backup of a truncated log, which appears only after the truncation."""
+"""How many polls to wait for a backup to appear after the log was truncated."""
 TAIL_ATTEMPTS_MAX = 3
 BACKUPS_MAX = 100
-"""The maximum number of new backups to follow between two polls."""
 REMEMBERED_BYTES = 256
-"""How many of the last bytes read are kept to recognize the position after a rotation."""
+"""The number of most recently read bytes that are kept to verify the read offset after a rotation."""
 
 
 def _last_lines(fd: int, end: int, count: int) -> list[bytes]:
@@ -58,7 +56,7 @@ def _last_lines(fd: int, end: int, count: int) -> list[bytes]:
 
 @contextlib.contextmanager
 def _opened(path: Path) -> Iterator[int | None]:
-    """Yield a descriptor, or None if the path is not a readable regular file."""
+    """Yield a file descriptor, or None if the path is not a readable regular file."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError:
@@ -80,7 +78,6 @@ def _identity(path: Path) -> object:
 
 
 def _read_across(parts: Sequence[int], size: int, at: int) -> bytes:
-    """Read from the concatenation of several files."""
     found = b""
     for fd in parts:
         if len(found) < size:
@@ -101,11 +98,9 @@ class RotatingFile:
         self.path = path
         self._fd: int | None = None
         self._position = 0
-        """The read position in the current file."""
         self._last_bytes = b""
-        """The bytes just before the read position."""
         self._known_backup: object = None
-        """The ``_identity`` of the newest backup seen so far. A different value indicates a rotation."""
+        """The ``_fingerprint`` of ``x.log.1`` when it was last checked. A change indicates a rotation."""
         self._lost_polls = 0
         self._open()
 
@@ -115,9 +110,10 @@ class RotatingFile:
         self._fd = None
 
     def tail(self, count: int) -> bytes:
-        """Return the last ``count`` lines, limited by ``TAIL_BYTES_MAX``, and continue reading after them.
+        """Return the last ``count`` lines, and move the read position to the end of the file.
 
-        If the file has fewer lines because it was just rotated, the rest come from the newest backup.
+        If the file has fewer lines, the rest come from the newest backup. At most ``TAIL_BYTES_MAX`` bytes
+        are read from each file.
         """
         lines: list[bytes] = []
         for _ in range(TAIL_ATTEMPTS_MAX):
@@ -135,7 +131,7 @@ class RotatingFile:
         return b"".join(lines)
 
     def read(self) -> bytes:
-        """Return the new output in order and without duplicates, or no bytes if there is none."""
+        """Return the output written since the previous call, or ``b""`` if there is none."""
         if self._fd is None and not self._open():
             return b""
         assert self._fd is not None
@@ -164,7 +160,7 @@ class RotatingFile:
         return new
 
     def _position_is_valid(self) -> bool:
-        """Whether the last bytes read are still at the same offset."""
+        """Whether the file still contains ``_last_bytes`` just before the read position."""
         assert self._fd is not None
         return (
             os.pread(self._fd, len(self._last_bytes), self._position - len(self._last_bytes))
@@ -172,7 +168,6 @@ class RotatingFile:
         )
 
     def _read_after_rotation(self) -> bytes:
-        """Resume after a rotation, treating the new backups and the file as one stream."""
         assert self._fd is not None
         latest = _identity(backup(self.path, 1))
         with contextlib.ExitStack() as stack:
@@ -188,7 +183,7 @@ class RotatingFile:
                 self._last_bytes = self._last_bytes[-self._position :] if self._position else b""
                 self._known_backup, self._lost_polls = latest, 0
                 return rest + self._read_new()
-        if self._position_is_valid():  # the backup changed, but the file was not truncated
+        if self._position_is_valid():  # a backup changed, but the log itself was not truncated
             self._known_backup = latest
             return self._read_new()
         self._lost_polls += 1
@@ -198,7 +193,7 @@ class RotatingFile:
         return self._read_new()
 
     def _new_backups(self) -> list[Path]:
-        """Return the backups that are newer than the known one, oldest first."""
+        """Return the backups created since the last check, oldest first."""
         found: list[Path] = []
         for number in range(1, BACKUPS_MAX + 1):
             path = backup(self.path, number)
@@ -210,7 +205,10 @@ class RotatingFile:
 
 
 def log_paths(client: ControlClient, name: str, stream: str | None) -> dict[str, Path]:
-    """Return the log paths by stream, limited to ``stream`` if given. A shared file is listed once."""
+    """Map ``stdout`` and ``stderr``, or only ``stream`` if given, to the worker's log files.
+
+    If both go to the same file, the result has the single key ``output``.
+    """
     answer = client.ask("log_paths", id=name)
     paths = {which: Path(path) for which, path in answer.items() if path and stream in (None, which)}
     if len(set(paths.values())) < len(paths):
@@ -221,9 +219,10 @@ def log_paths(client: ControlClient, name: str, stream: str | None) -> dict[str,
 
 
 class LogPrinter:
-    """Prints the last ``count`` lines of each log in ``paths``, and with ``follow`` also its later output.
+    """Prints the last ``count`` lines of a worker's logs. With ``follow``, it also prints new output.
 
-    One stream is printed verbatim. Two are interleaved as whole lines under headings.
+    A single log is printed verbatim. Separate stdout and stderr logs are interleaved line by line, with
+    ``tail``-style headings.
     """
 
     def __init__(
@@ -254,12 +253,12 @@ class LogPrinter:
                 self._followers.setdefault(stream, self._follow(stream, b""))
 
     def print_new(self) -> None:
-        """Print the new output. Without ``follow``, also print a last line that has no newline."""
+        """Print the new output. Unless following, also flush a final line that lacks a newline."""
         for stream, follower in self._followers.items():
             while content := follower.poll(flush=not self._follows):
                 sys.stdout.buffer.write(self._format(stream, content) if self._by_line else content)
                 sys.stdout.buffer.flush()
-                if self._follows:  # one chunk per call, so that a busy stream cannot block the other one
+                if self._follows:  # one chunk per call, so that stdout cannot starve stderr
                     break
 
     def close(self) -> None:

@@ -1,10 +1,10 @@
-"""Formats a guard's snapshot for ``procguard status``, as lines of styled text that the caller prints.
+"""Formats the status of a guard (the process supervisor) and its workers for ``procguard status``.
 
-Each worker gets one line if the terminal is wide enough. Otherwise the least important columns are dropped
-and the details move to separate lines. If the workers do not all fit, unhealthy ones come first.
+The table adapts to the terminal size. A narrow terminal drops the least important columns, and a short one
+lists unhealthy workers first.
 
-The snapshot may come from a guard of another version, so missing fields are skipped. Names and reasons are
-untrusted, so they are escaped for the terminal.
+The status snapshot may come from another ProcGuard version, so missing fields are tolerated. Its strings are
+untrusted and are escaped for the terminal.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Worker = Mapping[str, Any]
 Snapshot = Mapping[str, Any]
 
 WIDTH_MIN = 40
-"""The minimum layout width. A narrower terminal wraps the lines itself."""
+"""The layout never shrinks below this many columns."""
 INDENT = "      "
 
 
@@ -50,7 +50,7 @@ _STATE_STYLES = {
     **dict.fromkeys(("stopped", "finished"), Style.DIM),
 }
 _NORMAL_HEALTH = {"healthy", "starting", "stopped", "unknown", ""}
-"""Health values that indicate no problem. Any other value replaces ``running`` in the state column."""
+"""A running worker with any other health value shows that value in the STATE column."""
 _UP = {"running", "starting", "stopping"}
 _ORDER = {Style.BAD: 0, Style.BUSY: 1, Style.GOOD: 2, Style.DIM: 3}
 _STATE_WORDS = {"exhausted": "gave up", "gave_up": "gave up"}
@@ -59,9 +59,8 @@ _STATE_WORDS = {"exhausted": "gave up", "gave_up": "gave up"}
 class _Column(NamedTuple):
     title: str
     right: bool
-    """Whether the column is right-aligned."""
     drop_order: int
-    """On a narrow terminal, the column with the highest value is dropped first. 0 means required."""
+    """On a narrow terminal, columns with higher values are dropped first. 0 means never dropped."""
 
 
 _COLUMNS = (
@@ -97,16 +96,14 @@ def guard_lines(
 
 
 def as_text(lines: Sequence[Line]) -> str:
-    """Join the lines without colors."""
     return "\n".join("".join(piece.text for piece in line).rstrip() for line in lines)
 
 
 def as_ansi(lines: Sequence[Line]) -> str:
-    """Join the lines with colors."""
     return "\n".join("".join(f"\x1b[{style.value}m{text}\x1b[0m" for text, style in line) for line in lines)
 
 
-# --- above the table
+# --- header
 
 
 def _heading(
@@ -135,7 +132,6 @@ def _heading(
 
 
 def _recovery(snapshot: Snapshot, now: float, width: int | None) -> list[Line]:
-    """Describe the recovery in progress, if any."""
     recovery = snapshot.get("recovery")
     if not recovery:
         return []
@@ -186,11 +182,11 @@ def _table(workers: Sequence[Worker], now: float, width: int | None, lines_max: 
 
 
 def _fit_height(blocks: Sequence[tuple[Style, str, list[Line]]], lines_max: int | None) -> Iterator[Line]:
-    """Yield all workers if they fit. Otherwise yield unhealthy ones first and summarize the rest."""
+    """Yield each worker's lines. If they exceed ``lines_max``, put unhealthy workers first and truncate."""
     if lines_max is None or sum(len(lines) for _, _, lines in blocks) <= lines_max:
         yield from (line for _, _, lines in blocks for line in lines)
         return
-    waiting = sorted(blocks, key=lambda block: _ORDER.get(block[0], 0))  # stable within each style
+    waiting = sorted(blocks, key=lambda block: _ORDER.get(block[0], 0))
     left = lines_max - 1
     while waiting and len(waiting[0][2]) <= left:
         lines = waiting.pop(0)[2]
@@ -240,7 +236,7 @@ def _fit_columns(rows: Sequence[Sequence[str]], width: int | None) -> list[list[
     return [[row[i] for i in widths] for row in align(rows, right, widths)]
 
 
-# --- one worker
+# --- per-worker fields
 
 
 def style_of(worker: Worker) -> Style:
@@ -261,7 +257,6 @@ def _state_of(worker: Worker) -> str:
 
 
 def _time_in_state(worker: Worker, now: float) -> str:
-    """Return how long the worker has been up or down."""
     since = (
         worker.get("started_at") if worker.get("state") in _UP else (worker.get("last_exit") or {}).get("at")
     )
@@ -296,11 +291,11 @@ def describe_worker(worker: Worker, now: float) -> str:
     return printable("; ".join(dict.fromkeys(parts)))
 
 
-# --- for other commands
+# --- helpers for ``status --watch``, ``tasks`` and ``events``
 
 
 def without_usage(snapshot: Snapshot) -> object:
-    """Return the snapshot without resource usage and timestamp, for detecting meaningful changes."""
+    """Drop the timestamp and the CPU and memory usage, so that snapshots can be compared for changes."""
     usage_keys = {"rss_bytes", "cpu_percent"}
     workers = [
         {k: v for k, v in worker.items() if k not in usage_keys} for worker in snapshot.get("workers", ())

@@ -2,8 +2,8 @@
 
 These are ``start``, ``stop``, ``restart``, ``reload``, ``logs``, ``tasks``, ``events``, and the guard
 variants of ``status`` and ``kill``. Each sends a request over the guard's socket and prints text or JSON.
-Starting a running worker or stopping a stopped one succeeds. The exit code is 0 on success, 1 if the guard
-failed or did not respond, and 2 for a usage error.
+``start`` and ``stop`` are idempotent. The exit code is 0 on success, 1 if the guard failed or did not
+respond, and 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from procguard.system.text import printable, table
 CHANGE_TIMEOUT_S = 300.0
 """The default timeout for commands that may wait for workers to stop."""
 POLL_S = 0.2
-"""The polling interval when following events."""
 EVENTS_PER_POLL_MAX = 1_000
 
 C = TypeVar("C", bound=Callable[..., Any])
@@ -66,7 +65,7 @@ def _print_json(value: object, one_line: bool = False) -> None:
 
 
 def _selected_workers(verb: str, names: Sequence[str], all_workers: bool) -> list[str] | None:
-    """Return the named workers, or None for ``--all``. An empty selection is an error."""
+    """Return the worker names, or None for ``--all``. Raises ``UsageError`` if both or neither are given."""
     if all_workers and names:
         raise UsageError(f"--all cannot be combined with a worker name ({names[0]}); remove one")
     if not all_workers and not names:
@@ -86,10 +85,7 @@ def _report(
 ) -> None:
     """Print one line per worker, and exit with code 1 if the command failed for any of them.
 
-    Args:
-        done: The text for a worker on which the command succeeded.
-        not_done: The text for a worker on which the command failed.
-        remarks: Text to append to a worker's success line, by worker ID.
+    ``outcome`` maps each worker ID to whether the command succeeded.
     """
     remarks = remarks or {}
     if json_wanted:
@@ -105,9 +101,9 @@ def _report(
 
 
 def _change(verb: str, done: str, not_done: str, options: dict[str, Any], **how: object) -> None:
-    """Send the command ``verb`` with the arguments ``how``, and print ``done`` or ``not_done`` per worker.
+    """Send ``command`` to the guard and print the result for each worker.
 
-    ``options`` selects the workers, guard and output format.
+    ``options`` holds the parsed command-line options. ``request_args`` are passed on to the guard.
     """
     ids = _selected_workers(verb, options["names"], options["all_workers"])
     with _client(find_guard(options["config"], options["socket"]), options["timeout"]) as client:
@@ -118,10 +114,10 @@ def _change(verb: str, done: str, not_done: str, options: dict[str, Any], **how:
 
 
 def _stop_details(client: ControlClient, since: float) -> dict[str, str]:
-    """Map each worker that was stopped after ``since`` to a remark, for example that it needed SIGKILL."""
+    """Return how each worker stopped, for example by SIGKILL. Stops before ``since`` are ignored."""
     try:
         workers = client.ask("status")["workers"]
-    except GuardError:  # the command succeeded even if the guard has since exited
+    except GuardError:  # the stop details are optional, and the guard may have exited by now
         return {}
     exits = {worker["worker_id"]: worker.get("last_exit") or {} for worker in workers}
     return {
@@ -133,7 +129,6 @@ def _stop_details(client: ControlClient, since: float) -> dict[str, str]:
 
 
 def _changes_workers(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that select the workers, the guard, and the output format."""
     for option in (_timeout_flag(CHANGE_TIMEOUT_S), _json_flag, guard_flags, _all_flag, _names):
         command = option(command)
     return command
@@ -196,7 +191,6 @@ def reload(*, config: str | None, socket: str | None, json_wanted: bool, timeout
 
 
 def _print_reload(outcome: Mapping[str, Any]) -> None:
-    """Print one line per worker, and one per setting that requires a guard restart."""
     troubles = outcome["troubles"]
     for name, what in outcome["workers"].items():
         click.echo(f"{name}: {troubles.get(name, what)}", err=name in troubles)
@@ -295,7 +289,6 @@ def events(
 
 
 def _last_seq(client: ControlClient) -> int:
-    """Return the sequence number of the latest event, or 0."""
     latest = client.ask("events", after_seq=None, count=1)
     return int(latest[-1]["seq"]) if latest else 0
 
@@ -316,7 +309,7 @@ def new_events(
             if unreachable:
                 click.echo(f"Reconnected to the guard (pid {client.guard_pid})", err=True)
             unreachable = False
-            if client.guard_pid != guard_pid:  # a new guard restarts the numbering
+            if client.guard_pid != guard_pid:  # sequence numbers start over when the guard restarts
                 guard_pid, after_seq = client.guard_pid, 0
                 continue
             if batch:
@@ -359,7 +352,7 @@ def logs(
     timeout: str,
 ) -> None:
     """Show a worker's recent stdout and stderr."""
-    from procguard.cli.follow_logs import LogPrinter, follow_logs, log_paths  # only this command needs it
+    from procguard.cli.follow_logs import LogPrinter, follow_logs, log_paths  # imported lazily
 
     with _client(find_guard(config, socket), timeout) as client:
         paths = log_paths(client, name, stream)

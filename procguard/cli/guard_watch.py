@@ -1,11 +1,9 @@
-"""``procguard status --watch`` for a guard.
+"""``procguard status --watch`` for a guard (the process supervisor).
 
-On a terminal, the status is drawn on the alternate screen, so that Ctrl-C restores the shell's display.
-Without a terminal, or with ``--json``, the status is printed whenever it changes. Changes in elapsed times
-and resource usage are ignored. If the guard stops responding, the command reports the outage and keeps
-polling, because the guard may be restarting.
+On a terminal, ``rich`` draws the status full-screen, like ``top``. Without a terminal, or with ``--json``,
+the status is printed again whenever something other than elapsed time or resource usage changes.
 
-``rich`` is imported only when the live screen is used.
+Polling continues if the guard stops responding, because it may be restarting.
 """
 
 from __future__ import annotations
@@ -36,13 +34,10 @@ class Screen(Protocol):
         """Show a new snapshot. ``now`` is in Unix seconds."""
         ...
 
-    def show_unreachable(self, error: str, now: float) -> None:
-        """Show that the guard is not responding."""
-        ...
+    def show_unreachable(self, error: str, now: float) -> None: ...
 
 
 def watch_guard(client: ControlClient, *, json_wanted: bool) -> None:
-    """Show the guard's status until Ctrl-C."""
     with suppress(KeyboardInterrupt):
         if json_wanted or not sys.stdout.isatty():
             watch(client, PrintedScreen(json_wanted), time.sleep)
@@ -57,10 +52,10 @@ def watch(
     pause: Callable[[float], None],
     clock: Callable[[], float] = time.time,
 ) -> None:
-    """Poll and show the status until ``pause`` raises an exception.
+    """Poll the guard and display its status indefinitely.
 
     Raises:
-        GuardError: The first request failed.
+        GuardError: The first request failed. Later errors are only displayed.
     """
     answered = False
     while True:
@@ -112,8 +107,6 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
     console = console or Console(highlight=False)
 
     class LiveScreen:
-        """Draws the most recent snapshot."""
-
         def __init__(self, live: Live) -> None:
             self._live = live
             self._snapshot: Any = None

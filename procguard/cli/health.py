@@ -1,6 +1,7 @@
-"""Describes a job's health for ``procguard status``, ``failures`` and ``report``.
+"""Formats a job's health, as seen by the lighthouse (the quorum server), for the CLI.
 
-The results contain untrusted text from trainers. Callers must escape it for their output format.
+``procguard status``, ``failures`` and ``report`` use this module. The returned strings contain untrusted text
+from trainers, so callers must escape them.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ HEADINGS = ("When", "Event", "Replica", "Step", "Duration", "Reason")
 
 
 def headline(health: HealthView, outcome: OutcomeView | None = None) -> str:
-    """Return, for example, ``stalled for 12.0 s: waiting for replica b``."""
+    """Summarize the job's health in one line, such as ``stalled for 12.0 s: waiting for replica b``."""
     reason = f": {health.reason}" if health.reason else ""
     is_stopped = health.state is HealthState.FINISHED and outcome and outcome.outcome is JobOutcome.STOPPED
     return f"{'stopped' if is_stopped else health.state.name.lower()} for {span(health.in_state_s)}{reason}"
 
 
 def outcome(view: OutcomeView | None) -> Iterator[str]:
-    """Yield one sentence if the job has ended, and one if it has lost committed steps."""
+    """Yield lines that report how the job ended and how many committed steps it lost, where applicable."""
     if view is not None and view.outcome is not JobOutcome.RUNNING:
         yield f"Outcome: {view.outcome.name.lower()} at step {view.step}"
     if view is not None and view.lost_steps:
@@ -32,7 +33,6 @@ def outcome(view: OutcomeView | None) -> Iterator[str]:
 
 
 def saved(state: SavedState) -> str:
-    """Return the ages of the newest snapshot and checkpoint."""
     snapshot = "no snapshot" if state.snapshot_age_s is None else f"snapshot {span(state.snapshot_age_s)} ago"
     checkpoint = "no checkpoint"
     if state.checkpoint_age_s is not None:
@@ -41,7 +41,7 @@ def saved(state: SavedState) -> str:
 
 
 def progress(health: HealthView) -> str:
-    """Return the last commit, the step time, and the goodput, as far as they are known."""
+    """Format the latest committed step, the step time and the goodput, omitting unknown values."""
     if health.commit_age_s is None:
         parts = ["no commit yet"]
     else:
@@ -56,14 +56,14 @@ def progress(health: HealthView) -> str:
 
 
 def member_state(member: MemberView) -> str:
-    """Return the state to display. The lighthouse counts quarantined replicas and stragglers as alive."""
+    """Return a replica's state for display, with ``quarantined`` or ``straggler`` in place of ``alive``."""
     if member.state is MemberState.ALIVE and (member.quarantine or member.straggler):
         return "quarantined" if member.quarantine else "straggler"
     return member.state.name.lower()
 
 
 def member_problems(job: JobView) -> Iterator[str]:
-    """Yield one sentence for each quarantined replica and each straggler."""
+    """Yield a warning for each replica that is a straggler or is quarantined (excluded from quorums)."""
     for member in job.members:
         if member.state > MemberState.SUSPECT:
             continue
@@ -81,7 +81,7 @@ def member_problems(job: JobView) -> Iterator[str]:
 
 
 def incident_rows(health: HealthView, now: float) -> list[tuple[str, ...]]:
-    """Return the stalls, quarantines and bad batches, oldest first. ``now`` is in Unix seconds."""
+    """Return a table row per health incident, such as a stall, oldest first. ``now`` is in Unix seconds."""
     return [
         (
             clock(now - incident.age_s),

@@ -1,7 +1,8 @@
-"""Formats a job's incidents: which replica failed, how the job recovered, and the cost.
+"""Formats a job's incidents: which replica failed, how the job recovered, and the steps and time lost.
 
-``procguard failures``, ``procguard report``, and the demo share this module so that their output agrees.
-Names and causes are untrusted, so they are escaped for the terminal.
+An incident is the failure or graceful departure of a replica, as recorded by the lighthouse (the quorum
+server). ``procguard failures``, ``procguard report`` and the demo share this module. Replica names and
+failure causes are untrusted, so they are escaped for the terminal.
 """
 
 from __future__ import annotations
@@ -15,9 +16,8 @@ from procguard.wire.snapshot_messages import IncidentView, JobView
 
 HEADINGS = ("When", "Replica", "Cause", "Notified", "Next step after", "Lost", "Rejoined")
 UNLABELED_CELLS = 3
-"""The number of leading cells that are understandable without a heading."""
+"""In the narrow layout, the first three columns are printed without their headings."""
 NUMBERS = (3, 4)
-"""Columns that are aligned to the right."""
 DEPARTURE_COST_S_MIN = 0.1
 """A graceful departure is shown if it delayed the other replicas by at least this many seconds."""
 
@@ -32,7 +32,7 @@ def notable_incidents(incidents: Sequence[IncidentView]) -> list[IncidentView]:
 
 
 def row(incident: IncidentView, now: float) -> tuple[str, ...]:
-    """Return an incident's table cells. ``now`` is when the lighthouse reported it, in Unix seconds."""
+    """Return an incident's table cells. ``now`` is the Unix time at which the lighthouse was queried."""
     return (
         clock(now - incident.age_s),
         printable(incident.replica_id),
@@ -47,10 +47,7 @@ def row(incident: IncidentView, now: float) -> tuple[str, ...]:
 def table_lines(
     headings: Sequence[str], rows: Sequence[Sequence[str]], right: Container[int], width: int | None
 ) -> list[str]:
-    """Return a table if it fits into ``width`` columns, and otherwise a block of lines per row.
-
-    ``right`` holds the indices of the table's right-aligned columns.
-    """
+    """Format ``rows`` as a table, or with ``format_narrow_row`` if the table is wider than ``width``."""
     lines = list(table([headings, *rows], right, indent="")) if rows else []
     if width is None or all(display_width(line) <= width for line in lines):
         return lines
@@ -58,20 +55,17 @@ def table_lines(
 
 
 def as_lines(headings: Sequence[str], cells: Sequence[str], width: int) -> list[str]:
-    """Format a row for a narrow terminal.
-
-    The first ``UNLABELED_CELLS`` cells come first. The other cells follow below, each with its heading.
-    """
+    """Format a table row as wrapped text with inline labels, for a narrow terminal."""
     first = textwrap.wrap("  ".join(cells[:UNLABELED_CELLS]), width, subsequent_indent="    ")
     rest = zip(headings[UNLABELED_CELLS:], cells[UNLABELED_CELLS:], strict=True)
-    # Spaces temporarily become NUL, so that textwrap keeps each heading and its cell on one line.
+    # Temporarily replace spaces with NUL, so that textwrap cannot break between a label and its value.
     fields = [f"{heading.lower()} {cell}".replace(" ", "\0") for heading, cell in rest]
     wrapped = textwrap.wrap("; ".join(fields), width, initial_indent="    ", subsequent_indent="    ")
     return [*first, *(line.replace("\0", " ") for line in wrapped)]
 
 
 def rejoined(incident: IncidentView) -> str:
-    """Return the time until the replica had rejoined and healed, and the steps committed meanwhile."""
+    """Format how long the replica took to rejoin and catch up, in seconds and in steps."""
     if incident.healed_s is None:
         return "-"
     steps = "" if incident.healed_steps is None else f", {counted(incident.healed_steps, 'step')}"
@@ -86,7 +80,6 @@ def lost(steps: int, seconds: float, separator: str = ", ") -> str:
 
 
 def summary(job: JobView) -> str:
-    """Summarize the number of failures and their cost to the job."""
     cost = job.cost
     if cost is None:
         return "This lighthouse version does not record the cost of failures."
@@ -111,15 +104,13 @@ def summary(job: JobView) -> str:
 
 
 def share(ratio: float) -> str:
-    """Format a percentage, never rounding up to 100 %."""
+    """Format a ratio as a percentage. A ratio below 1 is never rounded up to 100 %."""
     return "100 %" if ratio == 1 else f"{min(ratio, 0.9999) * 100:.4g} %"
 
 
 def counted(count: int, noun: str) -> str:
-    """Format a count with its noun, as in ``1 step`` or ``2 steps``."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def clock(at: float) -> str:
-    """Format Unix seconds as local time."""
     return datetime.fromtimestamp(at).isoformat(" ", "seconds")

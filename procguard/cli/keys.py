@@ -1,7 +1,7 @@
-"""``procguard keys``: creates, adds, revokes, and lists a cluster's keys.
+"""``procguard keys``: manages the keys that authenticate clients to the lighthouse (the quorum server).
 
-Secrets are written to files and never printed. The output has only names and public key fingerprints. See
-docs/deployment/security.md for the threat model and how to distribute keys.
+Secret keys are written to files and never printed. See docs/deployment/security.md for the threat model and
+how to distribute keys.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MEMBERS = "--members"
 
 
 class _MultiValueCommand(click.Command):
-    """Lets one flag take all the names that follow it: ``--members a b c``."""
+    """A command whose ``--members`` option accepts several values, as in ``--members a b c``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         expanded: list[str] = []

@@ -1,9 +1,10 @@
-"""``procguard drain``: stops a replica gracefully and waits until it has left.
+"""``procguard drain``: stops a replica gracefully and waits until it has left the job.
 
-Unlike an eviction, a drain loses no step. The lighthouse sends the request with the next quorum, and
-``should_stop()`` then returns True in the replica's training loop.
+The command sends a drain request to the lighthouse (the quorum server), which forwards it to the replica with
+the next quorum. ``Manager.should_stop()`` then returns True in the training loop. Unlike ``procguard kill``,
+this loses no training step.
 
-A lighthouse that restarts forgets the request, so it is sent again when the replica reconnects.
+The lighthouse does not persist drain requests, so the command resends them after a lighthouse restart.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from procguard.wire.messages import Drain, Incarnation, StopScope
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot
 
 HINT_S = 30.0
-"""Seconds to wait before printing a hint that the replica's script may not check ``should_stop()``."""
+"""If a drain takes this long, remind the user that the training loop must check ``should_stop()``."""
 
 
 class DrainTarget(NamedTuple):
@@ -42,7 +43,7 @@ class DrainTarget(NamedTuple):
     incarnation: Incarnation
 
     def seen_in(self, snapshot: Snapshot) -> MemberView | None:
-        """Find this incarnation in the lighthouse's status. Return None if it was removed or replaced."""
+        """Look up this incarnation in the lighthouse's status. Return None if it is not listed."""
         for job in snapshot.jobs:
             for member in job.members:
                 if (job.job_id, member.replica_id, member.incarnation) == self:
@@ -50,7 +51,6 @@ class DrainTarget(NamedTuple):
         return None
 
     def may_be_running(self, snapshot: Snapshot) -> bool:
-        """Whether this incarnation may still be running."""
         member = self.seen_in(snapshot)
         if member is None:
             return idle_s(snapshot) < RECONNECT_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
@@ -87,8 +87,9 @@ def drain(
 ) -> None:
     """Stop a replica gracefully after its next step.
 
-    The other replicas continue without losing a step. With checkpoint_dir, the replica saves and exits.
-    Otherwise its training loop must check manager.should_stop(). Requires an operator key.
+    The other replicas continue without losing a step. If the training script sets checkpoint_dir, the replica
+    saves a checkpoint and exits. Otherwise its training loop must check manager.should_stop(). Requires an
+    operator key.
     """
     name = parsed("REPLICA", parse_name, replica)
     target = find(lighthouse, keys)
@@ -127,11 +128,11 @@ def wait_for_drain(
     request_drain: Callable[[DrainTarget], None],
     pause: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Wait until all replicas have left or failed.
+    """Wait until each replica in ``draining`` has left the job or failed.
 
     Args:
-        draining: For each incarnation, the epoch of the lighthouse that received the drain request. The
-            epoch changes whenever the lighthouse restarts.
+        draining: Maps each replica to the lighthouse epoch in which its drain request was sent. The epoch
+            changes whenever the lighthouse restarts.
 
     Raises:
         LighthouseError: A replica failed while draining.
@@ -167,10 +168,9 @@ def wait_for_drain(
 def _resend_after_restart(
     draining: dict[DrainTarget, int], snapshot: Snapshot, request_drain: Callable[[DrainTarget], None]
 ) -> None:
-    """Resend the request after a lighthouse restart, once the replica has reconnected.
+    """After a lighthouse restart, resend the drain request for each replica that has reconnected.
 
-    Until then, the lighthouse knows the replica only from its peers' reports, and would discard the request
-    when the replica reconnects.
+    The lighthouse would discard a request that arrived before the replica reconnected.
     """
     for replica, epoch in draining.items():
         member = replica.seen_in(snapshot)

@@ -1,6 +1,7 @@
-"""``procguard kill`` for a lighthouse: evicts a replica from its job.
+"""``procguard kill`` for a lighthouse (the quorum server): evicts a replica from its job.
 
-The replica group is notified and must rejoin. See ``lighthouse_drain`` for a graceful stop.
+No signal is sent. The replica is notified of its eviction and must rejoin to continue training. Use
+``procguard drain`` for a graceful stop.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""``procguard status`` for a lighthouse: prints the status of its jobs (a ``Snapshot``) as text or JSON.
+"""``procguard status`` for a lighthouse (the quorum server): prints its jobs and replicas as text or JSON.
 
-The command is an observer that makes one request on its own connection and never becomes a member. Names and
-failure causes are untrusted, so they are escaped for the terminal.
+The query is read-only and does not join any job. Names and failure causes are untrusted, so they are escaped
+for the terminal.
 """
 
 from __future__ import annotations
@@ -39,17 +39,16 @@ __all__ = ["Target", "as_json", "as_text", "ask", "exchange", "find", "parsed", 
 WATCH_INTERVAL_S = 1.0
 
 
-# --- as text
+# --- text formatting
 
 _COLUMNS = ("REPLICA", "STATE", "FOR", "HEARTBEAT", "STEP", "PHASE", "INCARNATION", "PROCESS")
 _NUMBERS = (2, 3, 4)
-"""Columns of the members' table that are aligned to the right."""
 _STATES_BY_URGENCY = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
 _WAITING = "  Waiting: "
 _HEALTH = "  Health: "
 _LOST = "  Lost: "
 JOB_LINES_MIN = 4
-"""The minimum lines per job: its name, its quorum, what it is waiting for, and a truncation note."""
+"""Each job gets at least three lines of status, plus one for ``... and N more lines``."""
 
 
 def as_text(
@@ -58,7 +57,7 @@ def as_text(
     """Format a snapshot of the job ``job_id``, or of all jobs, as text.
 
     Args:
-        size: The terminal size to fit into. The jobs share its lines equally.
+        size: The terminal size to fit into. Each job gets an equal number of lines.
     """
     settings = snapshot.settings
     lines = [
@@ -82,7 +81,7 @@ def as_text(
 
 
 def _fit_job(job: JobView, size: os.terminal_size, jobs_count: int) -> list[str]:
-    """Fit a job into its share of the terminal. If it must be truncated, list unhealthy members first."""
+    """Truncate a job's section to fit the terminal, keeping unhealthy replicas visible where possible."""
     lines_max = max((size.lines - 2) // jobs_count - 1, JOB_LINES_MIN)
     lines = list(_wrapped(_job_lines(job), size.columns))
     if len(lines) > lines_max:
@@ -96,7 +95,7 @@ def _urgency(member: MemberView) -> tuple[int, bool]:
 
 
 def _wrapped(lines: Iterable[str], columns: int) -> Iterator[str]:
-    """Wrap the lines that end in important details, such as the missing replicas, instead of cutting them."""
+    """Wrap the ``Waiting:``, ``Health:`` and ``Lost:`` lines, which are too important to truncate."""
     for line in lines:
         if line.startswith((_WAITING, _HEALTH, _LOST)):
             yield from textwrap.wrap(line, max(columns, 20), subsequent_indent="    ", break_on_hyphens=False)
@@ -217,7 +216,7 @@ def show(
 ) -> None:
     """Run ``procguard status`` against a lighthouse. The arguments are unparsed command-line values.
 
-    ``keys`` specifies the authentication keys.
+    ``keys`` is the path of a key file or key directory for authentication.
     """
     target = find(lighthouse, keys)
     job_id = parsed("--job", parse_name, job) if job else ""
