@@ -1,8 +1,7 @@
-"""The subcommands of ``procguard``, except ``demo``.
+"""The subcommands of ``procguard``, except ``demo``. ``procguard.main`` imports each one on first use.
 
-``procguard.main`` lists them and imports each on first use. Most query a running guard
-(``guard/control/client``) or lighthouse (``admin``) and print the response. Start with ``status_and_kill``,
-whose two subcommands work with both a guard and a lighthouse, or with ``guard_verbs``.
+Most of them send a request to a guard (the process supervisor) or a lighthouse (the quorum server) and print
+the response. See ``status_and_kill`` for an example that supports both.
 """
 
 from __future__ import annotations

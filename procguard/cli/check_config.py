@@ -1,7 +1,6 @@
-"""``procguard check-config FILE``: validates a guard configuration without starting a guard.
+"""``procguard check-config FILE``: validates the configuration of a guard (the process supervisor).
 
-It runs the same validation as guard startup and reports all errors together, with exit code 2. It does not
-run the workers.
+It applies the same checks as guard startup, but starts neither the guard nor its workers.
 """
 
 from __future__ import annotations
@@ -46,7 +45,6 @@ def check_config(ctx: click.Context, *, file: Path, json_wanted: bool, elsewhere
 
 
 def as_text(file: Path, config: GuardConfig) -> str:
-    """Return the one-line summary of a valid file."""
     names = [worker.worker_id for worker in config.workers]
     count = f"{len(names)} worker{'' if len(names) == 1 else 's'}"
     listed = f" ({', '.join(names)})" if 1 <= len(names) <= 10 else ""
@@ -54,7 +52,6 @@ def as_text(file: Path, config: GuardConfig) -> str:
 
 
 def as_json(file: Path, config: GuardConfig | None, problems: list[Problem]) -> dict[str, Any]:
-    """Return the ``--json`` result, which includes the parsed configuration if it is valid."""
     valid = config is not None and not problems
     return {
         "ok": valid,
@@ -65,7 +62,7 @@ def as_json(file: Path, config: GuardConfig | None, problems: list[Problem]) -> 
 
 
 def _redacted(config: GuardConfig) -> dict[str, Any]:
-    """Return the settings without the values of ``env``, which may be secrets that must stay out of logs."""
+    """Dump the configuration without the values of ``env``, which may be secrets."""
     shown = config.model_dump(mode="json")
     for worker in shown["workers"]:
         worker["env"] = sorted(worker["env"])

@@ -1,10 +1,7 @@
-"""Selects and queries the sources of failure data: a guard for workers, and a lighthouse for jobs.
+"""Fetches failure data from a guard (the process supervisor) and a lighthouse (the quorum server).
 
-By default, both the local guard and the lighthouse in ``PROCGUARD_LIGHTHOUSE`` are queried. If no guard is
-running and that variable is unset, the lighthouse on localhost is used. If options are passed for only one
-source, the other source is not queried.
-
-With ``--config``, the reports of a guard that has exited are read from its state directory.
+If the command line selects any sources, only those are queried. Otherwise, the local guard and the lighthouse
+in ``PROCGUARD_LIGHTHOUSE`` are queried. If neither exists, the lighthouse on localhost is tried.
 """
 
 from __future__ import annotations
@@ -30,10 +27,8 @@ REPORTS_MAX = 100
 
 
 class FailureSource(Protocol):
-    """A source of a guard's failure reports."""
-
     def failures(self, count: int) -> list[dict[str, Any]]:
-        """Return up to ``count`` failure summaries, in the format of ``GuardApi``."""
+        """Return summaries of up to ``count`` failures, newest first."""
         ...
 
     def failure(self, failure_id: str) -> dict[str, Any]:
@@ -42,8 +37,6 @@ class FailureSource(Protocol):
 
 
 class RunningGuard:
-    """Queries a running guard over its control socket."""
-
     def __init__(self, socket: Path, timeout_s: float) -> None:
         self._socket = socket
         self._timeout_s = timeout_s
@@ -60,7 +53,7 @@ class RunningGuard:
 
 
 class ExitedGuard:
-    """Reads the reports that an exited guard left on disk."""
+    """Reads the failure reports that a guard left in its state directory. Requires ``--config``."""
 
     def __init__(self, directory: Path) -> None:
         self._reports = FailureReports(directory)
@@ -76,15 +69,13 @@ class ExitedGuard:
 
 
 class Sources(NamedTuple):
-    """The guard and lighthouse to query."""
-
     guard: FailureSource | None
     lighthouse: Target | None
     job_id: str
     """The job to query, or an empty string for all jobs."""
     timeout_s: float
     is_fallback: bool = False
-    """Whether the default lighthouse is used because no source was specified and no guard is running."""
+    """Whether the lighthouse on localhost is tried because there is no other source."""
 
 
 class FailureData(NamedTuple):
@@ -96,7 +87,6 @@ class FailureData(NamedTuple):
     at: float
     """When the sources were queried, in Unix seconds."""
     errors: list[ProcGuardError]
-    """The errors from sources that did not respond."""
 
 
 def find_sources(flags: Mapping[str, Any]) -> Sources:
@@ -117,7 +107,7 @@ def find_sources(flags: Mapping[str, Any]) -> Sources:
     is_named = lighthouse_is_named()
     try:
         local_guard = named_guard(None, None) or only_guard()
-    except UsageError:  # several guards
+    except UsageError:  # more than one guard is running
         if not is_named:
             raise
         local_guard = None
@@ -134,7 +124,7 @@ def _named_guard(config: str | None, socket: str | None, timeout_s: float) -> Fa
             raise
         state_file = state_file_in(parse_path(config))
         directory = state_file.with_name(state_file.name + DIRECTORY_SUFFIX) / DIRECTORY_NAME
-        if not os.path.isdir(directory):  # isdir also returns False if access is denied
+        if not os.path.isdir(directory):  # unlike Path.is_dir, this does not raise if access is denied
             raise
         return ExitedGuard(directory)
 

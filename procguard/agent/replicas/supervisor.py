@@ -1,4 +1,8 @@
-"""Runs one ``procguard-run`` agent for each replica group on this node."""
+"""Runs one agent (``procguard-run``, the torchrun replacement) for each replica group on this node.
+
+The replica groups form quorums through a coordination server, the *lighthouse*. Node 0 starts one unless the
+job uses an external lighthouse.
+"""
 
 from __future__ import annotations
 
@@ -51,18 +55,17 @@ JOIN_TIMEOUT_S = 600.0
 """How long a node waits for the lighthouse, which node 0 may not have started yet."""
 WAITING_LOG_S = 10.0
 LINGER_S = 2.0
-"""How long node 0 keeps its lighthouse running, so that the other nodes can read the job's outcome."""
+"""How long the lighthouse stays up after the job ends, so that the other nodes can read the result."""
 AGENT_EXIT_S = 5.0
-"""The time that an agent gets to exit, in addition to its workers' shutdown timeout."""
 
 
 def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
-    """Run this node's groups until all have exited, and return the exit code. Raises ``ProcGuardError``."""
+    """Run this node's replica groups until all have exited, and return the exit code."""
     job = describe_job(line, environment)
     with ExitStack() as stack:
         stack.enter_context(report_healthy(environment))
         address = job.external
-        if address is None:  # a lighthouse started here has no keys
+        if address is None:  # the embedded lighthouse does not use authentication
             environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
             port = job.port or (_free_port() if job.nodes == 1 else LIGHTHOUSE_PORT)
             address = Address(job.host, port)
@@ -89,7 +92,7 @@ class _Group(NamedTuple):
 
 
 class Supervisor:
-    """Starts and stops agents as ``core`` decides. Each agent restarts its own workers."""
+    """Starts and stops agents for the ``Supervision`` state machine. Each agent restarts its own workers."""
 
     def __init__(
         self,
@@ -101,7 +104,6 @@ class Supervisor:
     ) -> None:
         self._lighthouse = lighthouse
         self._stopping = _numbers(line.options["signals_to_handle"])
-        """The numbers of the signals that stop this node's groups."""
         self._forwarded = _numbers(line.options["forward_signals"])
         self._is_stopping = False
         self._inbox: SimpleQueue[WorkerEvent | int] = SimpleQueue()
@@ -142,7 +144,6 @@ class Supervisor:
         self._core = Supervision(settings, self._began_at)
 
     def run(self, reporter: Reporter) -> int:
-        """Return the exit code once this node's groups have exited."""
         with stop_signals(self._inbox.put, self._stopping | self._forwarded):
             while True:
                 for name, group in self._groups.items():
@@ -158,10 +159,7 @@ class Supervisor:
                     self._take(self._inbox.get(timeout=POLL_INTERVAL_S))
 
     def _prefixed(self, share: Share, fd: int, stack: ExitStack) -> int:
-        """Return a pipe's write end. Lines written to it are copied to ``fd``, prefixed with the replica.
-
-        ``share`` is the part of a replica group that runs on this node.
-        """
+        """Return the write end of a pipe whose lines are copied to ``fd`` with a ``[replica N]`` prefix."""
         reader, writer = os.pipe()
         stack.callback(os.close, writer)
         os.set_blocking(reader, False)
@@ -200,16 +198,16 @@ class Supervisor:
             self._manager.kill_worker(effect.group, signal.SIGHUP)
 
     def _publish(self) -> None:
-        """Notify the agents whether they may restart workers. A marker file exists while they may not."""
+        """Create or remove the marker file that forbids the agents to restart their workers."""
         with suppress(OSError):
-            self._directory.mkdir(mode=0o700, exist_ok=True)  # temporary files may have been cleaned up
+            self._directory.mkdir(mode=0o700, exist_ok=True)  # a /tmp cleaner may have removed the directory
             if self._core.forbids_restarts:
                 (self._directory / link.FINISHED).touch()
             else:
                 (self._directory / link.FINISHED).unlink(missing_ok=True)
 
     def _check_start(self, reporter: Reporter) -> None:
-        """Raises ``LighthouseUnreachable`` if the lighthouse's first answer has not arrived in time."""
+        """Raise ``LighthouseUnreachable`` if no agent has been started within ``JOIN_TIMEOUT_S``."""
         now = time.monotonic()
         if self._core.has_started or self._is_stopping:
             return
@@ -226,7 +224,7 @@ class Supervisor:
 
 
 def _keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | None:
-    """Return the authentication key of this node or of one of its replicas. Only multi-node jobs need it."""
+    """Load the keys for authenticating to the lighthouse. A single-node job may run without them."""
     path = TrainerSettings.read(environment).keys
     for share in job.shares:
         with suppress(ConfigError):
@@ -241,7 +239,7 @@ def _numbers(names: str) -> set[int]:
 
 
 def _free_port() -> int:
-    """Return the first of two consecutive free ports, preferably the lighthouse's default port."""
+    """Find two consecutive free ports for the lighthouse, and return the lower one."""
     for port in range(LIGHTHOUSE_PORT, LIGHTHOUSE_PORT + 2 * PORT_ATTEMPTS_MAX, 2):
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             socket.create_server(("127.0.0.1", port + 1)).close()

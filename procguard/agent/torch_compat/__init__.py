@@ -1,3 +1,3 @@
-"""Accepts torch's own launcher objects. torch is imported only for jobs that use them."""
+"""Support for torchelastic's ``RendezvousHandler``, ``LogsSpecs`` and the like. torch is imported lazily."""
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from procguard.errors import UsageError
 
 
 def logs_specs(name: str, options: DefaultLogsSpecs) -> Any:
-    """Instantiate the ``LogsSpecs`` class that is registered under this name."""
+    """Instantiate the ``LogsSpecs`` class from the ``torchrun.logs_specs`` entry point called ``name``."""
     from importlib.metadata import entry_points
 
     found = entry_points(group="torchrun.logs_specs")
@@ -34,7 +34,6 @@ def logs_specs(name: str, options: DefaultLogsSpecs) -> Any:
 
 
 def numa_options(mode: str) -> Any:
-    """Build torch's ``NumaOptions`` for a value of ``--numa-binding``."""
     affinity = _load("--numa-binding", "numa.binding", "AffinityMode")(mode)
     return _load("--numa-binding", "numa.binding", "NumaOptions")(affinity_mode=affinity)
 
@@ -51,7 +50,7 @@ def bind_numa(command: Sequence[str], local_rank: int, options: Any) -> list[str
 
 
 def rendezvous_backend(job: RendezvousOptions) -> Any:
-    """Create a handler from torch's registry."""
+    """Create a ``RendezvousHandler`` from torch's backend registry."""
     option = f"--rdzv-backend {job.backend}"
     parameters = _load(option, "distributed.elastic.rendezvous", "RendezvousParameters")
     create = _load(option, "distributed.elastic.rendezvous.registry", "get_rendezvous_handler")

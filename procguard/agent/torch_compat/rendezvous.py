@@ -1,7 +1,8 @@
-"""Runs the agent on a torch ``RendezvousHandler``.
+"""Lets ProcGuard's elastic agent use a torch ``RendezvousHandler``, such as c10d or etcd.
 
-A *round* is one run of the workers on all nodes, and begins with a rendezvous of the handler. Worker counts,
-failures, heartbeats and the exit barrier go through the handler's store.
+A *round* is one attempt to run the workers on all nodes, and begins with ``next_rendezvous()``. The agents
+exchange worker counts, failures and heartbeats through the handler's store, which also provides the exit
+barrier.
 """
 
 from __future__ import annotations
@@ -21,11 +22,14 @@ from procguard.system.servers import HeldPort
 POLL_S = 0.1
 KEEP_ALIVE_S = 15.0
 LINGER_S = 5.0
-"""How long ``close`` waits for the other nodes to read the result. This process may be the store's host."""
+"""How long ``close`` waits for the other nodes, because this process may be hosting their store."""
 
 
 class TorchRendezvous:
-    """Implements ``Rendezvous``. As with torch's agent, the caller shuts the handler down."""
+    """Adapts a torch ``RendezvousHandler`` to ProcGuard's ``Rendezvous`` protocol.
+
+    The caller is responsible for ``handler.shutdown()``, as with torch's agent.
+    """
 
     def __init__(self, handler: Any, local_world_size: int, max_restarts: int) -> None:
         self.run_id: str = handler.get_run_id()
@@ -42,7 +46,6 @@ class TorchRendezvous:
         self._watcher: threading.Thread | None = None
 
     def join(self) -> Round:
-        """Wait for the next round."""
         from torch.distributed import PrefixStore
 
         self.leave()
@@ -74,7 +77,7 @@ class TorchRendezvous:
         return self._reason
 
     def on_called_off(self, callback: Callable[[], None]) -> None:
-        """Register a callback for canceled rounds."""
+        """Register a callback that runs on the watcher thread when a round is canceled."""
         self._callbacks.append(callback)
 
     def workers_failed(self, text: str) -> bool:
@@ -86,7 +89,7 @@ class TorchRendezvous:
 
     def finished(self) -> None:
         """Report that this node's workers succeeded."""
-        with suppress(Exception):  # the watcher reports a broken store
+        with suppress(Exception):  # the watcher thread reports store failures
             self._store.add("finished", 1)
 
     def all_finished(self, timeout_s: float) -> bool:
@@ -114,7 +117,7 @@ class TorchRendezvous:
             self._port.close()
 
     def _cancel(self, reason: str, *, closed: bool = False) -> None:
-        with suppress(Exception):  # the other nodes see a broken store themselves
+        with suppress(Exception):  # every node detects a store failure independently
             self._store.add("closed", int(closed))
             self._store.set("reason", reason)
             self._store.add("canceled", 1)

@@ -1,3 +1,3 @@
-"""Warm restarts: ``plan`` decides what to preload, and ``standby`` runs the process that forks workers."""
+"""Warm restarts: workers are forked from a process that has already imported their packages."""
 
 from __future__ import annotations

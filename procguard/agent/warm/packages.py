@@ -1,8 +1,7 @@
-"""The packages that the standby (the process that forks workers) may preload by default, by top-level name.
+"""The allowlist of packages that a warm restart may import once, before it forks the workers.
 
-A package belongs here if importing it creates no state that is unsafe to share after a fork. Also list the
-optional dependencies that the package imports. If such a dependency is installed but not listed, the package
-cannot be preloaded.
+Add a package's top-level name if importing it creates no fork-unsafe state. Add its optional dependencies
+too: a package cannot be preloaded if it imports a third-party package that is not on the list.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ SAFE_PACKAGES = tuple(f"{_PYTORCH}{_FRAMEWORKS}{_DATA}{_HTTP}{_UTILITIES}".split
 
 
 def package_patterns(names: str | Sequence[str]) -> tuple[str, ...]:
-    """Validate the packages that a user adds, given as a list or separated by commas."""
+    """Parse and validate the value of ``--preload``: a list or a comma-separated string of package names."""
     patterns = tuple(name.strip() for name in (names.split(",") if isinstance(names, str) else names))
     for pattern in patterns:
         if not re.fullmatch(r"[\w*]+", pattern):

@@ -15,29 +15,27 @@ from procguard.agent.warm.packages import SAFE_PACKAGES
 from procguard.wire.guard_messages import START_VARIABLE
 
 PER_ATTEMPT = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, START_VARIABLE)
-"""Variables that change with every restart."""
 
 Changes = dict[str, str | None]
-"""The changes that a worker had made to its environment before an import. None means unset."""
+"""Environment variables that a worker had set or unset (None) by the time it imported a module."""
 
 
 class Plan:
-    """The installed modules to preload, in import order.
+    """The modules to preload, in import order.
 
     Args:
-        command: The workers' command. The package that it runs with ``-m`` counts as the user's code.
-        packages: Patterns for packages to preload besides the standard library and ``SAFE_PACKAGES``.
+        command: The workers' command line. A package run with ``-m`` is user code, which is never preloaded.
+        packages: Glob patterns for packages to preload besides the standard library and ``SAFE_PACKAGES``.
     """
 
     def __init__(self, command: Sequence[str], packages: Sequence[str] = ()) -> None:
         self.unsafe: dict[str, str] = {}
-        """Modules that each worker must import itself, with the reason."""
+        """Maps each module that turned out to be fork-unsafe to the reason."""
         self.unlisted: dict[str, None] = {}
-        """The installed packages that the workers import, but that are not known to be safe."""
+        """An ordered set of the packages that the workers import but that are not allowlisted."""
         self._packages = [*SAFE_PACKAGES, *packages]
         self._modules: dict[str, tuple[str, Changes]] = {}
         self._own: set[str] = set()
-        """The user's own packages and modules, which are never preloaded."""
         self._volatile = set(PER_ATTEMPT)
         """The environment variables that differ between workers or between restarts."""
         for option, value in pairwise(command[1:]):
@@ -47,7 +45,7 @@ class Plan:
                 break
 
     def add(self, reports: Sequence[Mapping[str, Any]], environments: Sequence[Mapping[str, str]]) -> bool:
-        """Add the import logs and environments of this node's workers. Returns whether the plan changed."""
+        """Merge the workers' import reports and environments into the plan. Return whether it changed."""
         before = len(self._modules), len(self._own), len(self._volatile)
         for report in reports:
             self._own.update(report["own"])

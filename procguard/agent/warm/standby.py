@@ -1,6 +1,7 @@
-"""Runs the standby of ``--warm-restart``, and starts workers from it when it is usable.
+"""Implements ``--warm-restart``, which saves restarted workers the time to import their packages.
 
-The *standby* is a process that imports the script's packages in advance and forks restarted workers.
+A *standby* process imports the packages in advance, and restarted workers are forked from it. If no standby
+is ready, they are started as new processes (a *cold start*).
 """
 
 from __future__ import annotations
@@ -32,27 +33,24 @@ _log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 POLLS_MAX = 60
-"""After this many polls, the workers are asked which modules they imported, even if still importing."""
+"""How many polls to wait for the workers to finish importing before preloading the modules seen so far."""
 ANSWER_TIMEOUT_S = 2.0
 IMPORT_TIMEOUT_S = 1800.0
 FORK_TIMEOUT_S = 10.0
 BUSY_TIMEOUT_S = 2.0
-"""How long a restart waits for a standby that is importing."""
+"""How long a restart waits for the standby to finish importing before it falls back to a cold start."""
 PASSES_MAX = 5
-"""The limit on preload attempts.
-
-If an attempt finds modules that are unsafe to import before a fork, a new standby retries without them.
-"""
+"""If preloading finds fork-unsafe modules, it is retried in a new standby without them, up to this limit."""
 REASONS_SHOWN_MAX = 3
 NO_TOKEN = "0" * 2 * KEY_LENGTH
-"""A placeholder for the token that identifies a worker, in the standby's environment.
+"""Reserves space in the standby's environment for the token by which the agent recognizes a worker process.
 
-Each forked worker overwrites the placeholder in place with its own token.
+Each forked worker overwrites it in place, so that the real token appears in ``/proc/PID/environ``.
 """
 
 
 class StandbyProcess:
-    """One standby. Its methods raise ``OSError`` if it exits or stops answering."""
+    """A handle to a standby process. Methods raise ``OSError`` if the process exits or stops responding."""
 
     def __init__(self, start: WorkerStart) -> None:
         self._control, theirs = socket.socketpair()
@@ -75,7 +73,6 @@ class StandbyProcess:
         self.pid = self._process.pid
 
     def call(self, request: Mapping[str, Any], timeout_s: float, fds: Sequence[int] = ()) -> Any:
-        """Send a request and return the answer."""
         self._control.settimeout(timeout_s)
         try:
             channel.send(self._control, request, fds)
@@ -95,7 +92,7 @@ class StandbyProcess:
                     raise OSError(problem)
             ours.settimeout(FORK_TIMEOUT_S)
             process = MainProcess.reparented(channel.receive(ours))
-            with suppress(OSError):  # an early exit is reported like any other
+            with suppress(OSError):  # if the worker has died, normal exit handling reports it
                 channel.send(ours, "start")
             return process
 
@@ -110,7 +107,6 @@ class StandbyProcess:
                 os.killpg(self.pid, signal.SIGKILL)
 
     def close(self) -> None:
-        """Terminate the standby and release its resources."""
         self.kill()
         self._process.wait()
         self._control.close()
@@ -118,11 +114,11 @@ class StandbyProcess:
 
 
 class Standby:
-    """Finds out in the background which modules the workers import, and preloads them in a standby process.
+    """Discovers in the background which modules the workers import, and preloads them in a standby process.
 
     Args:
-        record: Writes an event, given its name and fields.
-        packages: Patterns for the packages to preload in addition to those that are known to be safe.
+        record_event: Writes an event to the agent's event log, given its name and fields.
+        packages: Glob patterns for packages to preload in addition to the default allowlist.
     """
 
     def __init__(
@@ -134,19 +130,22 @@ class Standby:
         self._process: StandbyProcess | None = None
         self._problem = "the workers exited before their imports were known"
         self._is_stale = False
-        """Whether the standby has failed, or has not imported all planned modules."""
+        """Whether the standby has failed, or has not yet imported all the modules in the plan."""
         self._is_forking = False
         self._lock = threading.Lock()
         """Held while the standby imports, and while this node's workers restart."""
         self._closed = threading.Event()
-        # The kernel kills the standby when the thread that started it exits, so only this long-lived thread
-        # starts a standby.
+        # The kernel kills the standby when its parent thread exits, so standbys are only spawned from this
+        # long-lived thread.
         self._thread = threading.Thread(target=self._run, name="procguard-standby", daemon=True)
         self._thread.start()
 
     @contextmanager
     def starting(self, starts: Sequence[WorkerStart]) -> Iterator[Forker | None]:
-        """Reserve the standby while this node's workers start. Yields None if they must start without it."""
+        """Lock the standby while the workers start.
+
+        Yield a function that forks one, or None for a cold start.
+        """
         is_first, self._starts = not self._starts, starts
         is_reserved = not is_first and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
         self._is_forking = is_reserved and self._process is not None
@@ -162,7 +161,6 @@ class Standby:
                 self._lock.release()
 
     def close(self) -> None:
-        """Terminate the standby."""
         self._closed.set()
         while self._thread.is_alive():
             if process := self._process:
@@ -199,7 +197,8 @@ class Standby:
             starts = self._starts
             counts = self._query_all(starts, "import count")
             polls = polls + 1 if counts and counts != learned else 0
-            if polls and (counts == previous or polls >= POLLS_MAX):  # the imports have paused
+            # The workers have stopped importing, or the wait has timed out
+            if polls and (counts == previous or polls >= POLLS_MAX):
                 learned, polls = counts, 0
                 self._learn(starts)
             previous = counts
@@ -213,7 +212,7 @@ class Standby:
                     self._preload(self._plan, starts[0])
 
     def _query_all(self, starts: Sequence[WorkerStart], request: str) -> dict[int, Any]:
-        """Return the answers by PID. A worker that is busy or has exited is skipped."""
+        """Send ``request`` to each worker and return the replies by PID, skipping unresponsive workers."""
         answers = {}
         for start in starts:
             for pid, path in self._hook.processes(start.local_rank).items():
@@ -227,8 +226,9 @@ class Standby:
         reports = list(self._query_all(starts, "imports").values())
         if not reports:
             return
-        # The standby runs the workers' command. That command must start Python directly, so that ProcGuard's
-        # ``sitecustomize`` hook takes control. Otherwise, the standby would execute the user's program.
+        # The standby is launched with the workers' command line, and ProcGuard's ``sitecustomize`` hook takes
+        # over before the script runs. This is only safe if the command starts Python directly: with a
+        # wrapper, the standby would run the user's program.
         commands = [list(start.command) for start in starts]
         is_python = os.path.basename(commands[0][0]).startswith("python")
         if not (

@@ -1,7 +1,8 @@
-"""Checks that running workers make progress, using their steps, their timers and their process state.
+"""Hang detection for the workers of one node.
 
-``step_watch``, ``steps`` and ``timers`` make the decisions, with input from ``liveness``.
-``health_port`` reports the agent's health to a scheduler.
+A worker is considered hung if training stops making progress (``step_watch``), if its watchdog timer expires
+(``timers``), or if it stays in uninterruptible sleep (``stuck_workers``). ``liveness`` feeds these checks,
+and ``health_port`` serves an HTTP health check for the cluster scheduler.
 """
 
 from __future__ import annotations

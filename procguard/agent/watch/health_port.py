@@ -1,4 +1,4 @@
-"""``HealthPort``: an HTTP health check that returns 200 while the agent makes progress, and 503 otherwise."""
+"""An HTTP health check for the agent: 200 while it makes progress, and 503 otherwise."""
 
 from __future__ import annotations
 
@@ -15,19 +15,18 @@ from procguard.system.servers import PromptRequests, listening_socket
 VARIABLE = "TORCHELASTIC_HEALTH_CHECK_PORT"
 HOST = "0.0.0.0"
 SILENCE_S_MAX = 60.0
-"""The time without progress after which the health check returns 503."""
 REQUEST_TIMEOUT_S = 2.0
 BACKLOG = 64
 CONNECTIONS_COUNT_MAX = 64
-"""The maximum number of open connections, each with its own thread. Excess connections are closed."""
+"""Limits the number of server threads. Excess connections are closed."""
 
 
 class HealthPort:
-    """Listens on all addresses of this machine.
+    """Serves the health check on all network interfaces.
 
     Args:
         port: 0 picks a free port.
-        silent_s: returns the time since the last sign of progress.
+        get_idle_s: returns the seconds since the last progress.
 
     Raises:
         UsageError: the port is in use or invalid.
@@ -47,7 +46,6 @@ class HealthPort:
         self._thread.start()
 
     def close(self) -> None:
-        """Stop the server and release the port."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()

@@ -1,6 +1,7 @@
-"""Receives the workers' progress reports, and the timers that they set with torch's ``FileTimerClient``.
+"""Receives the workers' progress reports and watchdog timers, and notifies the agent of hung workers.
 
-Timers come through a named pipe, as do the reports of workers that run an earlier release.
+Progress reports arrive on a Unix socket. Timers, which workers set with torch's ``FileTimerClient``, arrive
+on a named pipe. Workers that run an older ProcGuard release send their progress reports on the pipe too.
 """
 
 from __future__ import annotations
@@ -40,14 +41,13 @@ READ_BYTES = 1 << 16
 
 
 class Hang(NamedTuple):
-    """A process whose timeout has expired, or is about to expire."""
+    """A notification that a worker process is hung, or may be."""
 
     pid: int
     why: str
-    """Describes the expired timeout. Empty if the timeout has not expired yet."""
+    """A description of the hang. Empty for an early warning, which only carries a stack dump."""
     timer: Timer | None = None
     stacks: str = ""
-    """The process's stack dump, if available."""
     is_report_only: bool = False
     """Whether to only log the hang, without terminating any worker."""
     is_stuck: bool = False
@@ -55,18 +55,20 @@ class Hang(NamedTuple):
 
 
 class Liveness:
-    """Monitors one node's workers until the caller closes ``stack``, an ``ExitStack``.
+    """Monitors the workers of one node.
 
     Args:
-        environment: the agent's environment, whose variables enable the individual checks.
-        directory: the run directory, or None. Workers that outlive this agent use the socket and pipe in it
-            to report to the next agent.
-        stuck_timeout_s: the limit for uninterruptible sleep. None uses the environment's value, if any.
+        environment: the agent's environment. Its ``TORCHELASTIC_*`` variables enable the individual checks.
+        directory: where to create the socket and the pipe. If the agent is restarted with the same directory,
+            surviving workers can report to the new agent. None uses a temporary directory.
+        stuck_timeout_s: how long a worker may stay in uninterruptible sleep. If None, it is read from
+            ``environment``.
         steps: receives the workers' progress reports.
         on_hang: called for each hung worker, from any thread.
+        stack: monitoring stops when the caller closes this ``ExitStack``.
 
     Raises:
-        UsageError: an environment variable is invalid, or a port is in use.
+        UsageError: an environment variable is invalid, or the health check port is in use.
     """
 
     def __init__(
@@ -99,14 +101,14 @@ class Liveness:
             stack.callback(health_port.HealthPort(port, self.silent_s).close)
 
     def begin_round(self) -> None:
-        """Prepare for a start or restart of the workers: forget the timers of the previous workers."""
+        """Discard the previous workers' timers. Call this before starting or restarting the workers."""
         if self._loop:
             self._loop.call_soon(self._timers.clear)
 
     def check(self, pids: Mapping[int, int]) -> None:
         """Record that the agent is responsive, and check its running workers for uninterruptible sleep.
 
-        ``pids`` maps each running worker's rank to its PID.
+        ``pids`` maps each running worker's local rank to its PID.
         """
         self._responsive_at = time.monotonic()
         states = {rank: proc.state_of(pid) for rank, pid in pids.items() if self._stuck.timeout_s}
@@ -115,10 +117,10 @@ class Liveness:
             self._on_hang(Hang(pids[rank], why, is_stuck=True))
 
     def silent_s(self) -> float:
-        """Return the seconds since the last sign of progress, for the HTTP health check.
+        """Return the seconds since the last progress, for the HTTP health check.
 
-        If the workers' progress timeout has expired and no timer is set, return the time since the workers
-        last made progress. Otherwise, return the time since the agent last called ``check``.
+        This is normally the time since the agent last called ``check``. Once the workers have exceeded their
+        progress timeout, it is their idle time instead, unless one of them has an active watchdog timer.
         """
         return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._responsive_at
 
@@ -140,7 +142,7 @@ class Liveness:
         self.worker_environment = {VARIABLE: str(self._socket.path), PIPE_VARIABLE: str(self._pipe)}
         self.worker_environment |= {FILE_VARIABLE: str(self._pipe)} if has_timers else {}
 
-    # --- on the loop's thread ---
+    # --- Event loop callbacks ---
 
     def _after_iteration(self) -> None:
         assert self._loop is not None
@@ -174,7 +176,7 @@ class Liveness:
 
 
 def stacks_of(pid: int) -> str:
-    """Return all thread stacks from py-spy or faulthandler, or else the kernel's view of the threads."""
+    """Return a stack dump from py-spy or faulthandler, falling back to the thread states in ``/proc``."""
     found = take_stacks(pid, [(pid, STACK_SIGNAL)])
     return found.text or f"({found.by})\n{json.dumps(threads(pid), indent=1)}"
 

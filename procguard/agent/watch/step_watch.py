@@ -1,10 +1,10 @@
 """Detects when the workers of one node stop making progress. Thread-safe.
 
-A progress report from the script counts as progress. If the script has sent no reports, any collective, send
-or receive counts instead.
+Progress is measured by the reports that the training script sends, usually one per step. For a script that
+sends none, every collective, send or receive counts as progress.
 
-A *round* lasts from one start of the workers to the next. The timeout can restart the workers only while it
-is *armed*, which is normally from the first progress until training ends.
+A *round* lasts from one (re)start of the workers to the next. The timeout only triggers a restart while it is
+*armed*: normally from the first step until training ends.
 """
 
 from __future__ import annotations
@@ -21,15 +21,13 @@ from procguard.system.progress import FIRST_STEPS, GAP_TIMES, Pace, Signal, Watc
 from procguard.wire.progress_messages import Report
 
 FLOOR_S = 60.0
-"""The shortest timeout that is chosen automatically."""
 CONFIDENT_STEPS, CONFIDENT_TIMEOUTS = 100, 10.0
-"""How much training must be observed before an automatically chosen timeout may restart workers.
+"""An automatic timeout only triggers restarts once enough training has been observed.
 
-The workers must have run ``CONFIDENT_STEPS`` steps. They must also have trained for ``CONFIDENT_TIMEOUTS``
-times the length of the timeout.
+For example, a 60 s timeout requires at least 100 steps and 600 s of training.
 """
 EARLY_FRACTION = 0.75
-"""The fraction of the timeout at which stacks are captured, before any node terminates its workers."""
+"""Stacks are dumped after this fraction of the timeout, so that no node has killed its workers yet."""
 
 
 class ProgressAlert(NamedTuple):
@@ -37,26 +35,27 @@ class ProgressAlert(NamedTuple):
 
     why: str
     is_early: bool = False
-    """The timeout has not expired yet, but the workers' states should be captured now."""
+    """The timeout has not expired yet, but the workers' stacks should be dumped now."""
     not_restarting: str = ""
-    """Why this is only a warning. Empty if the workers should be restarted."""
+    """Empty if the workers should be restarted. Otherwise, the alert is only a warning."""
     is_expected: bool = True
-    """False if no progress has ever been seen, so the script may simply have no steps or collectives."""
+    """False if the workers have never made progress. The script may simply have no steps or collectives."""
 
 
 class StepWatch:
-    """Decides when the workers are hung, and when restarts make no progress.
+    """Detects hung workers, and restart loops that make no progress.
 
     Args:
-        timeout: the progress timeout in seconds. ``auto`` derives the timeout from the observed step times.
-            None does the same, but an expired timeout only logs a warning.
-        stalled_restarts: the limit for consecutive restarts without a new step. 0 means no limit.
-        follows_rollbacks: if True, a step is new if it exceeds the previous round's last step. Otherwise, it
-            must exceed the highest step of all earlier rounds.
+        timeout: the progress timeout in seconds, or ``"auto"`` to derive it from the observed step times.
+            None is like ``"auto"``, but only logs a warning on expiry.
+        max_stalled_restarts: how many consecutive restarts may fail to reach a new step. 0 means no limit.
+        allow_rollback: by default, a step is new only if no earlier round has reached it. If True, it only
+            has to exceed the previous round's last step, since the job may have rolled back to an older
+            checkpoint.
 
     Attributes:
         interval_s: how often to call ``poll`` and ``check``.
-        is_hooked: returns whether a process still runs the hook that reports its collectives.
+        reports_collectives: given a PID, returns whether that process still reports its collectives.
     """
 
     def __init__(
@@ -77,15 +76,11 @@ class StepWatch:
         self._steps, self._pace = Steps(follows_rollbacks=follows_rollbacks), Pace()
         self._reporting_ranks: set[int] = set()
         self._was_timed_by_collectives = False
-        """Whether an earlier round measured progress by collectives instead of reports from the script."""
+        """Whether progress has been measured by collectives because the script sent no reports."""
         self._startup_s = 0.0
-        """The longest time from the start of a round to its first progress."""
+        """The longest time that any round has taken to make its first progress."""
         self._hung_at, self._retry_s = -inf, 0.0
-        """``_hung_at`` is the step at which the timeout last restarted the workers.
-
-        That step may have been slow rather than hung, so it gets more time on the next attempt. Until the
-        workers have passed it, the automatic timeout is at least ``_retry_s``.
-        """
+        """A step that timed out may have been merely slow, so it is retried with a longer timeout."""
         self._begin(clock(), expects_reports=False)
 
     def _begin(self, now: float, *, expects_reports: bool) -> None:
@@ -102,7 +97,7 @@ class StepWatch:
 
     @property
     def is_late(self) -> bool:
-        """Whether ``check`` has reported a stall that has not ended."""
+        """Whether ``check`` has returned an alert and the workers have made no progress since."""
         return self._alert is not None
 
     @property
@@ -113,16 +108,12 @@ class StepWatch:
 
     @property
     def overdue_s(self) -> float:
-        """The time since the last progress, once the timeout has expired.
-
-        It is 0 before that, and if the round's workers have not made any progress yet.
-        """
+        """The workers' idle time if it exceeds the timeout, else 0. Always 0 before a round's first step."""
         with self._lock:
             idle_s = self._idle_s(self._now())
             return idle_s if self._count and idle_s > self._timeout_s() else 0.0
 
     def on_report(self, report: Report) -> None:
-        """Update the timeout from a report about a worker's steps, collectives or state."""
         with self._lock:
             now, pid = self._now(), report.pid
             if report.is_left_behind:
@@ -157,29 +148,29 @@ class StepWatch:
         self._latest[report.pid] = report
         if not (report.is_healing and self._is_left_behind):
             self._watchdog.step(state, now, report.pid)
-        if report.step is not None or self._watchdog.is_waiting:  # the replica has rejoined
+        # A replica that had been dropped from the job has rejoined
+        if report.step is not None or self._watchdog.is_waiting:
             self._is_left_behind = self._has_warned = False
 
     def timer_set(self, pid: int) -> None:
-        """Count it as progress that a worker has set a torchelastic watchdog timer."""
+        """Record that a worker has set a torchelastic watchdog timer, which counts as progress."""
         with self._lock:
             self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
 
     def poll(self, state_of: Callable[[int], str], *, reports_lost: bool = False) -> None:
-        """Look for processes that are suspended or have exited.
+        """Resume the timeout if a worker that paused it has since exited or been suspended.
 
-        If such a process had asked to pause the timeout, or had reported a wait for peers, that pause or wait
-        ends now.
+        A worker that was waiting for its peers is treated the same way.
 
         Args:
-            state_of: returns a process's state letter: ``T`` if it is suspended, or ``X`` if it has exited.
-            reports_lost: whether progress reports may have been lost. If so, the timeout starts over.
+            state_of: returns the state of a PID: ``T`` if it is suspended, or ``X`` if it has exited.
+            reports_lost: whether progress reports may have been lost. If so, the idle time is reset.
         """
         with self._lock:
             now = self._now()
             self._watchdog.skip(inf if reports_lost else 0.0, now)
-            # From the first call on, this method is called regularly. A long gap between calls therefore
-            # means that the agent was suspended.
+            # Enable suspension detection. ``poll`` runs periodically, so a long gap between calls means that
+            # the agent itself was suspended.
             self._suspensions.turn_s_max = max(0.25, 4 * self.interval_s)
             for pid in {*self._latest, *self._in_groups}:
                 if (letter := state_of(pid)) == "X":
@@ -190,22 +181,23 @@ class StepWatch:
                     self._watchdog.step(Signal.RESUME, now, pid)
 
     def own_idle_s(self) -> tuple[float, bool]:
-        """Return this node's idle time, and whether to request the idle times of the other nodes.
+        """Return this node's idle time, and whether it is long enough to query the other nodes for theirs.
 
-        The idle time is the time since a worker last made progress or had the timeout paused. It is infinite
-        while all local ranks are waiting for peers.
+        The idle time is the time since a local worker last made progress. It is 0 while the timeout is
+        paused. It is infinite while all local ranks wait for peers, so that only the other nodes determine
+        whether the job is hung.
         """
         with self._lock:
             idle_s = self._watchdog.idle_s(self._now())
             return inf if self._watchdog.is_waiting else idle_s, idle_s > self._timeout_s() / 4
 
     def on_other_nodes(self, idle_s: float) -> None:
-        """Record the shortest idle time of any node, so that progress on one node counts for all nodes."""
+        """Record the minimum idle time across all nodes, so that progress on any node counts."""
         with self._lock:
             self._other_nodes.step(Signal.PROGRESS, self._now() - idle_s)
 
     def check(self) -> ProgressAlert | None:
-        """Report each stall twice: shortly before the timeout, and when it expires."""
+        """Return an alert if the workers stall: once shortly before the timeout, and once on expiry."""
         with self._lock:
             now, alert = self._now(), self._alert
             idle_s, timeout_s, not_restarting = self._idle_s(now), self._timeout_s(), self._not_restarting()
@@ -229,7 +221,7 @@ class StepWatch:
             for pid in [pid for pid in self._in_groups if not self.is_hooked(pid)]:
                 self._leave_groups(pid, "the workers no longer run the hook that reports their collectives")
                 not_restarting = not_restarting if self._expects_reports else self._not_restarting()
-            # Allow a longer startup next time, in case this one was slow rather than hung.
+            # Allow more time after the restart, in case the workers were slow rather than hung.
             if is_restarting:
                 self._startup_s = max(self._startup_s, now - self._began_at)
             elif not not_restarting:
@@ -255,7 +247,10 @@ class StepWatch:
             return f"{count} consecutive restarts made no progress{furthest} (--stalled-restarts)"
 
     def _now(self) -> float:
-        """Return the current time, and discount any period in which this process was suspended."""
+        """Read the clock.
+
+        As a side effect, time that the agent spent suspended is excluded from the idle time.
+        """
         now = self._clock()
         if suspended_s := self._suspensions.since_last(now):
             self._watchdog.skip(suspended_s, now)
@@ -274,7 +269,7 @@ class StepWatch:
             self._retry_s = 0.0
 
     def _leave_groups(self, pid: int, why: str) -> None:
-        """Record that a process runs no more collectives. Disarm if no other source of progress is left."""
+        """Forget ``pid``, and disarm the timeout if it was the only source of progress."""
         if self._in_groups == {pid} and not self._expects_reports:
             self._disarm(why)
         self._in_groups.discard(pid)

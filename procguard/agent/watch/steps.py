@@ -1,7 +1,7 @@
-"""Counts the restarts after which a node's workers reach no new step. Does no I/O.
+"""Detects restart loops by counting consecutive restarts in which training reaches no new step.
 
-Many scripts report steps only on rank 0. Restarts are therefore not counted on a node whose ranks have never
-reported a step.
+A *round* lasts from one (re)start of a node's workers to the next. Many scripts report steps only on rank 0,
+so nothing is counted on a node whose ranks have never reported a step. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -10,22 +10,21 @@ from collections.abc import Mapping
 
 
 class Steps:
-    """Tracks one node's training steps. A *round* lasts from one start of the workers until they stop.
+    """Tracks the training steps of one node's workers.
 
     Args:
-        follows_rollbacks: if True, a round makes progress when it exceeds the previous round's last step.
-            Otherwise, it must exceed the highest step of all earlier rounds.
+        allow_rollback: by default, a step is new only if no earlier round has reached it. If True, it only
+            has to exceed the previous round's last step, since the job may have rolled back to an older
+            checkpoint.
     """
 
     def __init__(self, *, follows_rollbacks: bool = False) -> None:
         self._follows_rollbacks = follows_rollbacks
         self.last: dict[int, int] = {}
-        """The last step of each PID in this round."""
+        """The last step that each worker reported in this round, by PID."""
         self.best = -1
-        """The step that a worker must exceed to make progress."""
         self._has_advanced = False
         self._timed: set[int] = set()
-        """The PIDs that have set a watchdog timer in this round."""
         self._reporting_ranks: set[int] = set()
         self._stalled_count = self._restart_count = 0
 
@@ -38,9 +37,9 @@ class Steps:
         return is_new
 
     def timer_set(self, pid: int) -> bool:
-        """Record that a worker set a watchdog timer, and return whether that counts as a step.
+        """Count a worker's torchelastic watchdog timer as a step, except its first timer in a round.
 
-        Every timer except the worker's first one in a round counts as a step.
+        Return whether the timer was counted.
         """
         is_second = pid in self._timed
         self._timed.add(pid)

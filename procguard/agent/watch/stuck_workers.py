@@ -1,7 +1,7 @@
-"""``StuckWorkers``: detects workers that stay in uninterruptible sleep (state D) for too long.
+"""Detects workers that stay in uninterruptible sleep (state D) for too long. Does no I/O.
 
-Such a worker still holds its device, so a new worker could not use that device. The agent therefore ends the
-run instead of restarting the workers. This module does no I/O.
+Such a worker cannot be killed and still holds its GPU, so the agent fails the run instead of restarting the
+workers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class StuckWorkers:
 
     @classmethod
     def of(cls, environment: Mapping[str, str], timeout_s: float | None) -> StuckWorkers:
-        """Take the timeout from the environment, unless one is given."""
+        """Use ``timeout_s`` if it is not None, and otherwise read the timeout from ``environment``."""
         text = environment.get(VARIABLE) or "0"
         try:
             return cls(max(0.0, float(text)) if timeout_s is None else timeout_s)
@@ -33,10 +33,7 @@ class StuckWorkers:
             ) from None
 
     def check(self, states: Mapping[int, str], now: float) -> int | None:
-        """Return a stuck local rank, if any.
-
-        ``states`` holds each local rank's process state from ``/proc``.
-        """
+        """Return the local rank of a stuck worker, if any. ``states`` maps local ranks to process states."""
         self._since = {
             rank: self._since.get(rank, now)
             for rank, letter in states.items()

@@ -20,7 +20,10 @@ TIMERS_COUNT_MAX = 10_000
 
 
 class Timer(Struct, frozen=True):
-    """A worker's timer. On expiry, the worker is sent ``signal``, or only logged if ``signal`` is 0."""
+    """A worker's timer.
+
+    On expiry, ``signal`` is sent to the worker. If it is 0, the expiry is only logged.
+    """
 
     pid: int
     scope: Any = field(name="scope_id")
@@ -30,13 +33,11 @@ class Timer(Struct, frozen=True):
 
 
 class Timers:
-    """The active timers."""
-
     def __init__(self) -> None:
         self._timers: dict[tuple[int, str], Timer] = {}
 
     def take(self, line: bytes) -> Timer:
-        """Set or release a timer, and return it.
+        """Parse one line from ``FileTimerClient``, set or release the timer, and return it.
 
         Raises ``ProtocolError`` if the line is invalid or too many timers are active.
         """
@@ -54,10 +55,7 @@ class Timers:
         return timer
 
     def take_expired(self, now: float) -> list[Timer]:
-        """Remove and return the expired timers, earliest first.
-
-        At most one is returned per process, and that process's other timers are discarded.
-        """
+        """Return each process's earliest expired timer, if any, and discard all timers of those processes."""
         expired: dict[int, Timer] = {}
         for timer in sorted(self._timers.values(), key=lambda timer: timer.expires_at):
             if timer.expires_at <= now:
@@ -66,14 +64,12 @@ class Timers:
         return list(expired.values())
 
     def postpone(self, seconds: float) -> None:
-        """Extend all timers by the time for which the agent was suspended."""
+        """Extend all timers, to compensate for time that the agent spent suspended."""
         for key, timer in self._timers.items():
             self._timers[key] = replace(timer, expires_at=timer.expires_at + seconds)
 
     def next_deadline(self) -> float:
-        """Return when the next timer expires."""
         return min((timer.expires_at for timer in self._timers.values()), default=inf)
 
     def clear(self) -> None:
-        """Discard all timers, because the workers have exited."""
         self._timers.clear()
