@@ -37,7 +37,7 @@ Returns None if the lighthouse (the rendezvous server) is unreachable or too old
 class Collector:
     """Diagnoses a hang or failure from the rank states of one rendezvous round. Thread-safe.
 
-    If ``exchange_fn`` is None, the diagnosis covers only this node.
+    If ``exchange_values`` is None, the diagnosis covers only this node.
     """
 
     def __init__(

@@ -42,7 +42,7 @@ class Investigator:
     Args:
         hook: Gives access to the collectives, stacks and exceptions that the workers report.
         steps: Tracks the workers' training steps, and decides when they are hung.
-        exchange_fn: Exchanges evidence with the other nodes. If None, a diagnosis covers only this node.
+        exchange_values: Exchanges evidence with the other nodes. If None, a diagnosis covers only this node.
         post: Passes an event to the main thread.
         record: Writes an entry to the event log, given its name and fields.
     """
