@@ -1,10 +1,8 @@
-"""Loads YAML files, environment variables, and command-line options into validated settings models.
+"""Loads and validates the settings of the guard (process supervisor) and the lighthouse (quorum server).
 
-Loading returns a ``GuardConfig`` or ``LighthouseConfig``, or raises a ``ConfigError`` with one line per
-error. Start with ``guard``, ``worker`` and ``lighthouse``, which declare every key. ``loader`` reads a
-guard's file, ``yaml_file`` tracks line numbers, and ``problems`` formats error messages.
-
-Exports are lazy, so that the lighthouse and the guard do not import each other's settings.
+Settings come from YAML files, environment variables and command-line options. Invalid settings raise a
+``ConfigError`` with one line per error. The modules ``guard``, ``worker`` and ``lighthouse`` declare every
+key. Exports are lazy, so that the lighthouse and the guard do not import each other's settings.
 """
 
 from __future__ import annotations

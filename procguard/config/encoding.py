@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 
 _BYTE_ORDER_MARKS = (
-    # Checked first, because the UTF-32 LE mark begins with the UTF-16 LE mark.
+    # UTF-32 must come first, because its little-endian BOM starts with the UTF-16 one.
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 )

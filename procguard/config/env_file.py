@@ -31,9 +31,9 @@ _ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
 
 
 def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
-    """Return the file's environment variables and its errors. The last duplicate of a name wins.
+    """Return the file's variables and a list of error messages. The last assignment of a name wins.
 
-    Each error gives the problem, the line, and the fix. The caller puts the file's path in front of it.
+    The caller must prefix each message with the path, as in "PATH does not exist".
     """
     try:
         if not path.is_file():
@@ -52,7 +52,6 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
 
 
 def parsed(text: str) -> tuple[dict[str, str], list[str]]:
-    """Parse the content of an environment file. The result is as for ``read_env_file``."""
     variables: dict[str, str] = {}
     errors = []
     for line, name, value, problem in _assignments(text):
@@ -118,6 +117,6 @@ def env_file_paths(entry: Mapping[str, Any]) -> list[str]:
 
 
 def with_variables(entry: Mapping[str, Any], variables: Mapping[str, str]) -> dict[str, Any]:
-    """Return a worker's settings with ``variables`` added to ``env``. Explicit ``env`` values win."""
+    """Return a worker's settings with ``variables`` merged into ``env``. Existing values take precedence."""
     env = entry.get("env", {})
     return {**entry, "env": {**variables, **env}} if isinstance(env, Mapping) else dict(entry)

@@ -1,17 +1,14 @@
 """Expands ``${VAR}`` and ``~`` in configuration files.
 
-- ``${VAR}`` is expanded from the guard's environment in a worker's ``env`` values and in paths:
-  ``working_dir``, ``env_file``, ``pid_file``, ``log_file``, ``state.state_file``, ``logging.file``, the TLS
-  files, and a lighthouse's ``keys``.
-- ``${VAR:-text}`` gives ``text`` if ``VAR`` is unset or empty, and ``$${`` gives a literal ``${``.
-- In paths, a leading ``~`` is then expanded to the home directory.
-- Relative paths are resolved against the YAML file's directory, not the working directory.
-- ``command`` is not expanded, because a shell in it may need ``${RANK}`` from the worker's environment.
-- ``$VAR`` without braces is literal, because passwords may contain ``$``.
-- ``keys`` and ``state_dir`` in the lighthouse's own file follow the same rules.
+Expansion applies to a worker's ``env`` values and to path settings such as ``working_dir`` and ``log_file``.
+It uses the environment of the process that loads the file. ``command`` is not expanded, because it may be a
+shell command that needs ``${RANK}`` from the worker's environment.
 
-An unset variable without a default is an error, because expanding it to nothing would silently produce a
-different path.
+- ``${VAR:-text}`` gives ``text`` if ``VAR`` is unset or empty, and ``$${`` gives a literal ``${``.
+- ``$VAR`` without braces is literal, because passwords may contain ``$``.
+- An unset variable without a default is an error, because an empty value would silently change a path.
+- In paths, a leading ``~`` is expanded to the home directory.
+- Relative paths are resolved against the YAML file's directory, not the working directory.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ _OPEN = re.compile(r"\$\{")
 
 
 def expand_variables(text: str, environ: Mapping[str, str]) -> str:
-    """Expand each ``${VAR}`` in ``text``. Raises ``ValueError`` with a user-facing phrase."""
+    """Expand each ``${VAR}`` in ``text``. Raises ``ValueError`` for an unset variable or invalid syntax."""
 
     def value(found: re.Match[str]) -> str:
         if found["escaped"]:

@@ -1,6 +1,8 @@
-"""What a training loop does within a step: collectives, queries and state registration.
+"""The ``Manager`` methods that a training loop calls within a step: collectives, queries and state hooks.
 
-The base class ``StepDriver`` starts and ends the steps. ``Manager`` adds the connection to the lighthouse.
+The base class ``StepDriver`` starts and ends steps. ``Manager`` adds the connection to the *lighthouse*, the
+server that selects the replicas for each step (the *quorum*). A replica that is behind *heals* by loading a
+peer's state. A replica that fails repeatedly is *quarantined*: excluded from quorums.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 
 class Replica(StepDriver):
-    """One rank of a replica, independent of how it reaches the lighthouse."""
+    """The training loop's interface to one rank of a replica."""
 
     def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Callable[[], None] | None = None) -> Work:
         """Reduce arrays, tensors or DTensors in place across replicas. Thread-safe.
@@ -51,12 +53,11 @@ class Replica(StepDriver):
 
         Args:
             buffers: one array or tensor, or a sequence of them. Each rank reduces its shard of a DTensor.
-            op: "sum", "avg", "max", "min", or the matching ``ReduceOp``. "avg" divides by
-                the number of participants, not counting those that ``on_nonfinite`` excludes.
-            on_lost: a callback that runs after a failure. If it is given, the buffers are reduced without a
-                copy, and a failed operation may keep writing to them. The callback must therefore replace
-                them with new buffers for later steps. It runs on the thread that waits for the work or calls
-                ``should_commit``.
+            op: "sum", "avg", "max", "min", or the matching ``ReduceOp``. "avg" divides by the number of
+                participants, not counting those that ``on_nonfinite`` excludes.
+            on_lost: a callback that allocates new buffers after a failure. Passing it avoids a staging copy,
+                but a failed collective may then keep writing to the old buffers, so they must not be reused.
+                It runs on the thread that waits for the work or calls ``should_commit``.
 
         Raises:
             UsageError: the buffers or ``op`` are unsupported. The step does not commit.
@@ -88,7 +89,7 @@ class Replica(StepDriver):
             # Fail the step, so that it cannot commit with unreduced buffers if the caller catches the error.
             self._fail(current, UsageError(str(error)))
             raise
-        except Exception as error:  # noqa: BLE001 - a backend error, or buffers that cannot be written
+        except Exception as error:  # noqa: BLE001 - backend errors and read-only buffers fail the step
             self._fail(current, without_frames(error), is_reported=not isinstance(error, ProcGuardError))
             return CompletedWork(buffers, self._pg.foreign_future)
         divisor = len(self._contributors()) if op == "avg" else 1
@@ -110,11 +111,12 @@ class Replica(StepDriver):
         return managed
 
     def reduce_between_steps(self, buffer: Any, op: str, timeout: timedelta | None = None) -> bool:
-        """Reduce in place among the replicas of the last step, and return whether that succeeded.
+        """All-reduce ``buffer`` in place without starting a step.
 
-        This method does not start a step and never raises. If called inside a step, it uses that step's
-        quorum. All replicas must make the call at the same point of the loop. A replica that has joined since
-        the last step does not participate.
+        Returns False on failure instead of raising.
+
+        Uses the quorum of the current or most recent step, so replicas that joined later do not participate.
+        All replicas must call this at the same point in the training loop.
         """
         current, limit = self._round, timeout or self._options.timeout
         if (
@@ -127,8 +129,8 @@ class Replica(StepDriver):
             return False
         if current.formed.exception() is not None or current.quorum is None:
             return False
-        # A replica that did not commit the last step cannot participate. Abort the quorum's collectives, so
-        # that peers that did commit do not wait for this replica.
+        # If the last step did not commit here, this replica cannot join the all-reduce. Abort it so that
+        # peers do not hang.
         if current.concluded and not current.has_committed:
             self._abort.end(current.quorum.quorum_id, "this replica has no part in an exchange between steps")
         if self._abort.has_ended(current.quorum.quorum_id.packed):
@@ -145,39 +147,38 @@ class Replica(StepDriver):
         return True
 
     def heal_again(self, reason: str) -> None:
-        """Discard the current step, and heal again in the next step.
+        """Discard the current step, and load a peer's state in the next one.
 
-        The discarded step does not count as a failure that could put this replica in quarantine.
+        Does not count toward quarantine.
         """
         self._fail(self._current_round("heal_again"), ProcGuardError(reason))
         self.distrust_state()
 
     def distrust_state(self) -> None:
-        """Load a peer's state when the next step starts, even if both replicas are at the same step."""
+        """Force a heal when the next step starts, even if this replica is not behind its peers."""
         self._state.progress = self._state.progress._replace(committed_in=0)
         self._machine.state_replaced()
 
     def abandon_step(self) -> None:
-        """Abandon a step that was started by accident. The next ``start_quorum`` discards the step.
+        """Discard a step that was started by accident, without reporting a failure.
 
-        The step is not reported as a failure of this replica.
+        Takes effect at the next ``start_quorum``.
         """
         self._current_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
 
     def sit_out(self) -> None:
-        """Make the next step a rehearsal: a local warm-up step that does not commit (see ``catch_up``).
+        """Run the next step locally, without communicating or committing.
 
-        Peers wait until this replica starts the step after the rehearsal.
+        Peers wait for this replica to rejoin them in the following step.
         """
         quorum = self._last_round("sit_out").quorum
         if quorum is not None and len(quorum.participants) > 1:
             self._rehearses_for = quorum
 
     def _screen(self, buffers: Sequence[Any]) -> Any:
-        """Apply ``on_nonfinite`` to the buffers.
+        """Check the buffers for NaN and infinity, and apply the ``on_nonfinite`` policy.
 
-        If the policy is "exclude", return a counter to all-reduce together with the buffers. The reduced
-        counter is the number of replicas whose values were finite.
+        For "exclude", returns a one-element buffer whose all-reduced sum is the divisor for the average.
         """
         checked = floating(buffers)
         is_included = all(map(is_finite, checked))
@@ -213,21 +214,21 @@ class Replica(StepDriver):
         self._recorder.mark_nonfinite()
 
     def report_samples(self, indices: Sequence[int]) -> None:
-        """Record the indices of this step's samples. The batch must be selected by ``batch_number``.
+        """Record the dataset indices of this step's batch, which must be selected by ``batch_number``.
 
-        If the step then fails with ``report_error``, another replica retries the batch. The retry shows
-        whether the first replica or the data caused the error. See ``bad_batches``.
+        If the step then fails with ``report_error``, another replica retries the batch to distinguish bad
+        data from a faulty replica. See ``bad_batches``.
         """
         self._recorder.add_samples(indices)
 
     def bad_batches(self, suspected: bool = False) -> dict[int, str]:
-        """Return descriptions of this step's bad batches, by batch number. Waits for the quorum.
+        """Return this step's bad batches as ``{batch number: description}``. Waits for the quorum.
 
         A batch is bad if it fails regardless of which replica runs it. All replicas get the same result.
 
         Args:
-            suspected: also include batches that keep failing while no replica completes a step. Such failures
-                may have a cause other than the data.
+            suspected: also include batches that keep failing while the whole job makes no progress. In that
+                case the data may not be at fault.
         """
         self.wait_quorum()
         quorum = self._last_round("bad_batches").quorum
@@ -262,14 +263,15 @@ class Replica(StepDriver):
         plain = wrapped.get_future()
         return plain if isinstance(future, Future) else self._pg.foreign_future(plain, default)
 
-    # --- queries ------------------------------------------------------------------------------------
-
     def has_healed(self) -> bool:
         """Return whether this replica loaded a peer's state in the current or most recent step."""
         return self._round is not None and self._round.has_healed
 
     def is_rehearsing(self) -> bool:
-        """Return whether this step only warms up a replica that is about to join. See ``catch_up``."""
+        """Return whether this is a local, uncommitted warm-up step before joining the job.
+
+        See ``catch_up``.
+        """
         return self._round is not None and self._round.is_rehearsal
 
     def batches_committed(self) -> int:
@@ -280,22 +282,22 @@ class Replica(StepDriver):
         """Return the job-wide index of this replica's batch in this step. Waits for the quorum.
 
         Selecting data by this index neither skips nor repeats samples. Returns None for a spare replica, and
-        for a replica that heals during the step. A replica whose healing has failed may get an index
-        although ``is_participating`` is False.
+        for a replica that heals during the step. After a failed heal, it may return an index even though
+        ``is_participating`` is False.
         """
         self.wait_quorum()
         index = self._machine.batch_index(self._last_round("batch_number"))
         return None if index is None else self.batches_committed() + index
 
     def num_participants(self) -> int:
-        """Return the number of contributing replicas, or 0 before the first step. Waits for the quorum."""
+        """Return the number of participating replicas, or 0 before the first step. Waits for the quorum."""
         if self._round is None:
             return 0
         self.wait_quorum()
         return len(self._contributors())
 
     def participating_rank(self) -> int | None:
-        """Return this replica's rank among the contributors, or None. Waits for the quorum."""
+        """Return this replica's rank among the participants, or None. Waits for the quorum."""
         if self._machine.round is None:
             return None
         if not (current := self._last_round("participating_rank")).is_known:
@@ -357,9 +359,9 @@ class Replica(StepDriver):
         return self._replica_id
 
     def listening_pids(self) -> list[int]:
-        """Return the PIDs of this rank's listener processes, which receive failure notifications.
+        """Return the PIDs of the helper processes that receive failure notifications for this rank.
 
-        There is typically one listener. There is none if proactive recovery is off.
+        There is typically one, or none if ``proactive_recovery`` is off.
         """
         return self._membership.listening_pids
 
@@ -372,7 +374,10 @@ class Replica(StepDriver):
         return self._abort.failures()
 
     def hears_of_peers(self) -> bool:
-        """Return whether proactive recovery is on and the lighthouse is reachable."""
+        """Return whether this replica would be notified of a peer's failure.
+
+        This requires ``proactive_recovery`` and a reachable lighthouse.
+        """
         return self._membership.can_stand and not self._membership.is_lighthouse_unreachable
 
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
@@ -384,7 +389,7 @@ class Replica(StepDriver):
         self._abort.on_failure(callback)
 
     def divergences(self) -> list[Divergence]:
-        """Return the state differences between replicas, oldest first. See ``check_state_every``."""
+        """Return the divergences between replicas that ``check_state_every`` has detected, oldest first."""
         return self._state_check.divergences()
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
@@ -394,21 +399,19 @@ class Replica(StepDriver):
         """
         self._state_check.on_divergence(callback)
 
-    # --- state --------------------------------------------------------------------------------------
-
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
-        """Register additional state for healing under ``key``.
+        """Register additional state under ``key``, to be transferred when a replica heals.
 
-        If ``catch_up`` has fetched a peer's state, the part under ``key`` is loaded immediately.
+        If ``catch_up`` has already fetched a peer's state, ``load_state_dict`` is called immediately.
         """
         self._state.register(key, load_state_dict, state_dict)
         self._state.load_registered()
 
     @property
     def order_seed(self) -> int | None:
-        """The shuffle seed, if a data loader drew it from a random generator. Healing copies the seed."""
+        """The data loader's shuffle seed, if it was chosen at random. Healing copies it from the peer."""
         return self._state.order_seed
 
     @order_seed.setter
@@ -431,7 +434,7 @@ class Replica(StepDriver):
         self._commit_checks.append(check)
 
     def disallow_state_dict_read(self) -> None:
-        """Prevent the state from being read for a peer while the training loop modifies it."""
+        """Block peers from reading this replica's state while the training loop modifies it."""
         self._state.disallow_read()
 
     def allow_state_dict_read(self) -> None:
@@ -448,21 +451,18 @@ class Replica(StepDriver):
         self._state.keep(None)
         self._state_replaced()
         if self._observed is not None and peers_of(self._observed):
-            # Make the next step a rehearsal (a local warm-up), which ends by loading the job's current state.
+            # Peers are already training, so run one local warm-up step and then load their state.
             self._rehearses_for = self._observed
 
     def require_alike(self, description: str) -> Callable[[], None]:
         """Require all replicas to pass the same ``description``, such as a model's shapes.
 
-        All replicas must add their descriptions in the same order. A replica whose description differs from
-        that of the up-to-date replicas raises ``UsageError``, and the other replicas continue. Returns a
-        function that removes the requirement.
+        All replicas must call this in the same order. A replica that disagrees with the up-to-date replicas
+        raises ``UsageError``, and the others continue. Returns a function that removes the requirement.
         """
         line = description.replace("\n", " ")
         self._alike.append(line)
         return partial(self._alike.remove, line)
-
-    # --- progress -----------------------------------------------------------------------------------
 
     def report_progress(self) -> None:
         """Report progress from inside a long step, like ``procguard.client.report_progress``."""
@@ -473,12 +473,12 @@ class Replica(StepDriver):
         return self._progress.pause(why)
 
     def waiting_for_peers(self) -> AbstractContextManager[None]:
-        """Mark a ``with`` block as a wait in a collective, so that it is not counted as compute time."""
+        """Count the time in a ``with`` block as waiting in a collective rather than as compute time."""
         return self._phases.during(Phase.COLLECTIVE)
 
     @property
     def confirms_steps(self) -> bool:
-        """Whether peers can commit the current step only after this replica reaches ``should_commit``."""
+        """Whether ``should_commit`` is a barrier: peers cannot commit until this replica calls it."""
         return self._pg.confirms_steps and self._formation.checks_steps
 
     def _contributors(self) -> tuple[int, ...]:

@@ -1,4 +1,4 @@
-"""Handles a job that restarts from an earlier step than it had reached, as reported by the lighthouse."""
+"""Checks whether the job lost progress or ended while this replica was down."""
 
 from __future__ import annotations
 

@@ -1,11 +1,10 @@
-"""Periodically compares this replica's state with its peers', by sending a checksum with the quorum request.
+"""Detects diverged replicas by periodically comparing checksums of their training state.
 
-The checksum is computed on the training thread at the start of a step, when the state is stable and includes
-all updates of the last step (weights, moments, schedule). The result is reported on the quorum thread, and
-``heal_plan`` decides which replicas heal.
+Each replica computes its checksum on the training thread at the start of a step, when the previous step's
+updates are complete. It sends the checksum with its quorum request, and the quorum lists any divergence. A
+diverged replica can then *heal* by loading a peer's state (see ``heal_plan``).
 
-The checksum is computed again when a step is retried, so that a replica that healed during the failed attempt
-is compared too.
+A retried step recomputes the checksum, because the replica may have healed during the failed attempt.
 """
 
 from __future__ import annotations
@@ -23,9 +22,8 @@ from procguard.wire.messages import Divergence
 _log = logging.getLogger(__name__)
 
 KEPT_MAX = 1_000
-"""How many of the latest divergences are remembered."""
 BATCH_NORM = ("running_mean", "running_var", "num_batches_tracked")
-"""Batch norm statistics, which each replica computes from its own batches."""
+"""Excluded from the checksum, because each replica computes these statistics from its own batches."""
 
 HINT = " (if part of the state is specific to each replica, list its keys in may_differ)"
 
@@ -39,9 +37,9 @@ class StateCheck:
 
     Args:
         every: the number of committed steps between checks. 0 disables them.
-        heals: heal from a peer if this replica differs from the majority.
-        left_out: keys that may differ, in addition to batch norm statistics. See ``state_checksum``.
-        device_sums: a function that computes the checksums of tensors on a device, such as a GPU.
+        heal_on_divergence: heal if this replica differs from the majority.
+        excluded_keys: state dict keys that may differ between replicas.
+        device_sums: computes checksums of tensors on the GPU or another accelerator.
     """
 
     def __init__(
@@ -60,25 +58,22 @@ class StateCheck:
         self._reported: deque[Divergence] = deque(maxlen=KEPT_MAX)
 
     def exclude(self, names: Collection[str]) -> None:
-        """Leave more keys out of the comparison."""
         self._left_out = (*self._left_out, *names)
 
     def is_due(self, step: int) -> bool:
-        """Return whether the replicas compare their states after ``step`` committed steps."""
         return bool(self._every and step and step % self._every == 0)
 
     def sum_at(self, step: int, state: Callable[[], Any]) -> StateSum | None:
-        """Return the checksum to send after ``step`` committed steps, or None if no check is due."""
+        """Return the checksum of ``state()``, or None if no check is due at ``step``."""
         if not self.is_due(step):
             return None
         return StateSum(self._heals, (self.digest(state()),))
 
     def digest(self, state: Any) -> int:
-        """Return the checksum of ``state``, leaving out the excluded keys."""
         return state_sum(state, self._left_out, self._device_sums)
 
     def compares(self, path: str) -> bool:
-        """Return whether the checksum includes the value at ``path``, such as ``.model.parameters.bias.``."""
+        """Whether the checksum covers ``path``, a key path such as ``.model.parameters.bias.``."""
         return not is_under(path, self._left_out)
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
@@ -88,14 +83,13 @@ class StateCheck:
         return list(self._reported)
 
     def report(self, divergence: Divergence | None) -> None:
-        """Log a divergence and run the callbacks, only once even if its step is retried."""
+        """Log a divergence and run the callbacks. Ignores duplicates from a retried step."""
         if divergence is None or (self._reported and self._reported[-1] == divergence):
             return
         is_known = (
             self._reported and self._reported[-1].odd == divergence.odd and not self.is_due(divergence.step)
         )
-        # A heal is followed by extra checks outside the regular interval. Do not repeat the warning if an
-        # extra check finds that the same replicas have diverged.
+        # Extra checks run after a heal. If one finds the same diverged replicas, do not warn again.
         level = logging.INFO if is_known else logging.WARNING
         _log.log(level, "Replicas have diverged: %s%s", divergence, "" if self._reported else HINT)
         self._reported.append(divergence)

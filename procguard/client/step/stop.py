@@ -1,8 +1,8 @@
 """Makes ranks stop after the same step, because a rank that exits alone would block the others.
 
-A rank sends its stop request to the lighthouse in a heartbeat. The lighthouse includes the request in the
-quorum of a step, so all members see it in the same step. The replicas that are asked to stop do so after that
-step. The next quorum does not wait for them to write their final checkpoint. This module does no I/O.
+1. A rank sends a stop request to the lighthouse (the quorum server) in its heartbeat.
+2. The lighthouse attaches the request to a quorum, so all ranks see it in the same step.
+3. The affected replicas stop after that step. The others continue while they save a final checkpoint.
 """
 
 from __future__ import annotations
@@ -13,34 +13,31 @@ from procguard.errors import UsageError
 from procguard.wire.messages import Quorum, StopScope
 
 REASON_MAX = 1024
-"""The maximum length of a reason that is sent to peers, in characters."""
 _SCOPES = {"group": StopScope.GROUP, "job": StopScope.JOB}
 _NO_REQUEST = (StopScope.NONE, "")
 
 
 def scope_of(name: Literal["group", "job"]) -> StopScope:
-    """Return the scope with this name. Raises ``UsageError`` if there is none."""
     if name not in _SCOPES:
         raise UsageError(f"the stop scope is {name!r}; use 'group' or 'job'")
     return _SCOPES[name]
 
 
 class StopAgreement:
-    """One rank's stop requests, and whether a quorum has agreed on one.
+    """Tracks one rank's stop requests until a quorum confirms one.
 
     Attributes:
-        is_agreed: the step that just ended was the final one.
+        is_agreed: a stop is confirmed, so the step that just ended was the last.
         scope: whether this replica group or the whole job stops.
-        reason: the reason given with the request, if any.
     """
 
     def __init__(self, replica_id: str) -> None:
         self._replica_id = replica_id
         self._requests = {_NO_REQUEST}
-        """The (scope, reason) pairs of all requests. A signal handler can safely add to this set."""
+        """All ``(scope, reason)`` requests. A set, so that signal handlers can add to it without a lock."""
         self._quorum: Quorum | None = None
         self._announced = _NO_REQUEST
-        """The stop request in ``_quorum``. Cached, because many steps reuse one quorum."""
+        """Cached per quorum, because many steps reuse the same quorum."""
         self.is_agreed = False
         self.scope = StopScope.NONE
         self.reason = ""
@@ -51,17 +48,18 @@ class StopAgreement:
 
     @property
     def requested(self) -> tuple[StopScope, str]:
-        """The scope and reason of the pending request.
+        """The scope and reason of the request to send to the lighthouse.
 
-        Empty once the stop is agreed, so that the request is not sent again if training continues.
+        The scope is ``NONE`` once the stop is confirmed, so the request is not resent if training continues.
         """
         return _NO_REQUEST if self.is_agreed else max(self._requests)
 
     def step_over(self, quorum: Quorum, is_alone: bool) -> bool:
-        """Record the end of a step, committed or not. Returns True the first time a stop is agreed.
+        """Call after every step, committed or not. Returns True once, when a stop is confirmed.
 
         Args:
-            is_alone: the lighthouse is unreachable and this replica has one rank, so it needs no agreement.
+            can_stop_alone: a request to stop this group needs no confirmation, because the group has only one
+                rank and the lighthouse is unreachable.
         """
         if quorum is not self._quorum:
             self._quorum, self._announced = quorum, self._announced_in(quorum)
@@ -74,10 +72,7 @@ class StopAgreement:
         return True
 
     def _announced_in(self, quorum: Quorum) -> tuple[StopScope, str]:
-        """Return the scope and reason of the quorum's stop request for this replica.
-
-        A request to stop the job takes precedence over a request to stop the group.
-        """
+        """Return the quorum's stop request for this replica. A job-wide stop takes precedence."""
         requests = [
             (participant.stops, participant.stop_reason)
             for participant in quorum.participants

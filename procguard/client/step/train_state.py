@@ -1,7 +1,11 @@
-"""The training loop's state: the parts that healing copies, the step counters and the current phase.
+"""A replica's training state, step counters and current phase.
 
-``state_dict`` functions may change the model (FSDP reshards it), so they never run during a forward or
-backward pass: the training loop either waits for the quorum thread or takes a snapshot before the step.
+The state consists of *parts*: named pairs of ``state_dict`` and ``load_state_dict`` functions. A replica that
+is behind *heals* by loading all parts from a peer.
+
+``state_dict`` functions may modify the model (FSDP reshards it), so they must not run during a forward or
+backward pass. The training loop therefore either blocks while a background thread reads the state for a peer,
+or takes a snapshot before the step.
 """
 
 from __future__ import annotations
@@ -22,23 +26,19 @@ _log = logging.getLogger(__name__)
 
 DEFAULT_PART = "default"
 Snapshot = dict[str, Any] | Exception
-"""The state's parts by key, or the error that reading them raised. Arrays are referenced, not copied."""
+"""Each part's state dict, or the exception raised while reading them. Tensors are not copied."""
 
 
 class StateFns(NamedTuple):
-    """The functions that load and save one part of the state."""
-
     load: Callable[[Any], None]
     save: Callable[[], Any]
 
 
 class Progress(NamedTuple):
-    """A replica's step counters."""
-
     step: int = 0
-    """The number of committed steps, including those that peers committed before this replica healed."""
+    """The job's number of committed steps, including steps that this replica skipped by healing."""
     committed_in: int = 0
-    """The ID of the quorum in which the last step was committed, packed into one integer."""
+    """The packed ID of the quorum that committed the last step, or 0 if unknown."""
     batches: int = 0
     """The number of batches in the committed steps, summed over replicas."""
     commit_failures: int = 0
@@ -59,14 +59,12 @@ class TrainState:
         self._is_disallowed = False
         self._parts: dict[str, StateFns] = {}
         self.order_seed: int | None = None
-        """The shuffle seed, if a data loader drew it from a random generator. Healing copies the seed."""
+        """The data loader's shuffle seed, if it was chosen at random. Healing copies it from the peer."""
         self._kept: dict[str, Any] | None = None
-        """A peer's state that was loaded before the step. ``reload`` loads it again to undo changes."""
+        """A peer's state that was loaded in advance, kept so that ``reload`` can restore it."""
         self._unloaded: set[str] = set()
-        """The keys of the parts in ``_kept`` that ``load_registered`` has not tried to load yet."""
 
     def register(self, key: str, load: Callable[[Any], None], save: Callable[[], Any]) -> None:
-        """Add or replace a part. Raises ``UsageError`` if a function is not callable."""
         for what, function in (("load_state_dict", load), ("state_dict", save)):
             if not callable(function):
                 raise UsageError(f"{what} of {key!r} is {function!r}; use a function")
@@ -74,20 +72,17 @@ class TrainState:
 
     @property
     def registered(self) -> Mapping[str, StateFns]:
-        """The parts by key."""
         return self._parts
 
     def commit(self, quorum_id: int, batches: int) -> None:
-        """Record a committed step. ``batches`` is the number of batches that all replicas used in it."""
+        """Record a committed step. ``batches`` is the step's total over all replicas."""
         old = self.progress
         self.progress = Progress(old.step + 1, quorum_id, old.batches + batches)
 
     def fail(self) -> None:
-        """Record a step that did not commit."""
         self.progress = self.progress._replace(commit_failures=self.progress.commit_failures + 1)
 
     def save_progress(self) -> dict[str, int]:
-        """Return the Manager's counters as a state dict."""
         progress = self.progress
         saved = {
             "step": progress.step,
@@ -97,11 +92,11 @@ class TrainState:
         return saved if self.order_seed is None else saved | {"order_seed": self.order_seed}
 
     def export_progress(self) -> dict[str, int]:
-        """Like ``save_progress``, but always with the same keys, as ``torch.distributed.checkpoint`` needs.
+        """Return the counters with a fixed set of keys, as ``torch.distributed.checkpoint`` requires.
 
-        To avoid an extra key, ``committed_in`` holds the shuffle seed, if there is one, instead of the quorum
-        ID. A replica that resumes without the quorum ID cannot show that its state matches a
-        running peer's. It therefore heals from that peer, even if both are at the same step.
+        The optional shuffle seed cannot have its own key, so it is stored as ``~seed`` in ``committed_in``,
+        overwriting the quorum ID. A replica restored from such a checkpoint cannot verify that its state
+        matches its peers', so it heals even if they are at the same step.
         """
         saved = self.save_progress()
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
@@ -129,20 +124,19 @@ class TrainState:
 
     @property
     def is_guarded(self) -> bool:
-        """Whether the training loop has called ``disallow_read``, and so controls when the state is read."""
         return self._is_disallowed
 
     def snapshot(self) -> Snapshot:
         """Read the state now, in case a peer heals from this replica during the step."""
         try:
             return self.parts()
-        except Exception as error:  # noqa: BLE001  # the user's code; save() raises it if the state is needed
+        except Exception as error:  # noqa: BLE001 - save() re-raises this if a peer needs the state
             return without_frames(error)
 
     def assigned_since(self, snapshot: Snapshot | None) -> str | None:
-        """Return the name of a number or string in the state that was set after the snapshot, or None.
+        """Return the key path of a number or string that the script has assigned since ``snapshot``, or None.
 
-        Keys in ``may_differ`` are ignored.
+        An example is a new learning rate, which healing would overwrite. Ignores keys in ``may_differ``.
         """
         if not isinstance(snapshot, dict):
             return None
@@ -187,36 +181,36 @@ class TrainState:
             raise CheckpointError(f"the fetched state could not be loaded: {error!r}") from error
 
     def keep(self, state: dict[str, Any] | None) -> None:
-        """Keep a peer's state for ``reload``. Pass None to drop the kept state."""
+        """Cache a peer's state for ``reload``. None clears the cache."""
         self._kept, self._unloaded = _copied(state), set()
 
     def load_early(self, state: dict[str, Any]) -> None:
-        """Keep a peer's state, and load its parts as they are registered."""
+        """Load a peer's state during setup, before all parts are registered."""
         self.keep(state)
         self._unloaded = set(state["user"])
         self.load_registered()
         self.load_progress(state["procguard"])
 
     def load_registered(self) -> None:
-        """Continue ``load_early``: load the newly registered parts from the peer's state."""
+        """Load the cached peer state into any parts that were registered after ``load_early``."""
         for key in [key for key in self._parts if key in self._unloaded]:
             assert self._kept is not None
             self._unloaded.remove(key)
             try:
                 state = self._localized({"user": {key: _copied(self._kept["user"][key])}})
                 self._parts[key].load(state["user"][key])
-            except Exception as error:  # noqa: BLE001  # the script may not have created its objects yet
+            except Exception as error:  # noqa: BLE001 - setup may be incomplete; reload() retries later
                 _log.info("The state %r will be loaded before the first step: %r", key, error)
 
     def reload(self) -> bool:
-        """Load the peer's state again, or return False if none was kept. Raises like ``load``."""
+        """Load the cached peer state again, or return False if there is none. Raises like ``load``."""
         if self._kept is not None:
             self._unloaded = set()
             self.load(_copied(self._kept))
         return self._kept is not None
 
     def _localized(self, state: Any) -> Any:
-        """Rebuild a peer's DTensors on this rank's meshes, and keep this replica's ``may_differ`` values."""
+        """Rebuild a peer's DTensors on this rank's device meshes, and keep local ``may_differ`` values."""
         if not self._may_differ and not any(map(needs_unpacking, by_path(state).values())):
             return state
         own = by_path(self._read())
@@ -238,23 +232,22 @@ class TrainState:
             self._is_disallowed = True
 
     def allow_read(self) -> None:
-        """Undo ``disallow_read``."""
         if self._is_disallowed:
             self._is_disallowed = False
             self._reading.release()
 
 
 def _copied(state: Any) -> Any:
-    """Copy a state's containers, because a load function may modify them. Arrays are not copied."""
+    """Copy the containers but not the tensors, because ``load_state_dict`` may mutate its argument."""
     return transform(state, lambda path, value: value)
 
 
 class Phases:
-    """Tracks the trainer's phase and a progress counter, both of which are sent with heartbeats.
+    """Tracks what the trainer is doing (its phase) and a progress counter. Heartbeats carry both.
 
-    Several phases can be active concurrently: one thread may wait in a collective while another heals or
-    writes a checkpoint. Only time spent solely in ``COMPUTE`` counts against ``progress_timeout``, so the
-    active phase with the highest ``Phase`` value is reported.
+    Phases can overlap, for example when one thread waits in a collective while another writes a checkpoint.
+    The highest active ``Phase`` is reported, so that hang detection counts only time spent purely in
+    ``COMPUTE``.
 
     Args:
         update_status: called with the phase and the counter on every change.
@@ -262,14 +255,13 @@ class Phases:
 
     def __init__(self, update_status: Callable[[Phase, int], None]) -> None:
         self._update_status = update_status
-        self._lock = threading.RLock()  # a signal handler may report progress
+        self._lock = threading.RLock()  # reentrant, because a signal handler may report progress
         self._active: Counter[Phase] = Counter()
         self._reported_phase = Phase.COMPUTE
         self._progress_count = 0
         self._expects_steps = True
 
     def progressed(self) -> None:
-        """Increment the progress counter."""
         with self._lock:
             self._progress_count += 1
             self._update_status(self._reported_phase, self._progress_count)

@@ -1,8 +1,7 @@
-"""Work handles for the training loop. Their ``wait`` methods have a timeout and never raise.
+"""Work handles for collectives whose ``wait`` has a timeout and never raises.
 
-Errors within a step go to the Manager, and ``should_commit`` returns False. The training loop therefore needs
-no error handling around each collective. A failed operation leaves the buffers unchanged, unless the caller
-passed ``on_lost``, a callback that replaces them.
+An error is reported to the Manager instead, and its ``should_commit`` returns False. The training loop
+therefore needs no error handling around each collective.
 """
 
 from __future__ import annotations
@@ -21,16 +20,15 @@ from procguard.client.step.process_group import Work
 from procguard.errors import UsageError, without_frames
 
 ConvertFuture = Callable[[Future[Any], Any], Any]
-"""Converts a future to the process group's future type. The second argument is an example of its result."""
+"""Takes a future and a sample of its result, and returns the process group's own type of future."""
 
 
 def unconverted(future: Future[Any], value: Any) -> Any:
-    """The ``ConvertFuture`` for a process group without its own future type."""
     return future
 
 
 class CompletedWork:
-    """The work of a collective that was skipped, because it is unnecessary or the step has failed."""
+    """The handle for a collective that was skipped, because it is unnecessary or the step has failed."""
 
     def __init__(self, value: Any, convert: ConvertFuture = unconverted) -> None:
         self._value = value
@@ -40,10 +38,10 @@ class CompletedWork:
         return True
 
     def synchronize(self) -> None:
-        """Do nothing, because no operation is pending."""
+        """Do nothing."""
 
     def give_up(self, error: Exception) -> None:
-        """Do nothing, because no operation is pending."""
+        """Do nothing."""
 
     def get_future(self) -> Any:
         future: Future[Any] = Future()
@@ -52,17 +50,14 @@ class CompletedWork:
 
 
 class AwaitedFuture(Future[Any], ABC):
-    """A future that never fails and has bounded waits.
+    """A future that never raises and never blocks indefinitely.
 
-    It marks the time that a thread waits for it, so that this time is not measured as the step's computation.
-
-    One object serves as both the work handle and its future. Two objects would form a reference cycle, which
-    keeps the buffers alive until the garbage collector runs. Large buffers do not make the collector run
-    sooner, because it counts objects and not bytes.
+    It serves as both the work handle and its future. Two objects would form a reference cycle, which would
+    keep large buffers alive until the next garbage collection.
 
     Args:
         timeout: the default for ``wait``.
-        waiting: a context manager that each thread enters while it waits.
+        wait_context: entered while a thread is blocked, so that the wait is not counted as compute time.
     """
 
     def __init__(self, timeout: timedelta, waiting: Callable[[], AbstractContextManager[None]]) -> None:
@@ -89,17 +84,15 @@ class AwaitedFuture(Future[Any], ABC):
             return super().result(timeout)
 
     def get_future(self) -> Any:
-        """Return this future. Time spent in its ``result`` does not count as computation."""
         return self
 
     def _is_pending(self) -> bool:
-        """Return whether ``wait`` has anything left to do."""
         return not self.done()
 
     def _await_own_device(self, limit: timedelta) -> timedelta:
-        """Wait for the kernels queued on this rank's own GPU, and return what is left of ``limit``.
+        """Wait for this rank's queued GPU kernels, which count as compute time.
 
-        Unlike the wait for peers, this time counts as computation.
+        Returns the time remaining.
         """
         return limit
 
@@ -108,21 +101,13 @@ class AwaitedFuture(Future[Any], ABC):
         """Block until the future is resolved. If ``limit`` expires, fail the step and resolve the future."""
 
     def _settle(self, value: Any) -> None:
-        """Set the result unless it is already set, because completion can race with the timeout."""
+        """Ignore a second result, because completion can race with the timeout."""
         with suppress(InvalidStateError):
             self.set_result(value)
 
 
 class WrappedFuture(AwaitedFuture):
-    """A user's future that a step waits for.
-
-    Args:
-        inner: a ``concurrent.futures`` or ``torch.futures`` future.
-        default: the result if ``inner`` fails or times out.
-        timeout: the default for ``wait``.
-        on_error: called with the error.
-        waiting: a context manager that each thread enters while it waits.
-    """
+    """Wraps a ``concurrent.futures`` or torch future. On error or timeout, resolves to ``default``."""
 
     def __init__(
         self,
@@ -160,17 +145,12 @@ class WrappedFuture(AwaitedFuture):
 
 
 class ManagedWork(AwaitedFuture):
-    """A pending collective that reports its failure to the Manager instead of raising.
+    """A pending collective that reports its failure to ``on_error`` instead of raising.
 
     Args:
-        timeout: the default for ``wait``.
-        finish: runs after success, before the result is visible, for example to turn a sum into an average.
-        on_error: called with the error.
-        on_lost: allocates new buffers. It is for a collective that runs directly on the caller's buffers,
-            and so may keep writing to them after it fails. Called once after a failure, on the waiting
-            thread, before ``wait`` returns.
-        waiting: a context manager that each thread enters while it waits.
-        convert: converts the future that ``get_future`` returns.
+        finish: post-processing on success, such as dividing a sum. Runs before the future resolves.
+        on_lost: allocates new buffers after a failure, because a failed in-place collective may keep writing
+            to the old ones. Called once, on the waiting thread, before ``wait`` returns.
     """
 
     def __init__(
@@ -196,9 +176,9 @@ class ManagedWork(AwaitedFuture):
         work.get_future().add_done_callback(self._completed)
 
     def get_future(self) -> Any:
-        """Return a future of the buffers, which are unchanged after a failure unless ``on_lost`` is set.
+        """Return a future that resolves to the buffers, even after a failure.
 
-        Time spent in its ``result`` counts as a wait in the collective, not as computation.
+        A failure leaves their contents unchanged, unless ``on_lost`` was given.
         """
         return self._convert(self, self._value)
 
@@ -212,7 +192,7 @@ class ManagedWork(AwaitedFuture):
             self.wait()
 
     def give_up(self, error: Exception) -> None:
-        """Fail the work and its step, unless it has already completed."""
+        """Fail the collective and the current step, unless the collective has already completed."""
         if not self.done():
             self._fail(error)
 
@@ -241,7 +221,7 @@ class ManagedWork(AwaitedFuture):
         if error is None and self._finish is not None:
             try:
                 self._finish()
-            except Exception as raised:  # noqa: BLE001  # dividing the buffers for an average can fail
+            except Exception as raised:  # noqa: BLE001 - an error in finish() fails the step
                 error = without_frames(raised)
         if error is not None:
             self._fail(error)
@@ -255,11 +235,11 @@ class ManagedWork(AwaitedFuture):
 
 
 def _outcome(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception | None]:
-    """Return the ``(result, error)`` of a completed ``concurrent.futures`` or torch future."""
+    """Accepts a completed ``concurrent.futures`` or torch future."""
     try:
-        if hasattr(settled, "value"):  # a torch future
+        if hasattr(settled, "value"):
             return settled.value(), None
-        error = settled.exception()  # raising it would add these frames to its traceback
+        error = settled.exception()  # result() would re-raise the error and extend its traceback
     except (Exception, concurrent.futures.CancelledError) as raised:  # noqa: BLE001 - user code
         return None, without_frames(raised)
     if error is None:
@@ -274,12 +254,12 @@ def divide_in_place(buffers: Sequence[Any], divisor: int) -> None:
     for buffer in buffers:
         try:
             buffer /= divisor  # noqa: PLW2901  # in place
-        except (TypeError, RuntimeError):  # integer buffers, in NumPy and torch respectively
+        except (TypeError, RuntimeError):  # NumPy and torch reject true division of integers in place
             buffer //= divisor  # noqa: PLW2901
 
 
 def writable_view(buffer: Any) -> Any:
-    """Return an array as is, or a detached view of a tensor's local shard for in-place changes."""
+    """Return a detached view of a tensor's local shard, for in-place updates. Arrays are returned as is."""
     return local(buffer).detach() if hasattr(buffer, "detach") else buffer
 
 
@@ -290,27 +270,24 @@ def op_name(op: Any) -> Any:
 
 
 def fill_zeros(buffers: Sequence[Any]) -> None:
-    """Fill the buffers with zeros, which is what a nonparticipating replica contributes."""
     for buffer in buffers:
         buffer[...] = 0
 
 
 def require_timedelta(what: str, value: Any) -> timedelta:
-    """Return ``value`` if it is a ``timedelta``. Otherwise raise ``UsageError``: a number has no unit."""
+    """Raise ``UsageError`` unless ``value`` is a ``timedelta``. Plain numbers have an ambiguous unit."""
     if not isinstance(value, timedelta):
         raise UsageError(f"{what} is {value!r}; use a timedelta, such as timedelta(seconds=60)")
     return value
 
 
 def positive(what: str, value: Any) -> timedelta:
-    """Return ``value`` if it is a positive ``timedelta``. Otherwise raise ``UsageError``."""
     if not isinstance(value, timedelta) or value <= timedelta(0):
         raise UsageError(f"{what} is {value!r}; use a timedelta above 0, such as timedelta(seconds=60)")
     return value
 
 
 def positive_or(default: timedelta, what: str, value: Any) -> timedelta:
-    """Return ``default`` if ``value`` is None, and otherwise validate it with ``positive``."""
     return default if value is None else positive(what, value)
 
 
@@ -322,14 +299,13 @@ def floating(buffers: Sequence[Any]) -> list[Any]:
 
 
 def is_finite(buffer: Any) -> bool:
-    """Return whether all elements are finite."""
-    if hasattr(buffer, "isfinite"):  # a tensor: check the elements only if the sum is not finite
+    if hasattr(buffer, "isfinite"):  # for tensors, a finite sum avoids the elementwise check
         return math.isfinite(buffer.sum()) or bool(buffer.isfinite().all())
     return math.isfinite(buffer.max(initial=0)) and math.isfinite(buffer.min(initial=0))
 
 
 def counter_like(buffer: Any, value: int) -> Any:
-    """Return ``value`` as a one-element float32 array or tensor, like ``buffer`` and on its device."""
+    """Return a one-element float32 array or tensor holding ``value``, on the same device as ``buffer``."""
     if hasattr(buffer, "new_full"):
         return buffer.new_full((1,), value).float()
     return buffer.flat[:0].astype("float32").sum(keepdims=True, initial=value)

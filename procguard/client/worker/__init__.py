@@ -1,3 +1,3 @@
-"""The worker's side of the guard's ``zmq`` adapter: heartbeats and commands."""
+"""Lets a worker exchange heartbeats and commands with its guard (process supervisor) over ZeroMQ."""
 
 from __future__ import annotations

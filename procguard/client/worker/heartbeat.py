@@ -1,16 +1,15 @@
-"""Sends a worker's heartbeats to the guard that started it, and receives the guard's commands.
+"""Sends a worker's heartbeats to its guard (process supervisor), and runs the guard's commands.
 
-A worker can send heartbeats in two ways. Calling ``report_progress()`` or ``Heart.beat()`` in a loop shows
-that the loop is not hung. Heartbeats from the background thread of a ``Heart`` show only that the interpreter
-is running.
+There are two modes:
+
+- The program calls ``Heart.beat()`` in its main loop, which proves that the loop is not hung. Commands run
+  inside ``beat()``. ``report_progress()`` also sends a heartbeat.
+- ``Heart.start()`` sends heartbeats from a background thread, which proves only that the interpreter is
+  alive. Commands run one at a time on another thread, so that a slow one does not look like a hang.
 
 The guard sets ``PROCGUARD_GUARD`` and ``PROCGUARD_WORKER_ID`` for each worker. Without them this module does
 nothing, so the same program also runs standalone. No call blocks or fails if the guard is unreachable, and
 the worker reconnects to a restarted guard.
-
-Commands run inside ``Heart.beat()``, on the caller's thread and at a point that the program chose. If a
-background thread sends the heartbeats, commands instead run one at a time on another thread, so that a slow
-command does not look like a hang.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from procguard.wire.messages import DATA_BYTES_MAX, Heartbeat, Hello, HelloWante
 CommandFunction = Callable[[str, Mapping[str, Any]], Any]
 
 EXCHANGE_INTERVAL_S = 0.05
-"""The minimum time between socket operations in ``beat()``, which keeps it cheap in a tight loop."""
+"""Rate limit for socket operations, so that ``beat()`` is cheap in a tight loop."""
 HELLO_INTERVAL_S, HELLOS_BEFORE_PROBE = 0.5, 3
 RECEIVE_MAX = 100
 COMMANDS_WAITING_MAX = 16
@@ -53,17 +52,15 @@ JOIN_TIMEOUT_S = 2.0
 _log = logging.getLogger(__name__)
 
 _hearts: list[Heart] = []
-"""The open connections to the guard that started this process. The guard sends commands to the newest."""
+"""This process's open ``Heart`` objects, oldest first. The guard sends commands only to the newest."""
 
 
 def keep_alive(*, may_begin: bool) -> bool:
-    """Send a heartbeat, and return whether there is a guard.
-
-    This function never calls ``on_command``. Commands that it receives wait for the next ``Heart.beat()``.
+    """Send a heartbeat without running commands. Returns whether this process has a guard.
 
     Args:
-        may_begin: send the heartbeat even if it is this process's first. After the first one, the guard
-            expects regular heartbeats.
+        allow_first: if False, do nothing unless this process has already sent a heartbeat. The first
+            heartbeat makes the guard expect regular ones.
     """
     for heart in _hearts[-1:]:
         if heart._process == os.getpid():
@@ -140,7 +137,6 @@ class Heart:
         return self._beat(defers=False)
 
     def _beat(self, *, defers: bool) -> bool:
-        """Send a heartbeat if one is due. With ``defers``, leave received commands for the next ``beat``."""
         if self._transport is None or self._process != os.getpid():
             return False
         if self._thread is not None:
@@ -149,9 +145,10 @@ class Heart:
         if now < self._exchange_at and (defers or not self._deferred):
             return True
         if not self._lock.acquire(blocking=False):
-            return True  # another thread, or code that a signal interrupted, holds the lock
+            return True  # a concurrent or reentrant call is already sending the heartbeat
         try:
-            if self._transport is None or self._thread is not None:  # closed or started meanwhile
+            # Check again under the lock, because close() or start() may have run concurrently.
+            if self._transport is None or self._thread is not None:
                 return self._transport is not None
             self._exchange_at = now + EXCHANGE_INTERVAL_S
             commands = self._exchange(self._transport, now)
@@ -159,7 +156,7 @@ class Heart:
                 commands, self._deferred = [], commands
         finally:
             self._lock.release()
-        for command in commands:  # outside the lock, because a command may call beat()
+        for command in commands:  # run commands outside the lock, because they may call beat()
             answer = self._run_command(command)
             with self._lock:
                 if self._transport is not None:
@@ -195,7 +192,7 @@ class Heart:
             if transport is None:
                 return
             if self._welcome is None and not transport.receive(1):
-                transport.reconnect()  # drops unsent messages, which would delay close()
+                transport.reconnect()  # discard unsent messages so that close() does not block
             transport.close()
             self._wakeup.close()
 
@@ -204,8 +201,6 @@ class Heart:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
-
-    # --- protocol -----------------------------------------------------------------------------------
 
     def _exchange(self, transport: MemberTransport, now: float) -> list[Command]:
         """Handle received messages, send a heartbeat if one is due, and return the commands to run."""
@@ -217,8 +212,7 @@ class Heart:
                 _log.warning("A frame from the guard at %s was dropped: %s", self._address, error)
                 continue
             if isinstance(reply, HelloWanted) and not self._guard_has_replied:
-                # The guard replied to the version probe but ignored every Hello message, so it uses a
-                # different protocol version.
+                # A guard that answers the version probe but no Hello uses a different protocol version.
                 _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
             self._guard_has_replied = True
             if isinstance(reply, Command):
@@ -237,9 +231,9 @@ class Heart:
             self._due_at = now + (welcome.settings.heartbeat_interval_s if welcome else HELLO_INTERVAL_S)
             state = self._thread is not None, False, Phase.COMPUTE, self._count, 0
             message = Heartbeat(self._hello.token, welcome.incarnation, *state) if welcome else self._hello
-            transport.send(self._codec.encode(message))  # a Hello also counts as a heartbeat
+            transport.send(self._codec.encode(message))  # the Hello handshake also counts as a heartbeat
             if self._count == HELLOS_BEFORE_PROBE and not self._guard_has_replied:
-                transport.send(GUARD_PROBE)  # a guard with another protocol version still answers this probe
+                transport.send(GUARD_PROBE)  # guards of all protocol versions answer this probe
         return commands
 
     def _run_command(self, command: Command) -> Answer:
@@ -253,13 +247,11 @@ class Heart:
                     f"the result is {len(result)} bytes long (limit: {DATA_BYTES_MAX}); return a smaller "
                     "value"
                 )
-        except Exception as error:  # noqa: BLE001 - user code; the error is returned to the command's sender
+        except Exception as error:  # noqa: BLE001 - handler errors are returned to the guard
             _log.warning("Command %s failed: %s: %s", command.name, type(error).__name__, error)
             text = f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]
             return Answer(token, number, False, b"", text.encode(errors="replace").decode())
         return Answer(token, number, True, result, "")
-
-    # --- the thread ---------------------------------------------------------------------------------
 
     def _run(self, transport: MemberTransport) -> None:
         while not self._stopping:
