@@ -1,4 +1,8 @@
-"""Obtains one local worker's state from its hook, the code that ProcGuard runs inside each worker."""
+"""Collects a local worker's stacks, collectives and exceptions, to diagnose a hang or failure.
+
+The data comes from the hook, which is code that ProcGuard loads into each Python worker. The hook answers
+queries while the worker runs, and saves the worker's final state to a file when it exits.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ from procguard.system import proc, stacks
 
 ANSWER_TIMEOUT_S = 2.0
 USUAL_EXIT_S = 1.0
-"""The time that a normal exit may take. The stack of an exiting process is dumped only after this time."""
+"""How long a process may take to exit before it is considered stuck and its stack is dumped."""
 CHILDREN_MAX, CHILDREN_TIMEOUT_S = 64, 2.0
 ERROR_CHARS_MAX = 1_000
 _CONDITIONS = {"T": "is suspended", "t": "is suspended", "D": "is blocked in a system call"}
@@ -45,15 +49,14 @@ def live_state(
 ) -> RankState:
     """Query the state of a running worker.
 
-    A worker that is started through a wrapper script may have several Python processes. The process that runs
-    collectives is preferred.
+    If a wrapper script has started several Python processes, prefer the one that runs collectives.
 
     Args:
-        root: The PID of the worker's first process.
-        blank: A state with only the rank and host set. It is returned if no process is found.
-        may_signal: Whether every process may be signaled to dump its stack. A dump can crash an interpreter
-            that is executing Python code, so pass True only if the worker is about to be terminated. If
-            False, only blocked processes are signaled.
+        root_pid: The PID of the worker's top-level process.
+        empty_state: A state with only the rank and host set. Returned if no process is found.
+        may_signal: If False, only blocked processes are signaled to dump their stacks. If True, running
+            processes are signaled too. That can crash them, so pass True only if the worker is about to be
+            terminated.
     """
     found = []
     for pid, path in hook.processes(local_rank).items():
@@ -69,7 +72,7 @@ def live_state(
 def final_state(
     hook: WorkerHook, local_rank: int, known: RankState, *, may_have_crashed: bool = False
 ) -> RankState:
-    """Return the worker's last ``known`` state, updated with what it saved on an exception, exit or crash."""
+    """Return the state that the worker saved when it exited or crashed, falling back to ``last_state``."""
     for path in list(hook.processes(local_rank).values())[:1]:
         known = _recorded(path, known) or known
         with suppress(OSError):
@@ -90,16 +93,13 @@ def final_state(
 
 
 def parse(answer: dict[str, Any], known: RankState) -> RankState:
-    """Convert the hook's answer to a ``RankState``.
-
-    An exception in the rank's own code is distinguished from a communication error.
-    """
+    """Convert the hook's JSON report to a ``RankState``, taking the rank and host from ``base_state``."""
     fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
     if exception := fields.pop("exception", None):
         chain, when = list(_unwrapped(exception.pop("chain"))), exception["when"]
         has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
         lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
-        if lost is not None:  # later exceptions are consequences of the communication error
+        if lost is not None:  # exceptions raised after a communication error are only side effects
             if has_stopped or (when == "recently" and fields.get("has_left")):
                 fields.update(chain[lost], helpers=())
             chain, when = chain[:lost], "now" if when == "uncaught" else when
@@ -138,7 +138,7 @@ def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankSt
     if (stat := proc.find_stat(pid)) is None or stat.ended:
         return None
     file, threads = path.with_suffix(".stacks"), {}
-    # Do not query a process that has written its final state. The thread that would answer may have exited.
+    # Do not query a process that has saved its final state: the hook's thread may already have exited.
     if state := _recorded(path, blank):
         with suppress(OSError):
             is_stuck = (
@@ -160,7 +160,7 @@ def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankSt
         dumped = _dump(threads.get("monitor_task", pid), file)
         dumped.pop(threads.get("monitor", 0), None)
         return _with_dump(state, dumped, holder.thread if holder and holder == before else 0)
-    except OSError:  # it has just exited
+    except OSError:
         return None
     if any(_WAITS_FOR_CHILD.search(frame.file) for frame in library_frames(state.stack)):
         return replace(state, helpers=(*_busy_children(pid, file, may_signal), *state.helpers))
@@ -168,7 +168,7 @@ def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankSt
 
 
 def _with_dump(state: RankState, dumped: dict[int, Stack], holder: int) -> RankState:
-    """Add the dumped stacks to ``state``. ``holder`` is the ID of the thread that holds the GIL, or 0."""
+    """Add the dumped stacks to ``state``. ``gil_holder`` is a thread ID, or 0 if unknown."""
     helpers = tuple(
         Helper(
             "thread that holds the GIL" if thread == holder else f"thread {thread}", stack, thread == holder
@@ -181,9 +181,9 @@ def _with_dump(state: RankState, dumped: dict[int, Stack], holder: int) -> RankS
 
 
 def _busy_children(pid: int, file: Path, may_signal: bool) -> Iterator[Helper]:
-    """Yield the child processes that are not waiting for work.
+    """Yield the child processes that are not idle, such as a DataLoader worker that is fetching a batch.
 
-    The children write their stacks to the same file, so they are dumped one at a time.
+    All children dump their stacks to the same file, so they are signaled one at a time.
     """
     deadline = time.monotonic() + CHILDREN_TIMEOUT_S
     for child in descendants(pid)[:CHILDREN_MAX]:

@@ -1,9 +1,8 @@
-"""Names the ranks that caused a hang or failure, from the states of all ranks. This module does no I/O.
+"""Identifies the ranks that caused a hang or failure (the culprits) from the states of all ranks. No I/O.
 
-A rank is blamed only if there is evidence against it: it failed with an error of its own, it called a
-different operation than its peers, or it did not enter an operation in which its peers are waiting. Waiting
-or losing a connection is not evidence against a rank. If no rank is blamed, the summary contains no rank
-numbers.
+A rank is blamed only if it failed with an error of its own, called a different collective than its peers, or
+never entered an operation in which its peers are blocked (a ``Blockage``). Waiting or losing a connection is
+not evidence against a rank. A rank is *aborted* if a native thread, such as Gloo's, aborted its process.
 """
 
 from __future__ import annotations
@@ -36,19 +35,15 @@ from procguard.agent.diagnosis.wording import (
 from procguard.agent.spec import Diagnosis
 
 SAME_INPUTS = ("all_reduce", "broadcast", "reduce")
-"""Collectives whose input shapes must be equal on all ranks."""
 SAME_INPUTS_IN_GLOO = (*SAME_INPUTS, "all_gather", "gather")
 UNCHECKED_SIZES = ("all_to_all", "all_to_all_single", "scatter", "recv")
-"""Operations for which the flight recorder cannot show which side of a transfer has the wrong size."""
+"""Operations in which a size mismatch cannot be attributed to either the sender or the receiver."""
 NEED_ALL_RANKS = ("all_reduce", "all_gather", "barrier")
-"""Collectives that cannot succeed on any rank until all have entered."""
+"""Collectives that cannot complete on any rank until all ranks have entered them."""
 
 
 def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -> Diagnosis:
-    """Find the root cause.
-
-    ``is_stalled`` means that the job is hung, so a rank that has not entered a collective is not just slow.
-    """
+    """Find the root cause. Unless the job ``is_stalled``, a rank that is late is assumed to be just slow."""
     ordered = sorted(ranks, key=lambda state: state.rank)
     states = _with_unseen_errors({state.rank: state for state in ordered}, world_size)
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
@@ -79,10 +74,10 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
 
 
 def _with_unseen_errors(states: States, world_size: int) -> States:
-    """Mark a rank as waiting if it stopped because a peer never entered a collective.
+    """Assign a communication error to each rank that failed only because a peer never entered a collective.
 
-    Such a rank may show no communication error, because its script may discard that error, raise a different
-    one, or enforce its own timeout.
+    This keeps such a rank from being blamed when its script swallowed the real error, raised a different one,
+    or enforced its own timeout.
     """
     lowest: dict[str, int] = {}
     abandoned: set[tuple[str, int]] = set()
@@ -93,7 +88,7 @@ def _with_unseen_errors(states: States, world_size: int) -> States:
                 abandoned.add((name, group.last + 1))
 
     def has_failed(name: str, call: Call) -> bool:
-        """Whether the call failed. A failed Gloo call may still be recorded as pending."""
+        """A failed Gloo call may still be recorded as pending."""
         has_ended = not call.is_pending or (name, call.number) in abandoned
         return has_ended and call.backend == "gloo" and call.name in NEED_ALL_RANKS
 
@@ -129,13 +124,13 @@ def _failure(failed: Sequence[RankState]) -> Diagnosis:
 
 
 def _credibility(states: States, ranks: Collection[int], call: Call | None) -> tuple[bool, int, bool]:
-    """Score the ``ranks`` on one side of a mismatch. The side with the higher score is more likely correct.
+    """Score a set of ranks that disagrees with its peers about which collective to call.
 
-    The criteria, most important first:
+    The set with the lowest score is blamed. In order of importance, a set scores lower if:
 
-    1. Not all of the side's ranks caught an exception that would explain why they stopped.
-    2. The side has more ranks than the other side.
-    3. The side's call matches a call that it made earlier in the same process group.
+    1. All of its ranks caught an exception, which may have made them skip a collective.
+    2. It has fewer ranks.
+    3. Its call differs, in type or shape, from all of its earlier calls in this process group.
     """
     has_raised = all(states[rank].cause for rank in ranks if rank in states)
     return not has_raised, len(ranks), not (call and call.is_unusual)
@@ -146,8 +141,7 @@ def _mismatch(states: States) -> Diagnosis | None:
     members = group_members(states)
     aborted = [state.rank for state in states.values() if state.aborted_in_background]
     blocked = {name for _, name, _ in blocked_calls(states)}
-    # A rank is "aborted" if a native thread, such as Gloo's or NCCL's, aborted its process. Also check the
-    # groups that contain such a rank, because its peers may not have noticed the abort yet.
+    # Also check the process groups of aborted ranks, whose peers may not have noticed the abort yet.
     blocked |= {name for name, ranks in members.items() if not set(aborted).isdisjoint(ranks)}
     for state in states.values():
         for name, group in (state.groups or {}).items():
@@ -160,8 +154,8 @@ def _mismatch(states: States) -> Diagnosis | None:
             same = SAME_INPUTS_IN_GLOO if call.backend == "gloo" else SAME_INPUTS
             tensors = f" with {call.tensors}" if call.name in same else ""
             variants.setdefault(f"{call_name(call, name)}{tensors}", []).append(rank)
-        # Gloo aborts a rank that receives more data than it expects. Assume that an aborted rank passed the
-        # smaller tensor.
+        # Gloo aborts a rank that receives more data than it expects. So if the tensor sizes differ, count the
+        # aborted ranks among those that passed the smallest tensor.
         unrecorded = [rank for rank in aborted if rank in group_ranks and rank not in by_rank]
         smallest = min(variants, key=lambda text: by_rank[variants[text][0]].size)
         is_size = len({call.name for call in by_rank.values()}) == 1
@@ -181,12 +175,13 @@ def _mismatch(states: States) -> Diagnosis | None:
             culprits = sorted(rank for text in others for rank in variants[text])
             summary = f"mismatched collectives: {shortened([called[t] for t in others])}, but {called[usual]}"
             return _explained(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # The flight recorder has no entry for an aborted rank's call, so that call cannot be compared.
-        # If only one rank's call was recorded, blame that rank if the call differs from its earlier calls.
+        # The recorded calls all match, but an aborted rank leaves no record of its call. If just one rank has
+        # a record, and its call differs from its own earlier calls, assume that it caused the abort.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS_IN_GLOO and call.is_unusual
-        # In a gather or broadcast, the sending rank may already have entered the next collective.
+        # A gather or broadcast can complete on the sender even though the receiver aborts, so the sender may
+        # already be in its next collective.
         functions = (frame.function for each in unrecorded for frame in library_frames(states[each].stack))
         may_complete = call.name != "all_reduce" and any(call.name in function for function in functions)
         if is_suspect and not more and unrecorded and group.last - number <= may_complete:
@@ -196,7 +191,7 @@ def _mismatch(states: States) -> Diagnosis | None:
 
 
 def _absent(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
-    """Blame the ranks that others wait for, and that are not waiting themselves."""
+    """Blame the ranks that others wait for, unless they are themselves waiting for a peer."""
     faults: dict[int, str] = {}
     for blockage in blockages:
         absent = [states[rank] for rank in sorted(blockage.absent) if not states[rank].is_waiting]
@@ -207,16 +202,13 @@ def _absent(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> 
             if is_stalled or state.has_departed:
                 waiting = f"is keeping {describe_ranks(blockage.present)} waiting"
                 faults.setdefault(state.rank, f"did not enter {blockage.name}" if blockage.name else waiting)
-    # Avoid blaming a rank just for not responding: on an overloaded machine, it may only be waiting.
+    # Blame an unresponsive rank only as a last resort: its machine may just be overloaded.
     proven = {rank: fault for rank, fault in faults.items() if not _is_unknown(states[rank])}
     return _blame(states, proven or faults) if faults else None
 
 
 def _is_extra(states: States, blockage: Blockage, gone: Sequence[int]) -> bool:
-    """Whether the blocked ranks made an extra call after training had finished.
-
-    ``gone`` lists the ranks that left without making the call. False means that those ranks left too early.
-    """
+    """Whether the blocked ranks made one call too many, as opposed to ``exited_ranks`` finishing early."""
     if any(states[rank].cause for rank in gone):
         return False
     is_unusual = bool(blockage.call and blockage.call.is_unusual) and len(gone) >= len(blockage.present)
@@ -228,14 +220,13 @@ def _is_unknown(state: RankState) -> bool:
 
 
 def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
-    """Blame the ranks that are still busy while other ranks have finished or wait for an unknown peer."""
+    """Blame the ranks that are still busy although the others have finished or are waiting."""
     idle = [state for state in states.values() if not state.is_waiting]
     running = [state for state in idle if not state.has_succeeded]
     if len(idle) == len(states):
         if running and len(states) == 1:
             return _blame(states, {running[0].rank: "made no progress"})
-        # An exiting rank that has no Python code left to run is blamed only if no other rank is still
-        # running.
+        # Blame a rank that is in interpreter shutdown only if no rank is still running Python code.
         last = [state for state in running if state.stack or not state.is_exiting] or running
         faults = {state.rank: "is still running after the others have finished" for state in last}
         return _blame(states, faults) if 0 < len(last) < len(states) else None
@@ -267,10 +258,9 @@ def _aborted_receivers(aborted: Sequence[RankState]) -> Diagnosis | None:
 
 
 def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None:
-    """Blame one side of the smallest deadlocked process group.
+    """In a deadlock, blame either the ranks that entered an operation or those that skipped it.
 
-    The blamed side has the lower ``_credibility`` score, and is usually the side with fewer ranks. Ranks
-    outside the group are not blamed.
+    Only the smallest deadlocked process group is considered. ``_credibility`` decides between the two sets.
     """
 
     def order(blockage: Blockage) -> tuple[int, bool, int, int]:
@@ -289,8 +279,8 @@ def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None
         return _blame_callers(
             states, blockage, f"{describe_ranks(blockage.absent)} {verb} waiting {locations(others)}"
         )
-    # If the scores are equal, neither side is blamed. The exception is new_group(): every rank must call it,
-    # so the ranks that skipped it are at fault.
+    # On a tie, blame no rank, unless the operation is new_group(). Every rank must call new_group(), so the
+    # ranks that skipped it are at fault.
     if entered == skipped and not blockage.new_group:
         return None
     callers = describe_ranks(blockage.present)
@@ -316,20 +306,19 @@ def _blame_callers(states: States, blockage: Blockage, others: str) -> Diagnosis
 
 
 def _explained(states: States, culprits: Collection[int]) -> Diagnosis | None:
-    """If every culprit caught an exception that would explain why it stopped, report those exceptions."""
+    """Report the culprits' caught exceptions as the root cause, provided that every culprit has one."""
     has_causes = all(states[rank].cause for rank in culprits) and _causes(states, culprits)
     return _blame(states, dict.fromkeys(culprits, "raised an exception")) if has_causes else None
 
 
 def _is_shared(states: States, caught: Caught, culprits: Collection[int]) -> bool:
-    """Whether a rank outside ``culprits`` caught the same exception, which suggests that it is harmless."""
+    """An exception that a healthy rank also caught is probably harmless."""
     return any(
         s.caught and s.caught.stack == caught.stack for rank, s in states.items() if rank not in culprits
     )
 
 
 def _causes(states: States, culprits: Collection[int]) -> dict[int, str]:
-    """Describe the exceptions that only the culprits have."""
     blamed = set(culprits)
     causes = {rank: c for rank in culprits if (c := states[rank].cause) and not _is_shared(states, c, blamed)}
     return {
@@ -351,7 +340,7 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
         )
         for (fault, now), group in findings.items()
     ]
-    # Mention an earlier exception of a rank that finished early: the exception may have made it skip a batch.
+    # If a culprit finished early, mention any exception that it caught, which may have made it skip a batch.
     first = states[min(faults)]
     if (
         first.has_departed
@@ -364,10 +353,7 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
 
 
 def _caught(culprits: Iterable[RankState]) -> list[str]:
-    """Format the first exception that one of the culprits caught.
-
-    An exception that did not cause the failure is shown too, because it may still be a useful hint.
-    """
+    """Format one exception that a culprit caught. It can be a useful hint even if it is not the cause."""
     for state in culprits:
         if state.caught and state.caught.traceback:
             kind = "Exception" if state.cause else "Last caught exception"

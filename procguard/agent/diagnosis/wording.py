@@ -1,4 +1,4 @@
-"""Formats the text of a diagnosis. Performs no I/O."""
+"""Formats the message that tells the user which ranks caused a hang or failure (the culprits). No I/O."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def ranks_and_host(states: Sequence[RankState]) -> str:
 
 
 def at(stack: Stack) -> str:
-    """Return text such as " in load (data.py:88)", or nothing for an empty stack."""
+    """Return text such as " in load (data.py:88)", or "" for an empty stack."""
     return f" in {location(stack)}" if stack else ""
 
 
@@ -39,10 +39,7 @@ def raised(error: str, stack: Stack) -> str:
 
 
 def activity(state: RankState, subject: str = "it") -> str:
-    """Describe what a rank is doing now, beginning with the most relevant source line.
-
-    ``subject`` is how the text refers to the rank.
-    """
+    """Return text such as "it is exiting in main (train.py:40)". ``subject`` replaces the word "it"."""
     if state.has_succeeded:
         return f"{subject} has exited with code 0{at(state.exit_call)}"
     if blocker := state.blocker:
@@ -63,14 +60,14 @@ def activity(state: RankState, subject: str = "it") -> str:
 
 
 def locations(states: Iterable[RankState]) -> str:
-    """List the source lines at which the ranks are, most common first, without rank numbers."""
+    """Return the ranks' current source lines, most common first, such as "in load (data.py:88)"."""
     stacks = (state.blocker.stack if state.blocker else state.stack for state in states)
     counts = Counter(at(stack).lstrip() for stack in stacks if stack)
     return shortened([text for text, _ in counts.most_common()], " and ")
 
 
 def describe_stall(states: Sequence[RankState]) -> str:
-    """Summarize a stall in which no rank waits for another."""
+    """Summarize a hang in which no rank is known to be waiting for another."""
     where = locations(states)
     return (
         f"no rank is known to wait for another; they are {where}"
@@ -80,16 +77,12 @@ def describe_stall(states: Sequence[RankState]) -> str:
 
 
 def shortened(texts: Sequence[str], separator: str = "; ") -> str:
-    """Join the first few texts."""
     more = f" and {len(texts) - FINDINGS_MAX} more" if len(texts) > FINDINGS_MAX else ""
     return separator.join(texts[:FINDINGS_MAX]) + more
 
 
 def grouped_stacks(states: Iterable[RankState], culprits: Sequence[int] = ()) -> str:
-    """Format each distinct stack once.
-
-    The culprits' stacks come first, including their other threads. The remaining stacks follow, rarest first.
-    """
+    """Format each distinct stack once: those of the culprits first, then the rest, rarest first."""
     states = list(states)
     ranks: dict[Stack, list[int]] = {}
     for state in states:

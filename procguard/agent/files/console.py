@@ -1,6 +1,7 @@
-"""``Console``: copies the workers' log files to the console.
+"""Streams the workers' log files to the console of the agent, the process that launches them.
 
-Lines that match the user's filters are also copied to separate log files.
+Lines that match ``duplicate_stdout_filters`` or ``duplicate_stderr_filters`` are also copied to separate
+filtered logs, as in torchrun.
 """
 
 from __future__ import annotations
@@ -40,11 +41,7 @@ class Console:
     def show(
         self, workers: Sequence[Worker], files: Sequence[WorkerFiles], *, from_end: bool = False
     ) -> None:
-        """Start following the log files of the current workers. The files must exist. Raises ``OSError``.
-
-        Args:
-            from_end: skip the existing content, which a previous agent has shown.
-        """
+        """Start tailing the workers' log files. ``from_end`` skips existing content. Raises ``OSError``."""
         for worker, own in zip(workers, files, strict=True):
             prefix = self._prefix.safe_substitute(
                 role_name=self._role,
@@ -64,16 +61,14 @@ class Console:
                 self._tee.follow(path, prefix, sinks, from_end=from_end)
 
     def end_round(self) -> None:
-        """Show the remaining output after the current workers have exited."""
+        """Flush the remaining output. Call this after the current workers have exited."""
         is_shown = self._tee.end_all()
-        # If the console is blocked, leave the filtered logs open, because the tee thread may still write to
-        # them.
+        # If the flush timed out, leave the filtered logs open: the background thread may still write to them.
         for fd in self._filtered.values() if is_shown else ():
             os.close(fd)
         self._filtered.clear()
 
     def close(self) -> None:
-        """Stop the tee thread."""
         self._tee.close()
 
     def _opened(self, path: Path) -> int:

@@ -1,7 +1,7 @@
-"""The error file in which a worker records its failure. ``record`` writes it, and the agent reads it.
+"""Passes a worker's uncaught exception to the agent that launched it, through a JSON error file.
 
-The format is compatible in both directions with torch's ``record`` decorator. A truncated or invalid file
-does not stop the agent.
+The format is the same as that of torchelastic's ``@record`` decorator, so either project can read the other's
+files. The agent tolerates truncated and invalid files.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def record(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def write_error(error: BaseException, began: TracebackType | None) -> None:
-    """Write an exception to the error file, if the agent has set one. The traceback starts at ``began``."""
+    """Write an exception to ``$TORCHELASTIC_ERROR_FILE``, if that variable is set."""
     path = os.environ.get(ERROR_FILE)
     if not path:
         return
@@ -93,7 +93,7 @@ def read_error(path: Path) -> WorkerError | None:
 
 
 def propagate_error(content: dict[str, Any], exit_code: int) -> None:
-    """Pass a worker's error on to the agent's own parent, through the agent's error file."""
+    """Copy a worker's error into the agent's own error file, for the process that launched the agent."""
     path = os.environ.get(ERROR_FILE)
     if not path or not content:
         return

@@ -1,7 +1,4 @@
-"""``EventLines``: a run's events as JSON lines, with the same event names as torch.
-
-They are written to ``events.jsonl`` in the run directory, and optionally to the console.
-"""
+"""Logs a run's events to ``events.jsonl`` and optionally the console, using torchelastic's event names."""
 
 from __future__ import annotations
 
@@ -22,11 +19,11 @@ STDERR_FD = 2
 
 
 class EventLines:
-    """The event log of one run. An event that cannot be written is dropped without a retry.
+    """The event log of one run. Write errors are ignored.
 
     Args:
+        handler: ``"console"`` to also print events to stderr, or ``"null"`` not to.
         common: the fields to include in every event.
-        handler: ``console`` or ``null``.
     """
 
     def __init__(self, directory: Path | None, handler: str, common: Mapping[str, Any]) -> None:
@@ -41,7 +38,7 @@ class EventLines:
                 self._fds.append(self._own_fd)
 
     def begin_round(self, **fields: Any) -> None:
-        """Set the fields to include in all later events. Called each time that workers are started."""
+        """Add ``fields`` to all later events. Called whenever the workers are started or restarted."""
         self._common = {**self._common, **fields}
 
     def status(self, state: str, worker: Worker | None = None, **fields: Any) -> None:
@@ -61,7 +58,6 @@ class EventLines:
             self.status(state, duration_ms=round((time.monotonic() - began_at) * 1000, 3))
 
     def write(self, name: str, source: str = "AGENT", **fields: Any) -> None:
-        """Write an event."""
         metadata = {**self._common, "total_run_time": round(time.monotonic() - self._began_at, 3), **fields}
         line = {"name": name, "source": source, "timestamp": int(time.time() * 1000), "metadata": metadata}
         for fd in self._fds:
@@ -69,6 +65,5 @@ class EventLines:
                 os.write(fd, json.dumps(line).encode() + b"\n")
 
     def close(self) -> None:
-        """Close the file."""
         if self._own_fd is not None:
             os.close(self._own_fd)

@@ -1,4 +1,4 @@
-"""Decides where workers write: to the agent's console, to their own files, or both.
+"""Decides where the workers' stdout and stderr go: to the console, to per-worker log files, or both.
 
 Each worker has ``stdout.log``, ``stderr.log`` and ``error.json`` in ``LOG_DIR/RUN/attempt_N/LOCAL_RANK``.
 Files of earlier attempts and runs are never deleted.
@@ -68,7 +68,10 @@ class DefaultLogsSpecs:
 class WorkerFiles:
     """The files of one worker in one attempt. A stream whose path is None goes to the console.
 
-    ``shown`` maps a console file descriptor (1 or 2) to the log file that is copied to it.
+    Attributes:
+        tee_files: The log files to echo to the console, keyed by 1 for stdout and 2 for stderr.
+        filtered: The files that receive a copy of the lines that match ``duplicate_stdout_filters`` (key 1)
+            or ``duplicate_stderr_filters`` (key 2). Set only when a torch ``LogsSpecs`` is used.
     """
 
     stdout: Path | None
@@ -76,14 +79,9 @@ class WorkerFiles:
     error_file: Path | None
     shown: Mapping[int, Path]
     filtered: Mapping[int, Path] = field(default_factory=dict)
-    """The files that a torch ``LogsSpecs`` chose for lines that match the user's filters.
-
-    The keys are console file descriptors (1 or 2).
-    """
 
 
 def directory_prefix(run_id: str) -> str:
-    """Return the name prefix of a run's directories."""
     return _NOT_IN_A_NAME.sub("_", run_id)[:_NAME_CHARS_MAX]
 
 
@@ -92,7 +90,7 @@ def create_run_directory(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
 
     Raises:
         UsageError: the directory cannot be created.
-        NodeUnfit: it cannot be created on this node, for example because the disk is full.
+        NodeUnfit: the failure is specific to this node, such as a full disk.
     """
     if specs.log_dir == os.devnull:
         return None
@@ -104,7 +102,7 @@ def create_run_directory(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
         base.mkdir(parents=True, exist_ok=True)
         return Path(tempfile.mkdtemp(prefix=f"{name}_", dir=base))
     except OSError as error:
-        # On a full disk, Python finds no usable temporary directory.
+        # On a full disk, ``tempfile`` reports "no usable temporary directory" instead of ENOSPC.
         if specs.log_dir is None or error.errno in _NODE_ERRNOS:
             raise NodeUnfit(
                 f"--log-dir: {specs.log_dir or 'the temporary directory'} cannot be used on this node "
@@ -138,7 +136,7 @@ def worker_files(
 
 
 def reified_files(destinations: Any, local_rank: int) -> WorkerFiles:
-    """Convert the ``LogsDest`` that a torch ``LogsSpecs`` returned."""
+    """Convert the result of torch's ``LogsSpecs.reify()``."""
 
     def files(*names: str | None) -> dict[int, Path]:
         return {fd: Path(name) for fd, name in enumerate(names, 1) if name and name != os.devnull}

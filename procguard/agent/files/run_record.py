@@ -1,7 +1,7 @@
-"""The record that lets a new agent resume after a crash: the current round and its successful workers.
+"""Persists the state that lets a restarted agent (the per-node launcher) resume a run after a crash.
 
-A round is one formation of the worker group. The record is stored in the run directory and removed when the
-run ends. After a crash, the next agent with the same run ID and log directory reads the record.
+The state is stored as a ``RunRecord`` in the run's log directory, and is deleted when the run ends. A new
+agent finds it if it is started with the same run ID and log directory.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ RECORD_BYTES_MAX = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class RunRecord:
-    """The current round of a run. ``finished`` holds the local ranks that have succeeded."""
+    """The current rendezvous round of a run, and the local ranks that have ``finished`` successfully."""
 
     run_id: str
     round: Round
@@ -46,10 +46,7 @@ class RunDirectory:
 
     @classmethod
     def acquire(cls, path: Path) -> RunDirectory:
-        """Lock the directory.
-
-        Raises ``Locked`` if another agent holds it, or ``OSError`` on other failures.
-        """
+        """Lock the directory. Raises ``Locked`` if another agent holds it, and ``OSError`` on failure."""
         return cls(path, lock_file(path / LOCK))
 
     def write(self, record: RunRecord) -> None:
@@ -70,7 +67,7 @@ class RunDirectory:
             )
 
     def close(self) -> None:
-        """Remove the record and release the lock, because the run has ended gracefully."""
+        """Delete the record and release the lock. Call this when the run has ended."""
         for name in (NAME, LOCK):
             with contextlib.suppress(OSError):
                 (self.path / name).unlink()
@@ -92,8 +89,8 @@ def open_run_directory(
     If a crashed agent left a directory for this run, that directory and its record are used. Otherwise, a new
     directory is created and the record is None. The directory is None if log files are disabled.
 
-    A temporary directory is deleted afterward, unless the run failed, the workers wrote files to it, or its
-    path was logged.
+    Without ``specs.log_dir``, the directory is temporary. It is deleted on exit unless the user may need it:
+    the run failed, the workers wrote files to it, or a log message mentioned it.
     """
     directory, record = next(abandoned_runs(specs, run_id), (None, None))
     if directory is None and (path := create_run_directory(specs, run_id)):

@@ -1,7 +1,7 @@
-"""``Tee``: copies the workers' log files to the console, with a prefix on each line.
+"""Tails the workers' log files and copies them to the console, with a prefix on each line.
 
-Workers write to their files directly, so a blocked console or a crashed agent never stalls them. The console
-output follows with a short delay. It is complete when ``end_all`` returns, unless the console is blocked.
+Workers write to their files directly, so a blocked console or a crashed launcher never stalls them. The
+console lags slightly behind the files until ``flush_and_close_files`` is called.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from procguard.system.files import write_all
 INTERVAL_S = 0.05
 LINE_BYTES_MAX = 1 << 20
 LAST_LINES_S = 5.0
-"""How long to wait for the remaining output to be copied when the files are closed."""
 PARTIAL_LINE_S = 0.5
 """How long an unterminated line, such as a progress bar, must stay unchanged before it is shown."""
 _LINE_END = re.compile(rb"\r*\n\r*|\r+")
@@ -31,18 +30,14 @@ _LINE_END = re.compile(rb"\r*\n\r*|\r+")
 
 @dataclass
 class Sink:
-    """A file descriptor to which lines are copied.
-
-    If ``filters`` is not empty, only lines that contain one of its strings are copied. ``is_gone`` is set
-    once a write has failed.
-    """
+    """A destination for lines. If ``filters`` is set, a line must contain one of them to be written."""
 
     fd: int
     filters: Sequence[bytes] = ()
     is_gone: bool = False
 
     def write(self, prefix: bytes, lines: Sequence[bytes]) -> None:
-        """Write the matching lines. This never raises, so that closing the console does not stop training."""
+        """Write the matching lines. Never raises, so that a closed console does not stop training."""
         wanted = [line for line in lines if not self.filters or any(text in line for text in self.filters)]
         try:
             if not self.is_gone:
@@ -52,8 +47,6 @@ class Sink:
 
 
 class _Source:
-    """One followed file or pipe, and the sinks of its lines."""
-
     def __init__(self, file: BinaryIO, prefix: bytes, sinks: Sequence[Sink]) -> None:
         self.file, self._prefix, self._sinks = file, prefix, sinks
         self._follower = LogFollower(
@@ -65,10 +58,9 @@ class _Source:
             line_ends=b"\r\n",
         )
         self._owes_newline = False
-        """Whether the last line was shown before its line feed arrived."""
+        """True if the last line was printed without waiting for its newline. That newline is then skipped."""
 
     def copy(self, *, flush: bool = False) -> None:
-        """Copy the new lines to the sinks."""
         while chunk := self._follower.poll(flush=flush):
             if not (text := chunk.lstrip(b"\r")):
                 continue
@@ -79,30 +71,29 @@ class _Source:
 
 
 class Tee:
-    """Follows all files on one thread, started on first use. A blocked console stalls only that thread."""
+    """Follows all files on one background thread, so a blocked console never blocks the caller."""
 
     def __init__(self) -> None:
         self._requests: SimpleQueue[_Source | threading.Event] = SimpleQueue()
-        """Files to follow. A queued ``Event`` makes the thread flush and close all followed files."""
+        """New files for the thread to follow. An ``Event`` is a request to flush and close all files."""
         self._closing = threading.Event()
         self._thread: threading.Thread | None = None
 
     def follow(self, path: Path, prefix: str, sinks: Sequence[Sink], *, from_end: bool = False) -> None:
-        """Follow an existing file."""
         file = path.open("rb", buffering=0)
         if from_end:
             file.seek(0, os.SEEK_END)
         self.follow_open(file, prefix, sinks)
 
     def follow_open(self, file: BinaryIO, prefix: str, sinks: Sequence[Sink]) -> None:
-        """Follow an open unbuffered file or nonblocking pipe. ``end_all`` closes it."""
+        """Follow an open, unbuffered file or nonblocking pipe, and take ownership of it."""
         self._requests.put(_Source(file, prefix.encode(), sinks))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="procguard-tee", daemon=True)
             self._thread.start()
 
     def end_all(self, timeout_s: float = LAST_LINES_S) -> bool:
-        """Show the remaining output and close the files. Return False on timeout."""
+        """Return False if the flush times out, for example because the console is blocked."""
         if self._thread is None:
             return True
         is_shown = threading.Event()
@@ -110,7 +101,6 @@ class Tee:
         return is_shown.wait(timeout_s)
 
     def close(self) -> None:
-        """Stop the thread."""
         self._closing.set()
         if self._thread is not None:
             self._thread.join(LAST_LINES_S)

@@ -1,10 +1,12 @@
-"""Code that ``procguard-run`` loads into Python workers before their script starts.
+"""The hook: code that ``procguard-run`` loads into each Python worker before the training script starts.
 
 ``startup/sitecustomize.py`` imports this package under a private name, because the worker's interpreter may
 not have ProcGuard installed. These modules therefore use only the standard library and relative imports.
-``monitor`` reports progress, and ``inspector`` reports stacks and exceptions. ``default_store`` and
-``store_program`` move torch's store out of rank 0. ``import_log``, ``preload`` and ``standby`` implement warm
-restarts.
+
+- ``monitor`` reports progress, and ``inspector`` reports stacks and exceptions.
+- ``default_store`` and ``store_program`` host the default ``TCPStore`` outside rank 0.
+- ``import_log``, ``preload`` and ``standby`` speed up restarts. They fork new workers from a standby process
+  that has already imported the script's packages.
 """
 
 from __future__ import annotations
@@ -16,14 +18,14 @@ from contextlib import suppress
 from typing import Any
 
 VARIABLE = "PROCGUARD_HOOK"
-"""The hook's settings as JSON. See ``procguard.agent.worker_hook``."""
+"""The environment variable that holds the hook's settings as JSON. See ``procguard.agent.worker_hook``."""
 
 # Makes procguard/system/stacks.py importable as ``.stacks``.
 __path__.append(os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__file__))), "system"))
 
 
 def install() -> None:
-    """Start the hook. In the standby process of warm restarts, only the forked workers return from here."""
+    """Start the hook. In the standby process, this blocks, and returns only in the workers that it forks."""
     if VARIABLE not in os.environ:
         return
     if "standby" in json.loads(os.environ[VARIABLE]):
@@ -38,7 +40,7 @@ def install() -> None:
     except Exception as error:  # noqa: BLE001 - the script must run even if it cannot be monitored
         print(f"procguard-run: hang diagnosis is unavailable in this worker: {error!r}", file=sys.stderr)
     if settings["store"] and os.environ.get("WORLD_SIZE", "1") != "1":
-        with suppress(KeyError, ValueError):  # a wrapper script removed MASTER_PORT
+        with suppress(KeyError, ValueError):  # a wrapper script may have unset MASTER_PORT
             from . import default_store
 
             default_store.DefaultStore(settings).install()

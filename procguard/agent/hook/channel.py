@@ -14,7 +14,6 @@ FDS_MAX = 4
 
 
 def send(connection: socket.socket, message: Any, fds: Sequence[int] = ()) -> None:
-    """Send one message. Raises ``OSError``."""
     body = json.dumps(message).encode()
     header = len(body).to_bytes(HEADER_BYTES, "big")
     if fds:
@@ -23,14 +22,13 @@ def send(connection: socket.socket, message: Any, fds: Sequence[int] = ()) -> No
 
 
 def receive_with_fds(connection: socket.socket) -> tuple[Any, list[int]]:
-    """Receive one message and its descriptors. Raises ``OSError``, also if the peer has closed."""
+    """Raises ``OSError`` on failure, including when the peer has closed the connection."""
     header, fds, _, _ = socket.recv_fds(connection, HEADER_BYTES, FDS_MAX)
     header += _read(connection, HEADER_BYTES - len(header))
     return json.loads(_read(connection, int.from_bytes(header, "big"))), fds
 
 
 def receive(connection: socket.socket) -> Any:
-    """Receive one message that has no descriptors."""
     return receive_with_fds(connection)[0]
 
 

@@ -1,8 +1,8 @@
-"""Moves torch's default store from rank 0 to the agent, so that the store outlives rank 0, as in torchrun.
+"""Makes the agent (the per-node launcher) host the default ``TCPStore``, so that the store outlives rank 0.
 
-The agent binds ``MASTER_PORT`` only when torch is about to serve the store on that port. A script that does
-not use torch's store can therefore use the port itself. The other ranks and nodes need not know which process
-serves the store.
+This module runs inside each worker. When rank 0 is about to start the store's server on ``MASTER_PORT``, it
+asks the agent to start the server, and connects as a client instead. The port stays free until then, so a
+script that does not use torch's store can bind it for another purpose.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class DefaultStore:
             spec: Any = importlib.util.find_spec(name)
         finally:
             self._is_searching = False
-        # Do not patch a loader object that is shared with other modules.
+        # Patch the loader only if it is specific to this module. Some loaders are shared by many modules.
         if spec is not None and getattr(spec.loader, "name", None) == name:
             execute = spec.loader.exec_module
 
@@ -82,9 +82,10 @@ class DefaultStore:
             self._has_opened = True
 
         def try_serve(store: Any, given: dict[str, Any]) -> bool:
-            """Try to serve the store in this process.
+            """Start the store's server in this process, or return False to connect as a client instead.
 
-            Returns False if the port is in use and this process has opened a store on it before.
+            As under torchrun, a script may open a second store on ``MASTER_PORT``. That store reuses the
+            server of the first.
             """
             try:
                 initialize(store, **given)
@@ -102,7 +103,7 @@ class DefaultStore:
         store_class.__init__, c10d.rendezvous = initialize_as_client, rendezvous_with_new_keys
 
     def _hand_over(self, arguments: dict[str, Any]) -> bool:
-        """Ask the agent to serve the store. Return False if this process must serve it."""
+        """Return False if the agent cannot host the store, in which case this process must."""
         with suppress(OSError), socket.socket(socket.AF_UNIX) as agent:
             with channel.short_path(self._agent) as address:
                 agent.connect(address)
@@ -119,10 +120,10 @@ class DefaultStore:
         return False
 
     def _count_use(self, world_size: int) -> int:
-        """Count this local rank's earlier ``init_process_group`` calls with this world size, in any process.
+        """Return a number for this ``init_process_group`` call: 0 for the first, 1 for the second, etc.
 
-        The store still holds the keys that those calls wrote, including addresses at which no rank listens
-        anymore.
+        The number becomes a key prefix, so that a new process group does not read stale addresses from the
+        store. The counter is kept in a file, because a worker may consist of several processes.
         """
         with suppress(OSError), open(f"{self._prefix}.uses-{world_size}", "ab") as uses:
             count = uses.tell()

@@ -1,8 +1,8 @@
-"""Observes exceptions that never reach ``sys.excepthook``, and the call that exits the process.
+"""Records the exceptions that a training script catches and logs, and the place where it calls ``exit``.
 
-Scripts, and frameworks such as Hydra, print an exception and then exit. Python has no event for either, so
-this module wraps the exit functions, the class that formats tracebacks, and the factory of log records.
-Only text is stored, because an exception object would keep the tensors in its frames alive.
+Many scripts, and frameworks such as Hydra, print an exception and then exit, so ``sys.excepthook`` never sees
+it. This module detects those cases by wrapping ``TracebackException``, the log record factory and the exit
+functions. It stores only text, because an exception object would keep the tensors in its frames alive.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ else:
 
 CHAIN_MAX = 8
 RECENT_S = 60.0
-"""The age at which a logged exception is reported as having occurred "earlier" instead of "recently"."""
+"""How long after it was logged an exception is still considered a possible cause of a failure."""
 TEXT_CHARS_MAX = 8_000
 
 Position = dict[str, tuple[int, int]]
@@ -37,11 +37,9 @@ Position = dict[str, tuple[int, int]]
 
 
 class ExceptionLog:
-    """The latest exception that the script reported, and where it called an exit function.
+    """Tracks the last exception that the script printed or logged, and the stack of its exit call.
 
-    Args:
-        position: Returns this rank's progress through its collectives.
-        before_hard_exit: Called by ``os._exit``, which skips ``atexit``.
+    ``before_hard_exit`` is called just before ``os._exit``, which skips ``atexit`` handlers.
     """
 
     def __init__(self, position: Callable[[], Position], before_hard_exit: Callable[[], None]) -> None:
@@ -51,7 +49,6 @@ class ExceptionLog:
         self._busy = threading.local()
 
     def install(self) -> None:
-        """Wrap the exit, traceback and logging functions, without changing their behavior."""
         initialize, thread_hook = traceback.TracebackException.__init__, threading.excepthook
         make_record = logging.getLogRecordFactory()
 
@@ -79,25 +76,22 @@ class ExceptionLog:
                 setattr(module, name, _ExitFunction(module, name, self._exiting))
 
     def latest(self, handled: BaseException | None, *, is_exiting: bool) -> dict[str, Any]:
-        """Return the stack of the exit call and the most relevant exception.
-
-        ``handled`` is the exception that the script is currently handling, if any.
-        """
+        """Return the stack of the exit call, and the exception that is being handled or was last logged."""
         exit_call, at_exit = self._exit if is_exiting else ([], None)
         exception = self.describe(handled, "now") or at_exit
         if exception is None and (logged := self._logged):
             (exception, then), now = logged, self._position()
             has_continued = any(done > then.get(group, (0, 0))[0] for group, (_, done) in now.items())
-            # RECENT_S does not apply to a blocked rank that has run collectives. The agent examines such a
-            # rank only after the progress timeout, which may be longer than RECENT_S.
+            # Do not apply RECENT_S to a rank that hangs during training, because detecting the hang may
+            # itself take longer than RECENT_S.
             if has_continued or ((is_exiting or not now) and time.time() - exception["at"] > RECENT_S):
                 exception = {**exception, "when": "earlier"}
         return {"exit_call": exit_call, "exception": exception}
 
     def describe(self, error: BaseException | None, when: str) -> dict[str, Any] | None:
-        """Describe an exception and those that led to it, oldest first. ``probe.parse`` reads the result.
+        """Serialize an exception and its chain of causes, oldest first, for ``probe.parse``.
 
-        ``when`` is "now" for an exception that is being handled, and "recently" for one that was logged.
+        ``when`` is "now" (being handled), "recently" (logged) or "uncaught".
         """
         if not isinstance(error, (Exception, SystemExit)):
             return None
@@ -121,17 +115,17 @@ class ExceptionLog:
             or not isinstance(error, Exception)
         ):
             return
-        with suppress(Exception):  # the script's own logging must not fail
+        with suppress(Exception):  # never break the script's own logging
             files = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
-            # Libraries format their own exceptions internally. Ignore an exception that never reached the
-            # user's code, unless it terminated a thread.
+            # Libraries also format exceptions that they handle internally. Record an exception only if its
+            # traceback includes user code or it terminated a thread.
             if (thread or not all(map(is_installed, files))) and (found := self.describe(error, "recently")):
                 self._logged = {**found, "thread": thread}, self._position()
 
     def _exiting(self, name: str) -> None:
         is_hard = name == "_exit"
         if os.getpid() == self._pid and (is_hard or threading.current_thread() is threading.main_thread()):
-            with suppress(Exception):  # the script must exit regardless
+            with suppress(Exception):  # never prevent the script from exiting
                 stack = stacks.stack_of(stacks.walk(sys._getframe(2)))
                 self._exit = stack, self.describe(sys.exc_info()[1], "now")
                 if is_hard:
@@ -141,7 +135,8 @@ class ExceptionLog:
 class _ExitFunction:
     """Wraps an exit function to record its calls.
 
-    Like the built-in function that it replaces, it is pickled by name and does not bind as a method.
+    This is a class so that it behaves like a built-in function, which pickles by name and does not bind
+    ``self`` when it is stored as a class attribute.
     """
 
     def __init__(self, module: Any, name: str, notify: Callable[[str], None]) -> None:
@@ -153,8 +148,7 @@ class _ExitFunction:
         try:
             self._notify(self._name)
         finally:
-            # Exit even if the notification fails, as it does late in interpreter shutdown, when module
-            # globals have been cleared.
+            # Exit even if ``notify`` raises, as it does once interpreter shutdown has cleared the globals.
             self._function(*args, **kwargs)
 
     def __reduce__(self) -> str:

@@ -1,4 +1,4 @@
-"""Reads this rank's collectives from torch's flight recorder. All private torch API is confined here."""
+"""Reads this rank's collectives from PyTorch's flight recorder, for hang detection. Uses private APIs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 RECORDERS = ("_dump_fr_trace", "_dump_nccl_trace")
 """Gloo and NCCL record into separate buffers."""
 BEFORE_MAX, AFTER_MAX = 4, 16
-"""How many of a group's collectives are reported before and after its first unfinished one."""
+"""How many collectives to report before and after a process group's first unfinished collective."""
 FRAMES_MAX = 40
 COMPILATION_S_MAX = 600.0
 
@@ -32,16 +32,16 @@ class FlightRecorder:
         if self._has_failed or not self.is_initialized():
             return []
         groups = list(sys.modules["torch.distributed.distributed_c10d"]._world.pg_names)
-        for group in groups:  # Gloo counts sends and receives, but does not record them
+        for group in groups:  # Gloo sends and receives show up only in the sequence number
             with suppress(AttributeError, RuntimeError):
                 numbers.append(group._get_sequence_number_for_group())
         counters = statuses + [str(number) for number in numbers if number]
         return counters and [*counters, str(self._compiling_at())]
 
     def _compiling_at(self) -> float:
-        """Return when ``torch.compile`` was last seen compiling.
+        """Return the last time at which ``torch.compile`` was seen running.
 
-        A compilation counts as progress for up to ``COMPILATION_S_MAX`` seconds.
+        This keeps a compilation from being mistaken for a hang, for up to ``COMPILATION_S_MAX`` seconds.
         """
         handler = getattr(sys.modules.get("torch._dynamo.callback"), "callback_handler", None)
         now = time.monotonic()
@@ -87,13 +87,13 @@ class FlightRecorder:
             return None
 
     def groups(self, *, with_stacks: bool = True) -> dict[str, Any] | None:
-        """Return the members and latest collectives of each group, or None if they are unknown.
+        """Return the member ranks and latest collectives of each process group, or None if unavailable.
 
-        The members are empty for a group that was destroyed before this recorder saw it.
+        The member list is empty if the group was destroyed before its ranks could be looked up.
         """
         if self.position() is None:
             return None
-        import pickle  # noqa: TID251 - only this format has call stacks, and this process wrote it
+        import pickle  # noqa: TID251 - only the pickle dump has call stacks, and its data is trusted
 
         try:
             # Resolving call stacks imports torch._inductor.codecache, which takes seconds. Omit the stacks
@@ -107,7 +107,7 @@ class FlightRecorder:
             return {
                 name: {"members": self._members.get(name, []), **_summarize(entries.get(name, []))}
                 for name in {**self._members, **entries}
-                if name in self._members or name.isdigit()  # skip a Manager's unnamed cross-replica groups
+                if name in self._members or name.isdigit()  # skip ProcGuard's own unnamed process groups
             } or None
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._disable(error)

@@ -1,7 +1,7 @@
 """Finds the thread that holds a worker's GIL, which ``faulthandler`` does not show.
 
 At startup, the worker finds the address of the GIL in its own memory. If the worker stops responding, the
-agent reads the GIL at that address. Both processes use ``/proc`` and never write to the memory.
+launcher reads the GIL at that address. Both processes use ``/proc`` and never write to the memory.
 
 CPython's GIL is a struct whose first fields are the switch interval, the last holder's thread state, a
 ``locked`` flag, and the number of thread switches.
@@ -21,7 +21,7 @@ _GIL = struct.Struct("LPiL")
 
 
 class Holder(NamedTuple):
-    """The thread that holds the GIL. If two readings are equal, no other thread took the GIL between them."""
+    """The thread that holds the GIL. Two equal samples mean that the GIL did not change hands in between."""
 
     thread: int
     switches: int
@@ -43,7 +43,7 @@ def locate() -> tuple[int, int] | None:
             runtime + _read("self", runtime, RUNTIME_BYTES).index(start),
             _read("self", state, THREAD_STATE_BYTES).index(struct.pack("L", get_ident())),
         )
-    except (ImportError, AttributeError, OSError, ValueError):  # another layout, or another interpreter
+    except (ImportError, AttributeError, OSError, ValueError):  # unsupported interpreter or struct layout
         return None
 
 
