@@ -1,21 +1,18 @@
-"""Decides which failure aborts which quorum. No I/O.
+"""Matches failure notifications to quorums, so that a replica never trains with a failed peer. No I/O.
 
-An *incarnation* is one membership of a replica. It ends when the replica fails or leaves, and a replica that
-rejoins gets a greater one. The *fence* keeps this replica from using a quorum with an ended incarnation.
+The lighthouse server sends both quorums and notifications, but on different connections, so they race:
 
-A failure notification and the quorum it affects arrive on different connections, in either order. The fence
-therefore stores each replica's last ended incarnation, as well as ``current``, the quorum in use. ``current``
-is None while this replica waits for its next quorum. A notification about a member of ``current`` aborts that
-quorum. If the notification arrives before the quorum, ``install`` rejects the quorum. A notification that
-arrives after its quorum was replaced aborts nothing.
+- If the quorum arrives first, the notification aborts it.
+- If the notification arrives first, ``install`` rejects the quorum.
+- If the quorum has already been replaced, the notification aborts nothing.
 
-A standing quorum is reused for many steps. The reuse ends when one of its members fails or leaves. The
-lighthouse can also end the reuse from a given step onward, with a ``Regroup`` message.
+An *incarnation* is the increasing ID that a replica gets each time it joins. It ends when the replica fails
+or leaves. A *standing quorum* is reused across steps until it loses a member or the lighthouse invalidates it
+with a ``Regroup`` message.
 
-An incarnation that has ended can become valid again. A restarted lighthouse does not know of earlier
-failures, so it accepts whichever incarnation a member reports. Each start of the lighthouse has a higher
-number, its *epoch*. A notification does not apply to quorums from a later epoch than its own. Otherwise this
-replica would indefinitely reject quorums that its peers accept.
+The *epoch* increases each time the lighthouse restarts. A restarted lighthouse has forgotten earlier failures
+and may readmit an ended incarnation. A notification therefore never applies to a quorum from a later epoch.
+Otherwise, this replica would keep rejecting quorums that its peers accept.
 """
 
 from __future__ import annotations
@@ -27,7 +24,6 @@ from procguard.wire.messages import Incarnation, Notice, Quorum, QuorumId, Regro
 DEPARTURE_GRACE_S = 0.3
 """How long collectives may take to finish after a peer has left gracefully."""
 ENDED_INCARNATIONS_MAX = 10_000
-"""The maximum number of ended incarnations that the fence remembers."""
 
 
 class EndedIncarnation(NamedTuple):
@@ -41,35 +37,30 @@ class Outcome(NamedTuple):
     """The effect of a notification on this replica."""
 
     news: bool
-    """Whether the notification is new, as opposed to a duplicate of an earlier one."""
     abort: QuorumId | None = None
     """The quorum to abort after ``after_s`` seconds, if any."""
     after_s: float = 0.0
 
 
 class Fence:
-    """One replica's record of failures and departures. Not thread-safe: ``FencedAbort`` holds a lock."""
+    """Tracks one replica's current quorum and its failed peers. Not thread-safe: the caller must lock."""
 
     def __init__(self) -> None:
         self.current: Quorum | None = None
+        """The quorum in use, or None while this replica waits for the next one."""
         self._is_invalidated = False
-        """The current quorum must not be reused after the current step."""
+        """If set, the current quorum may finish its step but must not be reused."""
         self._regroup: Regroup | None = None
-        """The most recent invalidation of a standing quorum."""
         self._reformed: tuple[int, int] | None = None
-        """The last standing quorum that was invalidated without a failure, as when a new replica joins."""
+        """The last standing quorum that the lighthouse scheduled to end, usually to admit a replica."""
         self._ends: dict[str, EndedIncarnation] = {}
         self._told: dict[tuple[str, Incarnation], None] = {}
-        """The incarnations whose end was already received, to detect repeated notifications."""
 
     def receive(self, notice: Notice, epoch: int, own_step: int) -> Outcome:
-        """Record a notification and return its effect.
+        """Record a notification that the lighthouse sent during ``epoch``, and return its effect.
 
-        Args:
-            epoch: the epoch of the lighthouse that sent it.
-            own_step: the number of steps that this replica has committed. If a peer committed more than
-                ``own_step`` steps and then left gracefully, it has finished its part of the current step, so
-                nothing is aborted.
+        ``own_step`` is the number of steps that this replica has committed. A peer that left gracefully at a
+        later step has already done its part of the current step, so its departure aborts nothing.
         """
         news = (notice.replica_id, notice.incarnation) not in self._told
         _put_last(self._told, (notice.replica_id, notice.incarnation), None)
@@ -83,9 +74,9 @@ class Fence:
         return Outcome(news, self.current.quorum_id, DEPARTURE_GRACE_S if notice.left_in_good_order else 0.0)
 
     def regroup(self, regroup: Regroup, own_step: int) -> Quorum | None:
-        """Record the invalidation of a standing quorum.
+        """Record a ``Regroup`` message, and return the quorum to abort, if any.
 
-        Return the current quorum if its other members have abandoned it for step ``own_step + 1``, else None.
+        The current quorum must be aborted if the peers have requested a new one for the step in progress.
         """
         known = self._regroup
         if not regroup.is_over:
@@ -96,17 +87,14 @@ class Fence:
         return self.current if is_abandoned else None
 
     def can_reuse(self, step: int) -> bool:
-        """Return whether the current quorum is a valid standing quorum for the step after ``step``."""
+        """Whether the current quorum can be reused once ``step`` steps are committed."""
         current = self.current
         if current is None or not current.formation or self._is_invalidated:
             return False
         return self._regroup is None or not _ends(self._regroup, current, step)
 
     def expects_joiner(self, min_size: int) -> bool:
-        """Return whether the next quorum is likely to have a member that the current one lacks.
-
-        ``min_size`` is the number of replicas that a quorum needs.
-        """
+        """Whether a new replica is likely to join the next quorum, which needs ``min_size`` replicas."""
         current = self.current
         if current is None:
             return False
@@ -115,11 +103,10 @@ class Fence:
         return has_too_few or self._reformed == (current.quorum_id.epoch, current.formation)
 
     def end(self) -> None:
-        """Prevent the current quorum from being reused."""
         self._is_invalidated = True
 
     def begin_round(self) -> None:
-        """Release the current quorum, whose step has ended."""
+        """Forget the previous step's quorum, so that later failures do not abort it."""
         self.current = None
 
     def install(self, quorum: Quorum, own_step: int = 0) -> bool:
@@ -136,16 +123,16 @@ class Fence:
 
 
 def _ends(regroup: Regroup, quorum: Quorum, step: int) -> bool:
-    """Return whether ``regroup`` invalidates ``quorum`` once ``step`` steps are committed."""
+    """Whether ``regroup`` invalidates ``quorum`` once ``step`` steps are committed."""
     order = quorum.quorum_id.epoch, quorum.formation
     is_same = order == regroup.order and step >= regroup.at_step
     return quorum.formation > 0 and (order < regroup.order or is_same)
 
 
 def _ends_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:
-    """Return whether the notification shows that a member of ``quorum`` has failed or left.
+    """Whether the notification shows that a member of ``quorum`` has failed or left.
 
-    A notification about a later incarnation of the member counts too. One from an earlier epoch does not.
+    If the notification names a newer incarnation of a member, the one in the quorum has ended too.
     """
     return epoch >= quorum.quorum_id.epoch and any(
         p.replica_id == notice.replica_id and p.incarnation <= notice.incarnation for p in quorum.participants
@@ -153,7 +140,6 @@ def _ends_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:
 
 
 def _put_last(table: dict[Any, Any], key: Any, value: Any) -> None:
-    """Insert an entry as the newest, and evict the oldest if the table exceeds ``ENDED_INCARNATIONS_MAX``."""
     table.pop(key, None)
     table[key] = value
     if len(table) > ENDED_INCARNATIONS_MAX:

@@ -1,7 +1,10 @@
-"""The quorum thread's part of a step: request a quorum, configure the process group, transfer state.
+"""Sets up each training step: requests a quorum, configures the process group, and sends or fetches state.
 
-A *round* is one attempt at a step. A *standing quorum* is reused across steps. In a *transfer quorum*, a
-starting replica, the *observer*, fetches the job's state from a peer but does not train (see ``catch_up``).
+- A *round* is one attempt at a step.
+- A *standing quorum* is a quorum that is reused across steps.
+- To *heal* is to load the training state from an up-to-date replica.
+- An *observer* is a starting replica that fetches the training state before it begins to train. It does so in
+  a special *transfer quorum* (see ``catch_up``).
 """
 
 from __future__ import annotations
@@ -50,21 +53,21 @@ from procguard.wire.messages import (
 _log = logging.getLogger(__name__)
 
 STALL_FRACTION = 0.5
-"""The fraction of the collective timeout for which a state transfer may stall.
+"""How long a state transfer may stall, as a fraction of the collective timeout.
 
 While a replica heals, its peers wait for it in a collective. A stalled transfer must fail well before that
 collective times out, so that the step can still finish without the healing replica's gradients.
 """
 OBSERVER_STALL = timedelta(seconds=10)
-"""How long the sending replica waits for an observer to begin or continue fetching. The job waits too."""
+"""How long a transfer to an observer may stall. It is short because training pauses during the transfer."""
 
 
 class Formation:
-    """Forms quorums for one rank. The quorum thread owns its state.
+    """Forms quorums for one rank. Runs on the background quorum thread.
 
     Args:
         host: the address at which peers reach this machine.
-        diverged: called with the result of each quorum's state comparison.
+        on_divergence: called for each quorum with the replicas whose state checksums differ, or None.
     """
 
     def __init__(
@@ -82,7 +85,7 @@ class Formation:
     ) -> None:
         self._recorder = recorder or StepRecorder(0.0, 0.0, accepts_probes=False)
         self._quarantine = ""
-        """Why this replica is quarantined (its steps do not commit), or "" if it is not."""
+        """Why this replica is quarantined as faulty, or "" if it is not."""
         if hasattr(transport, "on_progress"):
             transport.on_progress = phases.progressed
         self._machine = machine
@@ -98,27 +101,27 @@ class Formation:
         self._authenticates = self._options.authenticates and pg.supports_authentication
         self._nonce = ""
         self.checks_steps = False
-        """All members of the configured quorum can check step numbers in collectives."""
+        """Whether every member's backend can detect a collective that is called from different steps."""
         self._rounds = 0
         self._checked: Quorum | None = None
         self._configured = 0
         self._rank = membership.group_rank
         self.supports_observers = hasattr(transport, "await_transfers")
         self._is_in_transfer = False
-        # The ``FencedAbort`` does not track which replicas are in a transfer quorum, so the failure of any
-        # peer aborts the transfer.
+        # Abort a transfer to an observer if any peer fails, because ``FencedAbort`` does not track the
+        # members of a transfer quorum.
         if self.supports_observers:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
     def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
-        """Encode the description of this replica's model, data and process group for its peers.
+        """Encode a summary of this replica's model, data and settings, which peers compare with their own.
 
-        ``abstains`` tells them that this replica withholds its gradients in this step.
+        ``abstains`` tells the peers that this replica contributes no gradients to this step.
         """
         return Description(lines, self._pg.checks_steps, self._nonce, abstains).encode()
 
     def run(self, current: Round) -> None:
-        """Form the quorum of this round. Raises errors that only the caller can fix, such as a timeout."""
+        """Form the quorum of this round. Raises if the request times out or the job is misconfigured."""
         if self._abort.has_ended(self._configured) and not self._state.progress.commit_failures:
             current.broken = 1  # an aborted process group needs a new quorum ID
         while True:
@@ -130,7 +133,7 @@ class Formation:
             if self._is_quarantined(quorum):
                 self._machine.adopt_trial(current, quorum)
                 return
-            if quorum is not self._checked:  # a group reuses a standing quorum in many rounds
+            if quorum is not self._checked:  # validate a standing quorum once, not in every round
                 check_restart(quorum)
                 self._checked = quorum
             if not self._abort.install(quorum):
@@ -143,21 +146,21 @@ class Formation:
                 return
         self._machine.adopt(current, quorum, plan)
         self._diverged(plan.divergence)
-        # An error at this point came from _configure, or was reported before there was a quorum to abort.
+        # If the round failed while its quorum was still forming, abort that quorum now.
         if current.error is not None:
             self._abort.end(quorum.quorum_id, str(current.error))
         elif current.terms.allow_heal:
             try:
                 self._serve_state(current, plan)
                 self._heal(current, quorum, plan)
-            except Exception as error:  # an error in the user's state must not block the peers
+            except Exception as error:  # a failing state_dict() must not leave the peers waiting
                 self._abort.end(quorum.quorum_id, f"its state cannot be shared: {error}")
                 raise
         if not current.behind:
-            current.snapshot = None  # free any copies of tensors that it holds
+            current.snapshot = None  # the snapshot may hold copies of tensors
 
     def observe(self, current: Round) -> None:
-        """Fetch the job's state into ``current`` as an observer. A stop request may cancel the fetch."""
+        """Join as an observer and fetch the training state into ``current``, unless asked to stop first."""
         request = self._participant(current)
         request = request._replace(report=self._recorder.report._replace(observes=True))
         try:
@@ -168,17 +171,14 @@ class Formation:
             self._transfer(current, current.quorum)
 
     def _request_for_step(self, current: Round) -> Quorum:
-        """Request a quorum for this step.
-
-        If the lighthouse replies with a transfer quorum, do the transfer and request a quorum again.
-        """
+        """Request a quorum for this step, first serving any transfer quorums that the lighthouse returns."""
         while observers_of(quorum := self._request(current)):
             current.reuses = False
             self._transfer(current, quorum)
         return quorum
 
     def _transfer(self, current: Round, quorum: Quorum) -> None:
-        """Do this replica's part in a transfer quorum. After a failure, the observer heals later."""
+        """Send or fetch the state in a transfer quorum. If this fails, the observer heals in a later step."""
         transfer = plan_transfer(quorum, self._membership.replica_id, self._rank)
         if transfer is None:
             return
@@ -217,10 +217,10 @@ class Formation:
         )
 
     def _forgo(self, current: Round, error: QuorumForgone) -> None:
-        """Fail the round, because a request to stop training has canceled the wait for a quorum."""
+        """Fail the round, because the replica was asked to stop training while it waited for a quorum."""
         _log.info("%s", error)
         current.fail(error)
-        # The error carries a stop request. If an operator made the request, it may be new to this rank.
+        # Record the stop request. If it came from an operator, this rank may not know about it yet.
         self._machine.stop.request(StopScope(error.stops), error.reason)
         knows_peers = error.all_wait and self._membership.can_stand
         self._machine.forgo(
@@ -242,8 +242,8 @@ class Formation:
     def _participant(self, current: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.requested
         metadata = self._transport.metadata()
-        # Request no standing quorum while state checksums are verifying a heal. An older lighthouse cannot
-        # parse those checksums, so it could grant a standing quorum although a replica must heal again.
+        # Do not request a standing quorum while replicas compare state checksums to verify a heal. An older
+        # lighthouse ignores the checksums, so it would miss that a replica has to heal again.
         verifies = current.state_sum is not None and current.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,
@@ -282,8 +282,7 @@ class Formation:
                 _log.info("%s; requesting a new quorum", error)
                 return False
             except CollectiveError as error:
-                # Two replicas use the same device. The one that is behind exits, so that the up-to-date
-                # replicas can continue.
+                # If two replicas share a device, the outdated one exits so that the other can train.
                 if isinstance(error, DeviceConflict) and plan.is_behind:
                     raise UsageError(str(error)) from None
                 self._failed_to_connect(current, quorum, error)
@@ -302,10 +301,10 @@ class Formation:
             _log.warning("Step %d will not commit: %s", self._state.progress.step, error)
 
     def _descriptions_match(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
-        """Return whether all replicas have the same description.
+        """Return whether all replicas have the same model, data and settings.
 
-        A replica that differs from the up-to-date ones raises ``UsageError``. The others discard this step,
-        because a collective with mismatched sizes can crash the process, as it does with Gloo.
+        Raises ``UsageError`` if this replica is the one that differs from the up-to-date replicas. If a peer
+        differs, the step is discarded, because a collective with mismatched sizes can crash Gloo.
         """
         example, ours = (quorum.participants[rank] for rank in (plan.up_to_date[0], plan.replica_rank))
         if found := difference(ours, example):
@@ -325,7 +324,7 @@ class Formation:
                 self._transport.send_checkpoint(list(plan.healers), plan.step, state, stall)
         except UnsupportedState:
             raise
-        except CheckpointError as error:  # the quorum was aborted, or the training loop disallows reads
+        except CheckpointError as error:  # the quorum was aborted, or the training loop locked the state
             _log.warning("No state was served: %s", error)
 
     def _heal(self, current: Round, quorum: Quorum, plan: RecoveryPlan) -> None:

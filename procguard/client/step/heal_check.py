@@ -1,8 +1,9 @@
-"""Decides when replicas compare their states to verify a heal or a resume from a checkpoint. No I/O.
+"""Schedules the state checksum comparisons that verify a heal or a resume from a checkpoint. No I/O.
 
-Healing copies only the registered state. Any other state that the script keeps makes the replicas diverge as
-soon as it affects training: within a step or two, or when the next epoch begins. Every member of a quorum
-sees which members are healing or have just resumed, so all members derive the same steps at which to compare.
+To *heal* is to load the training state from an up-to-date replica. Only the state that the script registered
+is copied. If the script keeps other state, the replicas diverge, usually within two steps or at the next
+epoch boundary. Checksums are therefore compared at both points. Every replica derives the same schedule from
+the quorum.
 """
 
 from __future__ import annotations
@@ -15,42 +16,38 @@ from procguard.wire.divergence import split_checksum
 from procguard.wire.messages import Quorum
 
 STEPS = 2
-"""The number of steps that are compared after a heal, and again after the next epoch boundary."""
+"""How many consecutive steps to check after a heal, and again after the next epoch boundary."""
 
 
 class Comparison(NamedTuple):
-    """What a replica sends with its state checksum when a comparison is due."""
+    """The options that a replica sends to its peers along with its state checksum."""
 
     heals: bool
-    """Whether the replica heals from a peer if its checksum differs from the majority's."""
+    """Whether this replica should heal if its checksum differs from the majority's."""
     healed_at: int
-    """The step of this replica's heal or resume that is being verified, or 0 if there is none."""
+    """The step at which this replica healed or resumed, or 0 if it has not done so recently."""
 
 
 class HealCheck:
-    """One rank's schedule of comparisons.
-
-    Args:
-        epoch: returns the number of completed epochs, if the job has epochs.
-    """
+    """One rank's schedule of comparisons. ``get_epoch`` is None if the job has no epochs."""
 
     def __init__(self, epoch: Callable[[], int] | None) -> None:
         self._epoch = epoch
         self._is_loaded = False
         self._due = range(0)
         self._awaited_epoch: int | None = None
-        """The data epoch in which a replica of the job last healed. None once that epoch has ended."""
+        """The epoch in which any replica last healed. None once that epoch has ended."""
         self._healed_at = 0
         self._has_failed = self._is_harmless = False
         self._has_rechecked = False
-        """Whether a difference that seemed harmless has already been compared again at an epoch boundary."""
+        """Ensures that a mismatch that looked harmless is rechecked at one epoch boundary only."""
 
     def state_loaded(self) -> None:
-        """Record that the state was loaded outside a quorum. The next quorum request notifies the peers."""
+        """Record that this replica has loaded a checkpoint, which must be verified like a heal."""
         self._is_loaded = True
 
     def comparison(self, step: int) -> Comparison | None:
-        """Return the comparison that is due after ``step`` committed steps, or None."""
+        """Return the comparison to run after ``step`` committed steps, or None if none is scheduled."""
         if self._is_loaded and step:
             self._suspect_from(step)
             return Comparison(True, step)
@@ -65,7 +62,7 @@ class HealCheck:
         return None
 
     def observe(self, quorum: Quorum, plan: RecoveryPlan, *, has_healed: bool) -> None:
-        """Record a new quorum. If this replica heals in that quorum, call this after the heal."""
+        """Update the schedule for a new quorum. If this replica heals in that quorum, call this afterward."""
         self._is_loaded = False
         digests = [split_checksum(each.data)[1] for each in quorum.participants]
         if plan.step and (plan.has_healers or any(each and each.healed_at == plan.step for each in digests)):
@@ -78,14 +75,11 @@ class HealCheck:
             self._suspect_from(plan.step)
 
     def found_harmless(self) -> None:
-        """Record a difference that is no reason to heal again, such as a rounding error."""
+        """Record a mismatch that does not require healing again, such as a rounding error."""
         self._is_harmless = True
 
     def found_error(self) -> bool:
-        """Record a difference that affects the training.
-
-        Return whether such a difference was already found after the heal or resume that is being verified.
-        """
+        """Record a mismatch that affects training. Return True if it recurred after a second heal."""
         has_failed, self._has_failed = self._has_failed, True
         return has_failed
 

@@ -1,26 +1,19 @@
-"""Decides which replica heals from which. It uses only the quorum, so all replicas get the same result.
+"""Assigns each outdated replica a source to heal from.
 
-To *heal* is to load the training state from an up-to-date replica, the *source*.
+Every replica derives the same plan from the quorum.
 
-A replica is up to date if it has the greatest ``(step, committed_in)``. The step alone is not enough. Suppose
-that replica A commits step 10, while its peers abort step 10 and repeat it in a later quorum. All are then at
-step 10, but A has different weights and must heal. ``committed_in``, the quorum of the last commit, shows the
-difference.
+To *heal* is to load the training state from an up-to-date replica, the *source*. A replica is up to date if
+it has the greatest ``(step, committed_in)``, where ``committed_in`` is the ID of the quorum in which it last
+committed. The step alone is not enough. If replica A commits step 10 while its peers abort it and redo it in
+a later quorum, all are at step 10, but A has different weights. Optionally, a replica also heals if its state
+checksum differs from the majority's.
 
-A replica can opt in to healing after a divergence (see ``divergence``). If the state checksum of such a
-replica differs from the majority's, the replica is not up to date, whatever its step.
+Healing replicas are spread evenly over the sources. A replica moves to the next source after each failed
+step, in case the network path to the previous one is broken.
 
-Healing replicas are spread over the sources. A replica whose steps keep failing rotates to the next source,
-because the network path to the previous one may be broken.
-
-One source cannot serve a thousand replicas within a step. Single-rank replicas may still all try at once:
-some transfers succeed, and those replicas become sources in the next step. A multi-rank group heals only if
-the transfers of all its ranks succeed, which is unlikely when the source is overloaded. Each failed step
-therefore lowers the number of groups that may heal at a time, and the other groups wait.
-
-With an asynchronous quorum, a rank can take part in healing only if it has read its own state dict before the
-step begins. A rank does so only when it expects healing. A rank that has not read its state dict marks its
-quorum request as ``DEFERRED``, and healing waits for the next step.
+Healing is throttled for multi-rank replicas. Such a replica heals only if the transfers of all its ranks
+succeed, so an overloaded source might heal none of them. Single-rank replicas need no throttling: some
+transfers succeed, and those replicas become sources in the next step.
 """
 
 from __future__ import annotations
@@ -31,17 +24,21 @@ from procguard.wire.divergence import divergence_among
 from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Quorum
 
 HEALERS_MAX, HEALERS_MIN = 64, 4
-"""Bounds on the number of groups that may heal from one source in a step.
+"""Bounds on the number of multi-rank replicas that may heal from one source in a step.
 
 The limit starts at ``HEALERS_MAX``, the number of connections that a source accepts. Each failed step halves
 the limit, down to ``HEALERS_MIN``, the number of transfers that a source runs concurrently.
 """
 DEFERRED = "procguard:deferred"
-"""Replaces the checkpoint metadata of a rank that can neither send nor load a state in this step."""
+"""Sent in place of checkpoint metadata by a rank that can neither send nor load state in this step.
+
+With an asynchronous quorum, healing overlaps with training, so a rank must snapshot its state before the step
+begins. A rank that did not expect any healing has no snapshot.
+"""
 
 
 class RecoveryPlan(NamedTuple):
-    """One replica's part in a quorum. Here a rank is a replica's index among the quorum's participants."""
+    """One replica's role in healing. Here, a rank is a replica's index in the quorum's participant list."""
 
     replica_rank: int
     replica_world_size: int
@@ -55,37 +52,31 @@ class RecoveryPlan(NamedTuple):
     waiting: tuple[int, ...]
     """The ranks that are behind and heal in a later step."""
     contributors: tuple[int, ...]
-    """The ranks that need no healing. Their gradients count while the other ranks heal.
-
-    The same as ``up_to_date``, except that only the first of those ranks contributes if ``initial`` is set.
-    """
+    """The ranks whose gradients count: all of ``up_to_date``, or just the first if ``is_initial_sync``."""
     initial: bool
-    """No step has been committed yet, and all replicas start from one replica's state."""
+    """Whether no step has been committed yet, and all replicas must first load one replica's state."""
     divergence: Divergence | None = None
-    """Describes the replicas whose states should be identical but differ."""
+    """The replicas whose state checksums unexpectedly differ, if any."""
     is_deferred: bool = False
-    """Some replica heals in a later step, because it cannot load a state yet or no source can send one."""
+    """Whether some replica's heal is postponed because that replica, or every source, sent ``DEFERRED``."""
 
     @property
     def has_healers(self) -> bool:
-        """Some replica has to heal, now or later."""
+        """Whether any replica has to heal, in this step or a later one."""
         return len(self.contributors) < self.replica_world_size
 
     @property
     def is_behind(self) -> bool:
-        """This replica has to heal, now or later."""
+        """Whether this replica has to heal, in this step or a later one."""
         return self.replica_rank not in self.contributors
 
 
 def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool) -> RecoveryPlan:
-    """Return the plan of ``replica_id``.
+    """Return the plan of ``replica_id``. Raises ``KeyError`` if that replica is not in the quorum.
 
     Args:
-        group_rank: spreads the ranks of one group over the sources, if there are several.
-        init_sync: before the first commit, all replicas load the state of one replica.
-
-    Raises:
-        KeyError: ``replica_id`` is not in the quorum.
+        group_rank: the caller's rank within its replica. Different ranks use different sources if possible.
+        init_sync: whether all replicas load one replica's state before the first step.
     """
     participants = quorum.participants
     ranks = {participant.replica_id: rank for rank, participant in enumerate(participants)}

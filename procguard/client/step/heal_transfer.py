@@ -1,7 +1,7 @@
-"""Fetches a healing rank's state from the same rank of an up-to-date replica.
+"""Fetches the training state for a rank of an outdated replica from the same rank of an up-to-date one.
 
-With ``HTTPTransport``, the healing replica's ranks on one node fetch together: if several of them need the
-same array, one rank downloads it and serves it to the others.
+With ``HTTPTransport``, ranks on the same node share their downloads: if several of them need the same array,
+one rank downloads it and serves it to the others.
 """
 
 from __future__ import annotations
@@ -15,18 +15,15 @@ from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum
 
 SHARING_RANKS_MAX = 16
-"""The maximum number of ranks that fetch together. Each of them connects to all the others."""
+"""The maximum number of ranks that share downloads. Each of them connects to all the others."""
 SEPARATE_EVERY = 3
-"""While healing keeps failing, the ranks fetch separately in every third attempt.
-
-The cause of the failures may be that the ranks cannot reach one another.
-"""
+"""Every third attempt runs without sharing, in case the ranks failed because they cannot reach each other."""
 
 
 def fetch_state(
     transport: CheckpointTransport, quorum: Quorum, plan: RecoveryPlan, rank: int, timeout: timedelta
 ) -> Any:
-    """Return the state of this rank's counterpart in an up-to-date replica. Raises ``CheckpointError``."""
+    """Fetch the state from the replica ``plan.source``. Raises ``CheckpointError``."""
     assert plan.source is not None
     source = quorum.participants[plan.source].ranks[rank].checkpoint_metadata
     ours = quorum.participants[plan.replica_rank]
@@ -37,7 +34,7 @@ def fetch_state(
 
 
 def sharing_ranks(replica: Participant, rank: int) -> list[int]:
-    """Return the ranks that fetch together with this one. Each of those ranks computes the same list."""
+    """Return the ranks that share downloads with ``rank``, including itself."""
     if (replica.commit_failures % BROKEN_QUORUM + 1) % SEPARATE_EVERY == 0:
         return [rank]
     hosts = [urlsplit(each.checkpoint_metadata).hostname for each in replica.ranks]

@@ -1,14 +1,17 @@
-"""The step state machine: when to reuse or request a quorum, heal, commit and stop.
+"""The step state machine: decides when a rank reuses or requests a quorum, heals, commits and stops.
 
-It does no I/O and reads no clock. ``driver`` (for the Manager and the simulator) and the torchft adapter pass
-in what happened and carry out the decisions::
+It does no I/O and reads no clock. Its caller reports events and carries out the decisions, in this order::
 
-    next_round -> begin -> [replaces* -> plan -> adopt] -> [loaded] -> vote -> finish
+    next_round -> begin -> plan -> adopt -> record_load -> vote -> finish
 
-A *round* is one attempt at a training step. A *standing quorum* is a quorum that is reused across steps. A
-replica in *quarantine* is suspected of being faulty, and is kept out of its peers' quorums.
+``plan`` and ``adopt`` run only after a quorum request, and ``record_load`` only after a heal. Methods run on
+the training thread, except in the sections marked for the background quorum and failure threads.
 
-The training loop owns the machine. Section headings name the methods that run on other threads.
+- A *round* is one attempt at a training step.
+- A *standing quorum* is a quorum that is reused across steps.
+- A replica that is *behind* must *heal*, that is, load the training state from an up-to-date peer.
+- A *trial* is a step that a replica runs alone and does not commit. A joining replica runs one to warm up (a
+  *rehearsal*). A replica in *quarantine*, which is suspected of being faulty, runs only trials.
 """
 
 from __future__ import annotations
@@ -31,9 +34,9 @@ from procguard.wire.divergence import StateSum
 from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum, QuorumId, StopScope
 
 MISMATCHES_MAX = 3
-"""``UsageError`` is raised once this many steps since the last commit have had mismatched collectives."""
+"""``UsageError`` is raised after this many steps with mismatched collectives and no commit in between."""
 LOADS_MAX = 3
-"""Once the user's ``load_state_dict`` has failed this many times in a row, its error is raised."""
+"""How many times in a row the user's ``load_state_dict`` may fail before its error is raised."""
 
 _FORMED: Future[None] = Future()
 _FORMED.set_result(None)
@@ -64,17 +67,17 @@ class StepOptions(NamedTuple):
     may_differ: tuple[str, ...] = ()
     """The state keys that are specific to each replica, and are neither compared nor healed."""
     authenticates: bool = False
-    """The connection to the lighthouse is encrypted, so a quorum can carry a secret."""
+    """Whether peers authenticate each other. This requires an encrypted connection to the lighthouse."""
     on_nonfinite: OnNonfinite = "ignore"
 
 
 class Terms(NamedTuple):
-    """A step's requirements for its quorum. Peers learn of a change only through a new request."""
+    """The options that a replica sends in its quorum request. Changing any of them forces a new request."""
 
     allow_heal: bool = True
     shrink_only: bool = False
     settings: tuple[Any, ...] = ()
-    """Descriptions of the settings that must be identical on all replicas."""
+    """Values that must be identical on all replicas."""
     abstains: bool = False
     """Whether this replica withholds its gradients. Ignored if too few contributors would remain."""
 
@@ -87,47 +90,32 @@ class Round:
     terms: Terms
     timeout: timedelta
     state_sum: StateSum | None = None
-    """The checksum of this replica's state, if a comparison is due."""
+    """The checksum of this replica's state, if the replicas compare their states in this round."""
     reuses: bool = False
-    """Whether this rank can reuse the last quorum. A group reuses it only if all of its ranks can."""
+    """Whether this rank can reuse the last quorum. All ranks of the replica must agree."""
     may_stand: bool = True
-    """Whether this round may use a standing quorum.
-
-    False if the last step committed without an all-reduce, in a quorum of several replicas.
-    """
+    """False if the last step committed without an all-reduce. See ``StepMachine.next_round``."""
     blocks: bool = False
-    """The training loop waits for the quorum and heals before it computes."""
+    """Whether the training loop waits for the quorum, and heals, before it starts to compute."""
     may_read_state: bool = True
-    """Whether the quorum thread may read the training state.
-
-    True if the training loop waits for the quorum, or if the loop locks the state while changing it.
-    """
+    """Whether the quorum thread can read the training state without racing with the training loop."""
     expects_healing: bool = False
-    """Whether some replica is likely to heal in this round.
-
-    True if a replica was behind in the last quorum, this replica has just loaded a state, or the replicas
-    compare their states in this round.
-    """
+    """Whether some replica is likely to heal in this round."""
     began_at: float = 0.0
     is_rehearsal: bool = False
-    """The step runs outside any quorum, and does not commit."""
     is_held: bool = False
-    """Whether the round began ahead of the training loop's next ``start_quorum`` call.
-
-    That call then continues this round instead of beginning a new one.
-    """
+    """Whether the round was started early. The next ``start_quorum`` call continues it."""
     queued: Any = None
     """The CUDA work that was queued when the round began. It must finish before the state is read."""
 
     # Written by the quorum thread until ``formed`` completes, then by the training loop.
     number: int = 0
-    """The sequence number of the quorum request, which is the same on all ranks of a group."""
+    """The sequence number of the quorum request, which is the same on all ranks of a replica."""
     broken: int = 0
     """The number of quorums in this round that failed before they were used."""
     quorum: Quorum | None = None
     plan: RecoveryPlan | None = None
     behind: bool = False
-    """This replica has yet to load a peer's state."""
     snapshot: dict[str, Any] | Exception | None = None
     """This replica's state as read at the start of the step."""
     state: Any = None
@@ -135,18 +123,18 @@ class Round:
 
     # Written by the training loop, including its backward pass.
     is_known: bool = False
-    """The quorum has formed, and the training loop no longer needs to wait for it."""
+    """Whether the training loop has finished waiting for the quorum."""
     contributors: tuple[int, ...] | None = None
     pending: list[AwaitedFuture] = field(default_factory=list)
     has_reduced: bool = False
     has_healed: bool = False
     has_committed: bool = False
 
-    # Written by any thread, through ``fail``, ``use``, ``reopen`` and ``conclude``.
+    # Written by any thread, under ``_lock``.
     formed: Future[None] = _FORMED
     """The future of this round's quorum request. Already complete if the round makes no request."""
     standing: bool = False
-    """The step runs in the standing quorum, without a request."""
+    """Whether the round reuses the standing quorum without sending a request."""
     in_use: bool = False
     error: Exception | None = None
     """The first error of this step, which prevents its commit."""
@@ -155,17 +143,16 @@ class Round:
 
     @property
     def is_trial(self) -> bool:
-        """Whether this replica runs the step alone and uncommitted, in quarantine or as a rehearsal."""
         return self.quorum is not None and self.quorum.is_trial
 
     @property
     def defers_healing(self) -> bool:
-        """Whether healing must wait, because the state has no snapshot and cannot be read in this step."""
+        """Whether healing must wait for the next step, because this rank cannot safely read its state now."""
         return self.terms.allow_heal and self.snapshot is None and not self.may_read_state
 
     @property
     def failed_while_behind(self) -> bool:
-        """Whether user code failed before this replica healed. The outdated state may be the cause."""
+        """Whether user code raised before this replica had healed. Its stale state may be the cause."""
         return self.behind and self.error is not None and not isinstance(self.error, ProcGuardError)
 
     def fail(self, error: Exception) -> bool:
@@ -177,13 +164,13 @@ class Round:
             return True
 
     def use(self) -> Future[None]:
-        """Mark the quorum as used, so that ``reopen`` cannot replace it, and return its future."""
+        """Prevent ``replace_quorum`` from replacing this round's quorum, and return the ``formed`` future."""
         with self._lock:
             self.in_use = True
             return self.formed
 
     def reopen(self, request: Callable[[Round], Future[None]]) -> bool:
-        """Request a quorum in place of the standing quorum, unless the step has already used that one."""
+        """Request a new quorum instead of the standing one. Return False if it is too late to switch."""
         with self._lock:
             if not self.standing or self.in_use or self.concluded or self.error is not None:
                 return False
@@ -193,7 +180,7 @@ class Round:
             return True
 
     def conclude(self) -> Exception | None:
-        """Close the round to further errors, and return the first one."""
+        """Stop accepting errors, and return the first one."""
         with self._lock:
             self.concluded = True
             self.snapshot = None
@@ -202,7 +189,7 @@ class Round:
 
 
 class StepMachine:
-    """Decides the steps of one rank."""
+    """The step state machine of one rank."""
 
     def __init__(self, options: StepOptions, replica_id: str, group_rank: int, group_size: int) -> None:
         self.options = options
@@ -215,28 +202,27 @@ class StepMachine:
         self._mismatches = self._failed_loads = 0
         self._heals_first = self._has_new_state = False
         self._was_deferred = False
-        """Whether healing was deferred since the last commit. If so, ``max_retries`` is raised by one."""
+        """Whether a heal was postponed since the last commit. This grants one extra retry."""
         self._step_times_s = (0.0, 0.0)
         """The durations of the last two committed steps."""
         self._last: tuple[Quorum, RecoveryPlan] | None = None
-        """The last quorum that was adopted. Owned by the quorum thread."""
+        """Owned by the quorum thread."""
 
     # --- reuse or request ---------------------------------------------------------------------------
 
     def next_round(
         self, terms: Terms, timeout: timedelta, *, is_valid: bool, state_sum: StateSum | None = None
     ) -> Round:
-        """Plan the next step. Unless the result is ``standing``, the caller must request a quorum.
+        """Prepare the next round. Unless its ``standing`` field is set, the caller must request a quorum.
 
-        A quorum is reused only if the previous step committed in it. If the quorum has several members, that
-        step must also have run an all-reduce. Otherwise nothing shows that the peers will join the next step.
+        A quorum is reused only if the previous step committed. With several replicas, that step must also
+        have run an all-reduce, which shows that the peers are still training.
 
         Args:
-            is_valid: whether the last quorum is still usable: its lease has not expired, and no notification
-                has invalidated it.
+            is_valid: whether the previous quorum has neither expired nor been invalidated.
         """
         current, last = Round(terms, timeout, state_sum), self.round
-        current.behind = last is None or last.behind  # until a quorum shows otherwise
+        current.behind = last is None or last.behind  # provisional until the quorum is known
         had_healers = last is not None and (last.plan.has_healers if last.plan else last.expects_healing)
         current.expects_healing = (
             current.behind or had_healers or self._has_new_state or state_sum is not None
@@ -254,20 +240,18 @@ class StepMachine:
         return current
 
     def begin(self, current: Round, now: float) -> None:
-        """Make a planned round the current one."""
         current.began_at = now
         self.round = current
         self._has_new_state = False
         self.steps_begun += 1
 
     def rehearsal(self, terms: Terms, timeout: timedelta, quorum: Quorum, plan: RecoveryPlan) -> Round:
-        """Plan a joining replica's warm-up step, which runs alone and does not commit."""
         current = Round(terms, timeout, is_rehearsal=True, quorum=quorum, plan=plan, behind=True)
         current.contributors, current.is_known = plan.contributors, True
         return current
 
     def state_replaced(self) -> None:
-        """Record an externally loaded state: the next step must request a quorum and heal if necessary."""
+        """Record that the user has loaded a state, so the next step must request a quorum and may heal."""
         self._has_new_state = True
         if self.round is not None:
             self.round.has_committed = self.round.is_held = False
@@ -275,10 +259,10 @@ class StepMachine:
     # --- requests, on the quorum thread -------------------------------------------------------------
 
     def replaces(self, current: Round, broken: Quorum) -> bool:
-        """Return whether to request another quorum in place of one that failed before its use.
+        """Handle a quorum that failed before it was used. Return whether to request another in this round.
 
-        Replacing it costs no step, because nothing has been computed in it. The ranks of a multi-rank group
-        cannot replace a quorum independently of one another, so they all vote against the commit instead.
+        A single-rank replica can simply retry, because it has not computed anything with that quorum. The
+        ranks of a multi-rank replica cannot retry independently, so they fail the step instead.
         """
         current.broken += 1
         if self.is_grouped:
@@ -286,12 +270,12 @@ class StepMachine:
         return not self.is_grouped
 
     def plan(self, current: Round, quorum: Quorum, own: tuple[int, int]) -> RecoveryPlan:
-        """Return a quorum's recovery plan, which lists the replicas that heal and those that contribute.
+        """Return the recovery plan for ``quorum``: which replicas heal, and which contribute gradients.
 
-        ``own`` is this rank's step number and the ID of the quorum in which it last committed.
+        ``local`` is this rank's step number and the ID of the quorum in which it last committed.
         """
         if self._last is not None and is_same_formation(quorum, self._last[0]):
-            return self._last[1]  # a reused quorum has outdated step numbers, so keep its plan
+            return self._last[1]  # do not replan: a reused quorum's step numbers are stale
         me, size = self._replica_id, self._group_size
         for participant in quorum.participants:
             if len(participant.ranks) != size:
@@ -299,7 +283,7 @@ class StepMachine:
                     f"replica {participant.replica_id} has {len(participant.ranks)} ranks, replica {me} has "
                     f"{size}: give all replica groups the same WORLD_SIZE"
                 )
-        # Without allow_heal, no replica would serve the initial state.
+        # The initial state sync is a heal, so it is skipped if ``allow_heal`` is False.
         init_sync = self.options.init_sync and current.terms.allow_heal
         plan = recovery_plan(quorum, me, self._group_rank, init_sync)
         ours = quorum.participants[plan.replica_rank]
@@ -315,24 +299,21 @@ class StepMachine:
         """Run the round in this quorum."""
         self._last = quorum, plan
         current.plan, current.behind = plan, plan.is_behind
-        # Set ``quorum`` before the caller reads ``error``. Other threads set ``error`` and then read
-        # ``quorum``, so at least one side sees both and aborts the quorum.
+        # Ordering matters: this thread writes ``quorum`` and then reads ``error``, while other threads write
+        # ``error`` and then read ``quorum``. At least one of them sees both and aborts the quorum.
         current.quorum = quorum
 
     def forgo(self, current: Round, ours: Participant, failures: Sequence[Notice] | None) -> None:
-        """Make this round the last one, because a stop was requested and no quorum formed in time.
+        """Make this the final round, because a stop was requested and no quorum formed in time.
 
-        The round gets a local placeholder quorum, whose first member saves the final checkpoint. By default
-        this replica is the only member, because a duplicate checkpoint is better than none.
-
-        If ``failures`` is given and the stop request is for this replica rather than the whole job, the
-        placeholder also includes the peers that contributed to the last step and have not failed. They have
-        the same state, so one checkpoint is enough.
+        The round gets a placeholder quorum, whose first member saves the final checkpoint. By default, this
+        replica is the only member, because a duplicate checkpoint is better than none. If ``failures`` is
+        given and the stop is not job-wide, the surviving peers of the last step are included too. They all
+        have the same state, so only one needs to save it.
 
         Args:
-            ours: this replica's entry for the placeholder quorum.
-            failures: the failure notifications received so far. Pass None if a live peer may still be
-                training instead of waiting for a quorum.
+            own_entry: this replica's entry in the placeholder quorum.
+            failures: the failure notifications received so far, or None if some peer may still be training.
         """
         members = [ours]
         if failures is not None and self._last is not None and ours.stops is StopScope.GROUP:
@@ -347,10 +328,10 @@ class StepMachine:
         current.quorum = quorum
 
     def adopt_trial(self, current: Round, trial: Quorum) -> None:
-        """Run the round as a trial step, which a quarantined replica runs alone and does not commit.
+        """Run the round as a trial, because this replica is in quarantine.
 
-        If this replica is stopping, its former peers are added to the trial quorum at a higher step. This
-        replica then counts as behind, and does not save its outdated state as the final checkpoint.
+        A quarantined replica must not save its outdated state as the final checkpoint. If it is stopping, the
+        trial quorum therefore lists its former peers as being one step ahead.
         """
         (ours,) = members = trial.participants
         if ours.stops and self._last is not None:
@@ -365,9 +346,9 @@ class StepMachine:
     # --- heal ---------------------------------------------------------------------------------------
 
     def heal_first(self) -> None:
-        """From now on, wait for each new quorum and heal before the step computes anything.
+        """From now on, wait for each new quorum and heal before the step starts to compute.
 
-        Called when the training loop has assigned to its state during a step, which healing would overwrite.
+        Called if the training loop modifies its state mid-step. A later heal would overwrite such a change.
         """
         self._heals_first = True
 
@@ -397,7 +378,7 @@ class StepMachine:
         return current.contributors
 
     def batch_index(self, current: Round) -> int | None:
-        """Return which of the step's batches this replica takes, or None if it contributes none."""
+        """Return the index of this replica's batch within the step, or None if it does not contribute."""
         assert current.plan is not None and current.quorum is not None
         contributors, directive = self.contributors(current), current.quorum.directive
         if current.plan.replica_rank not in contributors:
@@ -409,12 +390,12 @@ class StepMachine:
         """Conclude the round and return whether it can commit on this rank."""
         error, plan = current.conclude(), current.plan
         assert plan is not None
-        # In the first step, one replica contributes and the others only load its state.
+        # Only one replica contributes in the initial state sync, so ``min_replica_size`` counts all members.
         present = plan.replica_world_size if plan.initial else len(self.contributors(current))
         return error is None and not current.behind and present >= self.options.min_replica_size
 
     def finish(self, current: Round, commits: bool, now: float) -> None:
-        """Record the group's decision."""
+        """Record whether the step was committed."""
         if commits:
             self._step_times_s = self._step_times_s[1], now - current.began_at
         current.has_committed = commits
@@ -429,7 +410,7 @@ class StepMachine:
         return max(self._step_times_s)
 
     def check_retries(self, current: Round, failures: int) -> None:
-        """Raise if training should not continue after this many consecutive failed steps."""
+        """Raise if training should give up after ``failures`` consecutive failed steps."""
         if isinstance(current.error, QuorumForgone) or current.is_trial or self.stop.requested[0]:
             return
         if self._mismatches >= MISMATCHES_MAX:
@@ -444,19 +425,15 @@ class StepMachine:
     # --- stop, on the failure thread ----------------------------------------------------------------
 
     def abandons(self, current: Round, waited_s: float) -> bool:
-        """Return whether a stopping replica should abandon a round after ``waited_s`` in its collectives.
+        """Whether to fail a round whose collectives have delayed a requested stop for ``waited_s`` seconds.
 
-        Replicas wait in a collective for a peer that is saving, evaluating or hung. A stop request cannot
-        interrupt a collective. After abandoning the round, the replica waits for a quorum instead, and a stop
-        request can interrupt that wait.
+        A collective can block for a long time on a peer that is saving, evaluating or hung. Failing the round
+        moves this replica on to its next quorum request, which a stop request can cancel.
         """
         awaits_peer = not any(work.done() for work in tuple(current.pending))
         return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
 
 
 def is_same_formation(one: Quorum, other: Quorum) -> bool:
-    """Return whether both are the same standing quorum.
-
-    If the same members form a standing quorum again, its ID stays the same and ``formation`` increases.
-    """
+    """Equal IDs are not enough, because a quorum that forms again with the same members keeps its ID."""
     return one.formation > 0 and (one.quorum_id, one.formation) == (other.quorum_id, other.formation)

@@ -1,4 +1,7 @@
-"""``ProcessGroup``: the base class of the collective backends that a Manager uses."""
+"""The interface that a collective backend implements so that a ``Manager`` can reduce gradients with it.
+
+A *quorum* is the set of replicas that train a step together.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,17 @@ from procguard.errors import UsageError
 
 
 class Work(Protocol):
-    """A collective in flight.
+    """A handle to an asynchronous collective.
 
-    On a GPU it may also have two more methods. ``synchronize`` makes the current CUDA stream wait for the
-    collective. ``wait_for_device`` waits until this rank's GPU has produced the operands. See ``TorchWork``.
+    GPU backends may add two methods (see ``TorchWork``). ``synchronize`` makes the current CUDA stream wait
+    for the collective. ``wait_for_device`` blocks until this rank's GPU has computed the input tensors.
     """
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the operation is complete and return True; raise its ``CollectiveError`` if it
-        failed, was aborted, or took longer than ``timeout`` (None: the group's own timeout)."""
+        """Block until the collective completes, and return True.
+
+        Raises ``CollectiveError`` on failure, abort or timeout. ``timeout`` defaults to that of the group.
+        """
         ...
 
     def get_future(self) -> Future[Any]:
@@ -34,7 +39,8 @@ class Work(Protocol):
 class ProcessGroup(ABC):
     """Reduces buffers across replicas. It is reconfigured for each quorum, and any thread can abort it.
 
-    A group opens its own endpoint. The quorum distributes the addresses, so no ``MASTER_ADDR`` is needed.
+    Each rank listens on its own address and learns its peers' addresses from the quorum, so no
+    ``MASTER_ADDR`` is needed.
     """
 
     given_host: str | None = None
@@ -44,10 +50,7 @@ class ProcessGroup(ABC):
     accepts_probes = False
     """Whether peers may open and close TCP connections to ``handle()`` to test the network."""
     checks_steps = False
-    """Whether ``allreduce`` takes ``step=N``, and checks that all replicas pass the same N.
-
-    If they do not, the collective fails with ``CollectiveMismatch``.
-    """
+    """Whether ``allreduce`` takes ``step=N`` and fails with ``CollectiveMismatch`` unless all N are equal."""
     confirms_steps = False
     """Whether the Manager runs a barrier (``confirm``) before each commit. Must be equal on all replicas."""
 
@@ -57,16 +60,20 @@ class ProcessGroup(ABC):
 
     @abstractmethod
     def advertise(self, host: str) -> None:
-        """Set the host in ``handle()`` to the address at which peers reach this machine."""
+        """Set the host name or IP address that ``handle()`` reports to peers."""
 
     @abstractmethod
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
         """Connect to the peers of a new quorum, replacing the previous one. Blocks.
 
-        ``handles`` has one entry per replica, ordered by replica rank, and ``rank`` is the caller's index.
-        Raises ``CollectiveAborted`` if ``abort(quorum_id)`` is called before or during this call, and
-        ``CollectiveError`` if a peer cannot be reached within ``timeout``. A ``CollectiveTimeout`` should
-        name the handles that did not respond, each in parentheses.
+        ``handles`` holds each replica's ``handle()``, ordered by replica rank. ``rank`` is the caller's
+        index.
+
+        Raises:
+            CollectiveAborted: ``abort(quorum_id)`` was called before or during this call.
+            CollectiveError: a peer could not be reached within ``timeout``. The message of a
+                ``CollectiveTimeout`` should list each unresponsive handle in parentheses, as in
+                "(host:1234)".
         """
 
     @abstractmethod
@@ -108,15 +115,18 @@ class ProcessGroup(ABC):
         return type(self).authenticate is not ProcessGroup.authenticate
 
     def foreign_future(self, future: Future[Any], value: Any) -> Any:
-        """Convert ``future`` to this backend's future type. ``value`` is an example of its result."""
+        """Convert ``future`` to this backend's future type, such as ``torch.futures.Future``.
+
+        ``value`` holds tensors on the same devices as the eventual result.
+        """
         return future
 
     def track_waits(self, waiting: Callable[[], AbstractContextManager[None]]) -> None:  # noqa: B027
-        """Set the context manager that the group enters while it waits for peers outside ``Work.wait``."""
+        """Register a context manager to enter whenever this group blocks on peers outside ``Work.wait``."""
 
 
 def as_process_group(pg: Any) -> ProcessGroup:
-    """Return ``pg`` as a ``ProcessGroup``. An object that only has the same methods is wrapped."""
+    """Return ``pg`` as a ``ProcessGroup``, wrapping it if it is duck-typed rather than a subclass."""
     if isinstance(pg, (ProcessGroup, _DuckTypedGroup)):
         return cast(ProcessGroup, pg)
     if not callable(getattr(pg, "advertise", None)):
@@ -128,7 +138,7 @@ def as_process_group(pg: Any) -> ProcessGroup:
 
 
 class _DuckTypedGroup:
-    """Forwards to a group, and supplies the defaults of ``ProcessGroup`` for the members that it lacks."""
+    """Wraps a duck-typed group, and falls back to ``ProcessGroup`` for the attributes that it lacks."""
 
     def __init__(self, group: Any) -> None:
         self._group = group
@@ -148,7 +158,6 @@ class _DuckTypedGroup:
 
 
 def _rejects_in_place(allreduce: Callable[..., Any]) -> bool:
-    """Return whether ``allreduce`` does not accept the ``in_place`` argument."""
     try:
         inspect.signature(allreduce).bind_partial(in_place=True)
     except (TypeError, ValueError):  # ValueError: a built-in function without a signature

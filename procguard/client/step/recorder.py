@@ -1,6 +1,6 @@
-"""Records step errors and timings, from which the lighthouse finds the cause of failed and slow steps.
+"""Records each training step's errors and timings in a ``StepReport``. Does no I/O and reads no clock.
 
-This module does no I/O and reads no clock.
+The lighthouse (the quorum server) uses the reports of all replicas to find the cause of failed or slow steps.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from procguard.errors import CollectiveError, CollectiveTimeout, ProcGuardError
 from procguard.wire.messages import Failure, Phase, StepReport, clipped
 
-COMPUTE_SAMPLES_MIN, COMPUTE_SAMPLES_MAX = 8, 15  # the number of steps in the median compute time
+COMPUTE_SAMPLES_MIN, COMPUTE_SAMPLES_MAX = 8, 15  # window size for the median compute time
 ERROR_LENGTH_MAX = 300
 SAMPLES_SHOWN_MAX = 64
 SILENT_PEERS_MAX = 8
@@ -22,7 +22,7 @@ SILENT_PEERS_MAX = 8
 def failure_of(error: Exception, *, is_reported: bool) -> Failure:
     """Classify an error as a timeout, a local failure or a peer's failure.
 
-    An error is local only if the training loop reported it and it is not a ``CollectiveError``.
+    ``is_reported`` means that the error came from the user's training loop. Only such errors can be local.
     """
     if isinstance(error, CollectiveTimeout):
         return Failure.TIMEOUT
@@ -37,13 +37,13 @@ def describe(error: Exception) -> str:
 
 
 class StepRecorder:
-    """Collects the errors and timings of one rank's steps for the lighthouse.
+    """Builds the step reports of one rank.
 
     Args:
         accepts_probes: whether this rank's process group has a TCP address that accepts test connections.
 
     Attributes:
-        report: describes the last step that ended.
+        report: the report of the last finished step.
         nonfinite_steps: the number of consecutive steps in which this rank had NaN or infinite gradients that
             were excluded from the all-reduce.
     """
@@ -58,14 +58,13 @@ class StepRecorder:
         self.begin()
 
     def begin(self) -> None:
-        """Start a step."""
         self._failure, self._error = Failure.NONE, ""
         self._silent_peers: tuple[str, ...] = ()
         self._samples: list[Sequence[int]] = []
         self._is_nonfinite = False
 
     def enter(self, phase: Phase, now: float) -> None:
-        """Record the current phase. Calls must not overlap."""
+        """Switch to ``phase``, and add the elapsed time to the previous phase. Not thread-safe."""
         if self._phase is Phase.COMPUTE:
             self._compute_s += max(0.0, now - self._since)
         elif self._phase is Phase.COLLECTIVE:
@@ -75,9 +74,8 @@ class StepRecorder:
     def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
         """Record an error of the current step. Thread-safe.
 
-        Only one error per step is kept. A new error replaces it if the new ``Failure`` value is higher, which
-        means more specific. A ``Failure.HEAL`` error (a peer's state could not be fetched) is never replaced,
-        because it causes the later errors.
+        Only the most specific error (the highest ``Failure`` value) is kept. However, a failure to fetch a
+        peer's state (``Failure.HEAL``) is never overwritten, because later errors are its consequence.
         """
         with self._lock:
             if failure > self._failure and self._failure is not Failure.HEAL:
@@ -90,20 +88,19 @@ class StepRecorder:
         return self._error if self._failure is Failure.LOCAL else ""
 
     def add_samples(self, indices: Sequence[int]) -> None:
-        """Record the indices of this step's training samples. The report lists them after a local error."""
+        """Record the dataset indices of this step's samples, so that a bad batch can be identified."""
         self._samples.append(indices)
 
     def mark_nonfinite(self) -> None:
         self._is_nonfinite = True
 
     def end(self, quorum: int, batch: int | None, *, counts: bool, has_healed: bool) -> None:
-        """End a step. Call ``enter`` first, so that the compute time is up to date.
+        """Finish the step's report. Call ``enter_phase`` first, so that the timings are up to date.
 
         Args:
             quorum: the step's quorum ID, packed into one integer.
-            batch: this rank's batch number if the step did not commit.
-            counts: whether the step updates ``compute_us`` and ``nonfinite_steps``. True if this rank
-                contributed gradients to a committed step, or ran a trial step in quarantine.
+            batch: the number of this rank's batch if the step did not commit, and otherwise None.
+            update_stats: whether to include this step in ``compute_us`` and ``nonfinite_steps``.
         """
         compute_s, waited_s, self._compute_s, self._waited_s = self._compute_s, self._waited_s, 0.0, 0.0
         if has_healed:
