@@ -1,8 +1,7 @@
-"""Builds the Markdown failure report, for readers who did not watch the job.
+"""Builds a Markdown postmortem of a training job's failures.
 
-The report covers the lost steps and time, the incidents, their causes, the most frequent failures, the last
-output of failed workers, and a glossary. Names, causes, and output are untrusted, so Markdown and HTML are
-escaped.
+The data comes from a lighthouse (the quorum server), a guard (the process supervisor), or both. Names,
+failure causes, and worker output are untrusted, so any Markdown or HTML in them is escaped.
 """
 
 from __future__ import annotations
@@ -18,10 +17,8 @@ from procguard.cli.incidents import clock, counted
 from procguard.system.text import align, printable
 from procguard.wire.snapshot_messages import IncidentView, JobView, MemberState
 
-# To stay short, the report shows only the last lines of a worker's stack dump and of its stderr.
 STACK_LINES, STDERR_LINES = 60, 15
 MOST_FREQUENT_MAX = 10
-"""The number of replicas, and of machines, in the list of most frequent failures."""
 
 CLASSES = {
     "error": "Exited with an error",
@@ -37,7 +34,7 @@ CLASSES = {
     "not_ready": "Startup timed out",
     "not_stopping": "Did not stop",
 }
-"""Labels for worker failures. The key is the exit kind, or the failure cause if the worker had not exited."""
+"""Display labels, keyed by how a worker exited or by why a running worker was marked as failed."""
 
 DEFINITIONS = """\
 ## Definitions
@@ -64,7 +61,7 @@ def report_page(
     Args:
         jobs: The lighthouse's jobs, or None if no lighthouse was queried.
         failures: The guard's failures, newest first, or None if no guard was queried.
-        reports: Full reports for some of those failures.
+        reports: Details, such as stack traces and stderr, for a subset of ``failures``.
         now: The current time, in Unix seconds.
     """
     zone = datetime.fromtimestamp(now).astimezone().strftime("UTC%z")
@@ -80,7 +77,7 @@ def report_page(
     return "\n\n".join(parts)
 
 
-# --- a job
+# --- Lighthouse jobs
 
 
 def _job(job: JobView, now: float) -> Iterator[str]:
@@ -131,7 +128,7 @@ def _current_state(job: JobView) -> str:
 
 
 def _causes(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
-    """Group failures by cause, ignoring the cause's free-form text. The most frequent cause comes first."""
+    """Return one table row per failure cause, most frequent first. Error messages do not affect grouping."""
     by_cause: dict[str, Counter[str]] = {}
     for incident in failed:
         by_cause.setdefault(str(incident.cause._replace(text="")), Counter())[incident.replica_id] += 1
@@ -140,7 +137,6 @@ def _causes(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
 
 
 def _most_frequent(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
-    """Count failures by replica and by host. The host counts reveal a faulty machine."""
     replicas = Counter(incident.replica_id for incident in failed)
     hosts = Counter(host for incident in failed for host in incident.hosts)
     return [
@@ -149,7 +145,7 @@ def _most_frequent(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
     ]
 
 
-# --- a guard's workers
+# --- Guard workers
 
 
 def _workers(failures: Sequence[Mapping[str, Any]], reports: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -197,13 +193,12 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def _item(line: str) -> str:
-    """Format a list item. Indentation is preserved, which nests the item."""
+    """Format a list item, keeping its indentation so that items can nest."""
     text = line.lstrip()
     return f"{line[: len(line) - len(text)]}- {_escaped(text)}"
 
 
 def _escaped(text: str) -> str:
-    """Escape text so that Markdown renders it literally."""
     return re.sub(r"([\\`*_\[\]<>|#&~])", r"\\\1", printable(text))
 
 

@@ -1,10 +1,11 @@
-"""``procguard status`` and ``procguard kill``, which work with either a guard or a lighthouse.
+"""The ``procguard status`` and ``procguard kill`` commands.
 
-The target is the lighthouse in ``--lighthouse`` or ``PROCGUARD_LIGHTHOUSE``. If neither is set, it is the
-local guard. If no guard is running, it is the lighthouse on localhost. ``--guard`` always selects the guard.
-The first word of the status output identifies the target. See docs/decisions/guard.md.
+Both talk to either a guard (the process supervisor) or a lighthouse (the quorum server). Unless an option
+selects the target, they use the first of these (see docs/decisions/guard.md):
 
-The code for the guard or the lighthouse is imported only after that target is selected.
+1. The lighthouse in ``PROCGUARD_LIGHTHOUSE``, if set.
+2. The local guard, if one is running.
+3. The lighthouse on localhost.
 """
 
 from __future__ import annotations
@@ -43,11 +44,7 @@ def choose_guard(
     config: str | None,
     socket: str | None,
 ) -> GuardLocation | None:
-    """Return the guard to use, or None to use a lighthouse.
-
-    ``for_guard`` holds the values of the guard-only options, and ``for_lighthouse`` holds the values of the
-    lighthouse-only options.
-    """
+    """Return the guard to use, or None to use a lighthouse."""
     guard = [flag for flag, value in for_guard.items() if value]
     lighthouse = [flag for flag, value in for_lighthouse.items() if value]
     if guard and lighthouse:
@@ -60,12 +57,10 @@ def choose_guard(
 
 
 def lighthouse_is_named() -> bool:
-    """Whether ``PROCGUARD_LIGHTHOUSE`` is set."""
     return Variable(LIGHTHOUSE, str).read(os.environ) is not None
 
 
 def _local_guard_is_running() -> bool:
-    """Whether a local guard is running, which the user may have meant instead of the lighthouse."""
     try:
         return (named_guard(None, None) or only_guard()) is not None
     except UsageError:  # several guards are running

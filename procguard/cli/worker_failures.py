@@ -1,6 +1,6 @@
-"""Formats a guard's worker failures, as table rows and as full reports.
+"""Formats the worker failures that a guard (the process supervisor) has recorded, for the CLI.
 
-A report may come from a guard of another version, so missing fields are skipped. Terminal control characters
+The guard may run a different ProcGuard version, so missing fields are tolerated. Terminal control characters
 in worker output are escaped.
 """
 
@@ -20,7 +20,6 @@ Failure = Mapping[str, Any]
 
 
 def row(failure: Failure) -> tuple[str, ...]:
-    """Return a failure's table cells."""
     return (
         clock(failure["at"]),
         printable(str(failure["worker_id"])),
@@ -37,7 +36,6 @@ def select_failure(name: str, failures: Sequence[Failure]) -> Failure | None:
 
 
 def report_lines(report: Failure) -> Iterator[str]:
-    """Yield the lines of a full report."""
     yield f"{printable(str(report['worker_id']))} failed at {clock(report['at'])}: " + printable(
         str(report.get("text") or "?")
     )
@@ -71,7 +69,6 @@ def _thread(thread: Mapping[str, Any]) -> str:
 
 
 def facts(report: Failure) -> Iterator[str]:
-    """Yield lines that describe the exit, earlier runs, and the host's load and memory."""
     ended = report.get("exit") or {}
     if ended.get("kind"):
         more = ended.get("text") or ""

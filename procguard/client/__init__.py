@@ -1,6 +1,6 @@
 """The client API: ``Manager`` for training loops, and progress reports for any supervised worker.
 
-Names are imported on first use, so that the listener (each trainer's monitor process) starts quickly.
+Imports are lazy, so that the monitor process that each trainer spawns starts quickly.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Determines why a trainer leaves its job, and records that in a file for ``procguard-run --replicas``.
+"""Determines why a trainer is leaving its job, and records the reason in a file.
 
-That command (the *launcher*) uses the file to report the reason later, in case the trainer could not reach
-the lighthouse. The launcher runs one *agent* per replica group, which starts and stops the group's trainers.
-Each start of the trainers is an *attempt*.
+The launcher (``procguard-run --replicas``) forwards the reason to the lighthouse (the quorum server), in case
+the trainer could not reach it. The launcher runs one *agent* per replica group, which starts and stops the
+group's trainers. Each start or restart of a group is an *attempt*.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from procguard.wire.messages import LeaveReason, Provenance, StopScope
 from procguard.wire.outcome_messages import Departure
 
 INTERRUPTION_SUFFIX = ".interruption"
-"""The suffix of the file in which the agent records why it sent a signal."""
+"""The suffix of the file in which the agent explains why it is sending the trainers a signal."""
 _STOPS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
 
 
@@ -29,12 +29,12 @@ def stop_reason(scope: StopScope) -> LeaveReason:
 
 
 def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
-    """Return why the script has called ``shutdown``.
+    """Return why the training script called ``Manager.shutdown``.
 
     Args:
-        finished: whether training is complete, according to the script. If None, the reason is inferred. A
-            pending exception then counts, because a script may call ``shutdown`` from a ``finally`` block.
-        agreed_stop: whether a graceful stop was agreed for this replica group, for the job, or not at all.
+        finished: whether the script says that training is complete. If None, an exception in flight indicates
+            a failure, since scripts often call ``shutdown`` from a ``finally`` block.
+        agreed_stop: the scope of the graceful stop in progress: none, this replica group, or the whole job.
     """
     if finished is not None:
         return LeaveReason.FINISHED if finished else stop_reason(agreed_stop)
@@ -47,18 +47,17 @@ def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
 
 
 def read_departure(path: Path) -> Departure | None:
-    """Return the departure that a trainer has recorded, if any."""
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode(path.read_bytes(), type=Departure)
     return None
 
 
 class DepartureFile:
-    """The file in which one trainer records why it left. Does nothing without a path.
+    """The file in which one trainer records why it left. Nothing is written if ``path`` is None.
 
     Attributes:
-        provenance: the details that the launcher gave this trainer, such as its group and attempt.
-            ``exited_attempt`` is filled in if an earlier attempt exited normally.
+        provenance: launch metadata, such as this trainer's replica group and attempt. Its ``exited_attempt``
+            is set to the last attempt that exited without crashing, if any.
     """
 
     def __init__(self, path: Path | None, provenance: Provenance | None) -> None:
@@ -75,11 +74,15 @@ class DepartureFile:
         atexit.register(self._note_exit, provenance.attempt)
 
     def state(self, reason: LeaveReason, step: int) -> LeaveReason:
-        """Record why this replica leaves, and return that reason.
+        """Record why this trainer is leaving, and return the reason that was recorded.
 
-        A script cannot tell whether a signal came from its agent or from a scheduler. The agent therefore
-        records why it sent a signal. The agent's reason is used if it is ``FAILED``, or if ``reason`` is
-        ``FINISHED``. The agent's reason is never used if the previous call of this method recorded a stop.
+        A trainer cannot tell whether a signal came from its agent or from a scheduler, so the agent writes
+        its own reason to a file before it sends one. The agent's reason overrides ``reason`` in two cases:
+
+        - The agent reports ``FAILED``.
+        - The script reports ``FINISHED``, although the agent interrupted it.
+
+        Neither override applies if the last recorded reason was a graceful stop.
         """
         if self._path is None or self.provenance is None:
             return reason
@@ -97,7 +100,7 @@ class DepartureFile:
         return reason
 
     def record_peer_finished(self, step: int) -> None:
-        """Record that a peer has finished the job, because older lighthouses do not notify the launcher."""
+        """Tell the launcher that a peer has finished the job, since older lighthouses do not notify it."""
         if self._path is not None:
             self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
             self._path = None
@@ -107,7 +110,7 @@ class DepartureFile:
             self._write(self._exit_path, attempt.encode())
 
     def _write(self, path: Path, content: bytes) -> None:
-        with suppress(OSError):  # tolerable, because the lighthouse also receives the reason
+        with suppress(OSError):  # best effort: the trainer also sends its reason to the lighthouse
             partial = path.with_suffix(f".{self._pid}")
             partial.write_bytes(content)
             partial.replace(path)

@@ -11,9 +11,9 @@
             optimizer_step(gradients)
     manager.shutdown()
 
-The constructor accepts torchft's arguments. The base class ``Replica`` implements the training step. This
-module connects that class to the lighthouse, the listener (the trainer's monitor process) and the checkpoint
-transport.
+The constructor accepts torchft's arguments. The base class ``Replica`` implements the training step.
+``Manager`` connects it to the lighthouse (the quorum server), the listener (the trainer's monitor process)
+and the checkpoint transport.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ MINUTE = timedelta(seconds=60)
 class Manager(Replica):
     """Coordinates one rank of a replica with the rest of the job.
 
-    The constructor joins the lighthouse. Call it from the main thread: if the calling thread exits before the
-    process does, a crash is detected more slowly. Once the Manager exists, an uncaught ProcGuard error exits
-    the process with a code from ``procguard.exit_codes``.
+    The constructor registers with the lighthouse. Call it from the main thread, because crash detection
+    becomes slower if the calling thread exits early. Once the Manager exists, an uncaught ProcGuard error
+    exits the process with a code from ``procguard.exit_codes``.
 
     Args:
         pg: the process group that reduces across replicas. It is reconfigured for each quorum.
-        load_state_dict: loads a peer's training state, which is called healing.
+        load_state_dict: loads a peer's training state when this replica has to catch up (*heal*).
         state_dict: returns the training state, which may contain None, bool, int, float, str, bytes, lists,
             tuples, dicts with str or int keys, arrays, tensors and DTensors. It is called in each of the
             first two steps, whenever replicas compare their states, and whenever a replica heals or is
@@ -61,10 +61,10 @@ class Manager(Replica):
         min_replica_size: minimum number of replicas required to commit a step.
         use_async_quorum: form the quorum during the forward pass. A replica then contributes no gradients to
             the step in which it heals.
-        timeout: for collectives, reconfiguration and a stalled state transfer. A state transfer that keeps
-            making progress may take longer, but the job then loses one step.
-        quorum_timeout: for a quorum to form. The log shows which replicas are missing.
-        connect_timeout: for the first response from the lighthouse.
+        timeout: timeout for collectives, process group reconfiguration and stalled state transfers. A slow
+            transfer that exceeds it still completes, but the current training step is discarded.
+        quorum_timeout: how long to wait for a quorum. The log shows which replicas are missing.
+        connect_timeout: how long to wait for the lighthouse's first response.
         rank: rank within the replica. Default: ``RANK``, or 0.
         world_size: number of ranks in the replica. Default: ``WORLD_SIZE``, or 1.
         world_size_mode: whether replicas beyond ``min_replica_size`` contribute or are spares.
@@ -73,18 +73,18 @@ class Manager(Replica):
         init_sync: copy one replica's state to all others in the first step.
         max_retries: consecutive failed steps allowed before ``should_commit`` raises. None means no limit.
         quorum_retries: number of retries after a quorum request times out.
-        store_addr, store_port, port, heartbeat_interval: accepted for compatibility with torchft and ignored,
-            as is ``PROCGUARD_MANAGER_PORT``.
+        store_addr, store_port, port, heartbeat_interval: ignored, and accepted only for compatibility with
+            torchft. ``PROCGUARD_MANAGER_PORT`` is also ignored.
         hostname: the address at which peers reach this machine. Default: the process group's ``host``, or the
             local address that routes to the lighthouse.
         checkpoint_transport: transfers state for healing. Default: ``HTTPTransport``.
         job_id: separates jobs that share a lighthouse.
-        proactive_recovery: start a listener process and abort collectives on failure notifications. If False,
-            survivors wait for the collective's own error or timeout. Default:
+        proactive_recovery: start a monitor process, and abort collectives as soon as the lighthouse reports a
+            failed peer. If False, collectives block until they fail or time out. Default:
             ``PROCGUARD_PROACTIVE_RECOVERY``, or True.
-        progress_timeout: mark this replica as failed if it computes for this long without progress. With
-            "auto", the replica is marked as failed once its peers have waited for ten times the usual step
-            time, and for at least 15 seconds.
+        progress_timeout: mark this replica as failed if its training code makes no progress for this long.
+            With "auto", the limit is ten times the usual step time (at least 15 seconds), counted while its
+            peers are waiting for it.
         check_state_every: compare checksums of the replicas' states every N committed steps; 0 disables the
             check. Use the same value on all replicas.
         on_divergence: "report" shows diverged replicas in ``divergences()``, the log and ``procguard
@@ -238,17 +238,17 @@ class Manager(Replica):
 
 
 def device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
-    """Checksum torch tensors on their device, treating each tensor's data as rows of ``row_bytes`` bytes."""
+    """Checksum tensors on their device, viewing each tensor's memory as rows of ``row_bytes`` bytes."""
     from procguard.client.checkpoint.tensor_sums import device_sums as torch_device_sums  # imports torch
 
     return torch_device_sums(tensors, row_bytes)
 
 
 def join(options: ManagerOptions, advertised: str, observer: FailureObserver) -> Membership:
-    """Join the lighthouse over ZeroMQ. ``advertised`` is the address at which peers reach this machine.
+    """Register with the lighthouse. ``advertised_host`` is the address at which peers reach this machine.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: joining failed within ``connect_timeout``.
+        LighthouseUnreachable, LighthouseRejected: registration did not succeed within ``connect_timeout``.
     """
     identity = Identity(
         options.job_id,

@@ -1,7 +1,7 @@
 """Combines a Manager's arguments and environment variables into validated options.
 
-For timeouts and retries the environment takes precedence, so that an operator can tune them without changing
-code. For the address and IDs the argument takes precedence, because the script knows its own identity.
+For timeouts and retries, environment variables take precedence, so that operators can tune them without
+changing code. For the lighthouse address, the job ID and the replica ID, arguments take precedence.
 """
 
 from __future__ import annotations
@@ -40,17 +40,15 @@ the lighthouse.
 
 @dataclass(frozen=True)
 class ManagerOptions:
-    """A Manager's validated options."""
-
     lighthouse: Address
     where: str
-    """The address and where it was set, for error messages."""
+    """The lighthouse's address for error messages, such as ``"host:29510 (from PROCGUARD_LIGHTHOUSE)"``."""
     job_id: str
     replica_id: str
     group_rank: int
     group_world_size: int
     group_run: str
-    """An ID that all ranks of the replica group share. Where possible, a restart changes it."""
+    """Identifies one launch of the replica group. It is the same on all of the group's ranks."""
     min_replica_size: int
     timeout: timedelta
     quorum_timeout: timedelta
@@ -59,17 +57,17 @@ class ManagerOptions:
     max_retries: int | None
     progress_timeout: timedelta | Literal["auto"] | None
     proactive: bool
-    """Whether a failure notification aborts collectives, without waiting for their own error or timeout."""
+    """Whether to abort collectives as soon as a peer fails, instead of letting them time out."""
     hostname: str | None
     keys: MemberKeys | None
-    """This replica's keys, or None if the lighthouse does not require any."""
+    """This replica's authentication keys, or None if authentication is off."""
     check_state_every: int = 0
-    """The number of steps between checks that the replicas' states are identical. 0 disables the check."""
+    """Compare the replicas' training states every N steps. 0 disables the check."""
     stop_at: int | None = None
-    """The Unix time at which to request a stop, if any."""
+    """The Unix time at which to request a graceful stop, if any."""
     on_nonfinite: OnNonfinite = "ignore"
     provenance: Provenance | None = None
-    """How the launcher started this trainer, such as its group and attempt."""
+    """Metadata from the launcher, such as this trainer's replica group and restart attempt."""
     departure_file: Path | None = None
     """The file in which this trainer records why it left the job."""
 
@@ -77,8 +75,7 @@ class ManagerOptions:
     def progress_timeout_s(self) -> float:
         """The progress timeout in seconds, or 0 if it is disabled.
 
-        With "auto", the actual timeout adapts to the step time, and this property returns its upper limit,
-        ``timeout``.
+        An "auto" timeout adapts to the step time and is capped at ``timeout``, so the cap is returned.
         """
         limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
         return 0.0 if limit is None else limit.total_seconds()
@@ -151,7 +148,6 @@ class ManagerOptions:
 
 
 def provenance_of(settings: TrainerSettings) -> Provenance:
-    """Return how this trainer was started, from the environment variables that its launcher set."""
     attempt = (
         f"{settings.run_id}#{settings.restart_count or 0} {settings.master_port}" if settings.run_id else ""
     )
@@ -181,7 +177,6 @@ def _lighthouse(
 
 
 def _group(rank: int | None, world_size: int | None, settings: TrainerSettings) -> tuple[int, int]:
-    """Return this process's rank in its replica group, and the group's size."""
     rank = rank if rank is not None else settings.group_rank or 0
     world_size = world_size if world_size is not None else settings.group_world_size or 1
     if _count("rank", rank) >= _count("world_size", world_size, minimum=1):
@@ -193,7 +188,7 @@ def _group(rank: int | None, world_size: int | None, settings: TrainerSettings) 
 
 
 def _group_run(settings: TrainerSettings) -> str:
-    """Return an ID that all ranks of the replica group share. Where possible, a restart changes it."""
+    """Build an ID that all ranks of the replica group share. Under torchrun, it changes on each restart."""
     parts = []
     if settings.run_id is not None:
         parts.append(f"{settings.run_id}#{settings.restart_count or 0}")
@@ -231,7 +226,6 @@ def _name(option: str, value: str | None) -> str | None:
 
 
 def heals_divergence(value: object) -> bool:
-    """Return whether ``on_divergence`` is "heal". Raises ``UsageError`` for an invalid value."""
     if value not in ("report", "heal"):
         raise UsageError(
             f'on_divergence is {value!r}; use "report" or "heal" (register callbacks with '
@@ -241,7 +235,6 @@ def heals_divergence(value: object) -> bool:
 
 
 def parse_may_differ(value: Collection[str]) -> tuple[str, ...]:
-    """Return ``may_differ`` as a tuple. Raises ``UsageError`` for an invalid value."""
     if isinstance(value, str) or not all(isinstance(name, str) and name for name in value):
         raise UsageError(
             f'may_differ is {value!r}; use a list of keys of the state, such as ["rng", "loader"]'

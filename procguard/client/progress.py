@@ -1,13 +1,17 @@
-"""Reports this process's progress to the lighthouse and to its local supervisor.
+"""Reports this process's progress, so that hangs can be detected.
 
-A local supervisor is ``procguard-run`` (the agent) or a guard (ProcGuard's general process supervisor). Each
-has its own hang timeout. ``report_step`` starts only the timeout of ``procguard-run``, because steps may be
-too far apart for the guard's timeout. ``beat`` starts only the guard's timeout. ``report_progress`` starts
-the timeout of ``procguard-run`` if the process runs under it, and otherwise the guard's. Once a timeout is
-running, all three functions reset it.
+Reports go to the lighthouse (the quorum server), by way of a Manager, and to the local supervisor. The
+supervisor is ``procguard-run`` (the *agent*, a torchrun replacement) or a *guard* (a general-purpose process
+supervisor). Each supervisor has a hang timeout that stays inactive until a call arms it:
 
-A Manager's *phase* is its current activity, such as computing or healing. The process's *state* is running,
-waiting for peers, or paused.
+- ``report_step`` arms only the agent's timeout, because a step may take longer than the guard allows.
+- ``beat`` arms only the guard's timeout.
+- ``report_progress`` arms the agent's timeout under ``procguard-run``, and otherwise the guard's.
+
+All three functions reset any timeout that is already armed.
+
+Reports also carry the process's *state*: running, waiting for peers, or paused. The state is derived from
+each Manager's *phase*, such as computing or healing.
 """
 
 from __future__ import annotations
@@ -38,9 +42,9 @@ if TYPE_CHECKING:
     from procguard.client.step.train_state import Phases
 
 INTERVAL_S = 0.1
-"""The minimum time between reports of one kind, and the interval at which the phase is sampled."""
+"""The rate limit for progress reports, and the background thread's polling interval."""
 REPEAT_S = 1.0
-"""The interval for repeating the report that this process is paused or waiting, in case a report is lost."""
+"""How often to resend a paused or waiting state, in case a report was lost."""
 COMPILATION_S_MAX = 600.0
 """The longest time for which ``torch.compile`` may pause hang detection."""
 
@@ -54,13 +58,14 @@ def report_progress(step: int | None = None) -> None:
     ``heartbeat_timeout``. It never blocks, and is safe in any thread, in a signal handler and after a fork.
 
     Args:
-        step: the step that just completed, if any. After a resume, continue from the checkpoint's step.
+        step: the step that just completed, if any. After resuming from a checkpoint, keep counting from the
+            checkpoint's step number.
 
     Raises:
         ConfigError: ``PROCGUARD_GUARD`` or ``PROCGUARD_WORKER_ID`` is invalid.
     """
     reporter = _reporter(os.getpid())
-    # Under procguard-run, do not activate the guard's timeout: it would expire during worker restarts.
+    # Under procguard-run, do not arm the guard's timeout: it would expire during worker restarts.
     reporter.report(step, starts_agent=True, starts_guard=not reporter.channel.has_agent)
 
 
@@ -70,7 +75,7 @@ def pause_progress(why: str = "") -> AbstractContextManager[None]:
 
 
 def report_step(step: int) -> None:
-    """Like ``report_progress(step)``, but does not start the guard's ``heartbeat_timeout``."""
+    """Like ``report_progress(step)``, but does not arm the guard's ``heartbeat_timeout``."""
     _reporter(os.getpid()).report(step, starts_agent=True)
 
 
@@ -80,7 +85,7 @@ def pause_steps() -> AbstractContextManager[None]:
 
 
 def beat() -> bool:
-    """Like ``report_progress()``, but does not start ``procguard-run --progress-timeout``.
+    """Like ``report_progress()``, but does not arm ``procguard-run --progress-timeout``.
 
     Returns whether a guard is configured.
     """
@@ -90,11 +95,11 @@ def beat() -> bool:
 
 
 class Reporter:
-    """Sends the progress reports of one process. It takes no lock, because signal handlers call it.
+    """Sends the progress reports of one process. Lock-free, because signal handlers call it.
 
-    A guard's ``zmq`` adapter supports only heartbeats. After the program's first heartbeat, a background
-    thread therefore sends further heartbeats. It does so during pauses, and while a Manager is training or
-    waiting for peers.
+    Pauses cannot be reported to a guard over ZeroMQ, which only carries heartbeats. So once the guard's
+    timeout is armed, a background thread sends heartbeats during pauses, and while a Manager is making
+    progress or waiting for peers.
     """
 
     def __init__(self) -> None:
@@ -103,12 +108,12 @@ class Reporter:
         self.has_progressed = False
         """Whether a Manager has changed its phase since the last ``tick``."""
         self.is_done = False
-        """The last Manager has shut down, and nothing has been reported since."""
+        """Whether the last Manager has shut down. The next progress report clears this flag."""
         self.sent: Signal | None = Signal.RESUME
-        """The last state sent to the supervisor. None if sending failed."""
+        """The state that was last sent to the supervisor, or None if the last send failed."""
         try:
             self._has_guard = WorkerSettings.read().guard is not None
-        except ConfigError:  # raised again by the first heartbeat, if the program sends any
+        except ConfigError:  # the first heartbeat will raise this ConfigError again
             self._has_guard = True
         self._pauses: set[object] = set()
         self._sent_at: dict[tuple[str, ...], float] = {}
@@ -125,13 +130,7 @@ class Reporter:
         starts_agent: bool = False,
         starts_guard: bool = False,
     ) -> None:
-        """Report progress, which resets the hang timeouts that are already running.
-
-        Args:
-            only: the Manager that made progress, or None for all Managers of this process.
-            starts_agent: whether to start the timeout of ``procguard-run`` even if ``step`` is None.
-            starts_guard: whether to start the guard's timeout.
-        """
+        """Reset any armed hang timeout. Applies to all Managers unless ``only_manager`` is given."""
         for manager in self._managers(only):
             manager.phases.progressed()
         if self.is_done:
@@ -155,12 +154,11 @@ class Reporter:
             yield
 
     def update(self) -> None:
-        """Send the current state if it differs from the last one sent."""
         if self.channel.is_present and self._state() is not self.sent:
             self.send(is_state=True)
 
     def send(self, interval_s: float = 0.0, **fields: Any) -> None:
-        """Send a report with the current state, at most once per ``interval_s`` for the same field names."""
+        """Send ``fields`` and the current state. Each report type is sent at most once per ``interval_s``."""
         now, kind, state = time.monotonic(), tuple(fields), None
         if now - self._sent_at.get(kind, -inf) < interval_s:
             return
@@ -178,13 +176,10 @@ class Reporter:
     def start_thread(self) -> None:
         if (self._has_guard or self.channel.is_present) and not self._has_thread:
             self._has_thread = True
-            _thread.start_new_thread(self._run, ())  # invisible to scripts that join all threads
+            _thread.start_new_thread(self._run, ())  # not a Thread, so that user code cannot join it
 
     def tick(self) -> None:
-        """Sample and report the state.
-
-        Waits for peers are detected by this sampling, because they are too frequent to report individually.
-        """
+        """Poll the state and report it. Waits for peers are too frequent to report one by one."""
         has_progressed, self.has_progressed = self.has_progressed, False
         self.update()
         if is_paused_or_waiting := self._state() is not Signal.RESUME:
@@ -219,14 +214,17 @@ class Reporter:
 
 
 class ManagerProgress:
-    """Connects a Manager to the reporter. A forked child reports only to its local supervisor."""
+    """Forwards one Manager's progress to the ``Reporter``.
+
+    In a forked child, reports reach the local supervisor but not the lighthouse.
+    """
 
     def __init__(self, phases: Phases) -> None:
         self.phases, self.phase = phases, Phase.COMPUTE
         self.restart_after_s = 0.0
-        """The idle time in seconds after which ``procguard-run`` restarts this replica, or 0 if not set.
+        """Seconds without progress before ``procguard-run`` restarts this replica. 0 means unset.
 
-        The limit applies only once the peers have continued without this replica.
+        Applies only after the other replicas have continued training without this one.
         """
         reporter = self._reporter = _reporter(os.getpid())
         self._key = weakref.ref(self, reporter.managers.discard)
@@ -245,10 +243,10 @@ class ManagerProgress:
         self._reporter.send(INTERVAL_S, step=number)
 
     def enter(self, phase: Phase) -> None:
-        """Record a phase.
+        """Record the Manager's new phase.
 
-        The end of a wait is reported immediately, because a later hang that holds the GIL would keep the
-        background thread from reporting it.
+        The end of a wait for peers is reported immediately. Otherwise, a hang that holds the GIL would block
+        the polling thread, and the trainer would appear to be waiting forever.
         """
         self.phase, self._reporter.has_progressed = phase, True
         if phase is Phase.PAUSED or self._reporter.sent is not Signal.RESUME:
@@ -285,6 +283,6 @@ def _reporter(pid: int) -> Reporter:
 
 @lru_cache
 def _heartbeat() -> Any:
-    from procguard.client.worker import heartbeat  # loads ZeroMQ
+    from procguard.client.worker import heartbeat  # lazy, because it imports ZeroMQ
 
     return heartbeat

@@ -1,4 +1,4 @@
-"""Lets a guard include this process's stacks in the report of a hang, even if a thread holds the GIL."""
+"""Lets a guard (the process supervisor) collect a hung process's stack traces, even if the GIL is held."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ __all__ = ["STACK_SIGNAL", "write_stacks_when_asked"]
 
 
 def write_stacks_when_asked(signal_number: int = STACK_SIGNAL) -> bool:
-    """Dump all thread stacks to stderr when the signal arrives.
+    """Dump all thread stacks to stderr whenever ``signal_number`` arrives.
 
-    This also sends ``signal_number`` to the guard, which requests stacks only from processes that have done
-    so. Returns whether the number was sent. Without a guard (``NOTIFY_SOCKET``), the function does nothing.
+    The signal number is registered with the guard, which only requests stacks from processes that have opted
+    in. Returns whether the registration was sent. Does nothing if ``NOTIFY_SOCKET`` is unset.
     """
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):

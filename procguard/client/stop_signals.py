@@ -16,18 +16,21 @@ from procguard.system.signal_relay import SignalRelay
 from procguard.system.signals import signal_name, signal_number
 
 HANDLER_GRACE_S = 0.2
-"""How long to wait for the Python signal handler before a background thread handles the signal instead."""
+"""How long a background thread waits for the Python signal handler before it handles a signal itself.
+
+Python handlers cannot run while the main thread is blocked in C++, such as in a collective.
+"""
 _UNCATCHABLE = frozenset({signal.SIGKILL, signal.SIGSTOP})
 _FATAL_IN_CHILDREN = frozenset({signal.SIGTERM, signal.SIGINT})
-"""``multiprocessing.Process.terminate`` needs SIGTERM to end a child, and Ctrl-C needs SIGINT."""
+"""Never ignored in forked children, so that ``multiprocessing.Process.terminate`` and Ctrl-C still work."""
 
 
 class StopSignals:
     """Calls a function when one of the given signals arrives, between ``install`` and ``close``.
 
-    A scheduler may signal every process of a job. Child processes forked after ``install``, such as data
-    loader workers, ignore the stop signals so that they can deliver the last batches. SIGTERM and SIGINT
-    still terminate these child processes.
+    A scheduler may signal every process of a job. Children forked after ``install``, such as DataLoader
+    workers, therefore ignore the stop signals and keep producing batches until training stops. SIGTERM and
+    SIGINT still terminate them.
 
     Raises:
         UsageError: a signal is invalid or cannot be caught, or this is not the main thread.
@@ -56,7 +59,7 @@ class StopSignals:
             if number not in _previous_handlers:
                 _previous_handlers[number] = signal.signal(number, _received)
         if self._numbers:
-            # Recreate the ``SignalRelay``, because other code may have called ``signal.set_wakeup_fd``.
+            # Recreate the ``SignalRelay``, in case another library has replaced its signal wakeup fd.
             _close_relay()
             _relays.append(SignalRelay(_relayed))
         _installed.append(self)
@@ -82,10 +85,9 @@ class StopSignals:
 
 _installed: list[StopSignals] = []
 _previous_handlers: dict[int, Any] = {}
-"""The handler that each signal had before the first ``install``."""
 _relays: list[SignalRelay] = []
 _handled: set[int] = set()
-"""The signals for which the Python handler has run, so that the background thread can skip them."""
+"""Signals that the main thread has already handled. The background thread skips them."""
 
 
 def _received(number: int, frame: FrameType | None) -> None:

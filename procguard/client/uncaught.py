@@ -1,10 +1,10 @@
-"""Makes an uncaught exception exit the trainer promptly, with a code that indicates whether to restart it.
+"""Makes a trainer exit promptly after an uncaught exception, with a meaningful exit code.
 
-Python exits with 1 for any exception. Schedulers treat that as a bug in the script, but a replica that has
-lost its peers should be restarted.
+By default, Python exits with code 1 for any exception. Schedulers treat that as a bug in the script, even if
+the replica merely lost its peers and should be restarted.
 
-Python also waits for non-daemon threads before it exits. While such a thread keeps the process alive, peers
-wait for the failed replica, and the launcher does not restart it.
+Python also joins non-daemon threads before it exits. A lingering thread would keep the failed replica alive,
+which blocks its peers and prevents a restart.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from procguard.exit_codes import FAILED, code_for
 _log = logging.getLogger(__name__)
 
 REPORT_AFTER_S = 1.0
-"""If the process is still running this long after an uncaught exception, it reports its failure."""
+"""How long after an uncaught exception the ``on_delayed_exit`` callbacks run."""
 EXIT_AFTER_S = 30.0
-"""How long other threads get to finish, such as one that uploads a checkpoint."""
+"""How long non-daemon threads, such as a checkpoint upload, get to finish before a forced exit."""
 
 on_delayed_exit: list[Callable[[BaseException, int], None]] = []
-"""Callbacks that receive the exception and the exit code after ``REPORT_AFTER_S``."""
+"""Callbacks that report the failure if the process is slow to exit, given the exception and exit code."""
 _previous_hook: Callable[[type[BaseException], BaseException, TracebackType | None], Any] | None = None
 _crashed = threading.Event()
 
 
 def install_exit_hook() -> None:
-    """Install the ``sys.excepthook`` that sets the exit code. It stays for the life of the process."""
+    """Permanently install the ``sys.excepthook`` that sets the exit code."""
     global _previous_hook
     if _previous_hook is None:
         _previous_hook, sys.excepthook = sys.excepthook, _print_and_exit
@@ -49,20 +49,20 @@ def has_crashed() -> bool:
 def _print_and_exit(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
     assert _previous_hook is not None
     _previous_hook(kind, error, traceback)
-    if hasattr(sys, "ps1"):  # an interactive session continues
+    if hasattr(sys, "ps1"):  # do not exit an interactive session
         return
     code = code_for(error)
-    # The interpreter sets sys.last_value for an uncaught exception. If a program calls this hook directly,
-    # sys.last_value is not set, and the program must keep running.
+    # Force an exit only if the exception is really uncaught, in which case the interpreter has set
+    # sys.last_value. A program may also call sys.excepthook directly and keep running.
     if getattr(sys, "last_value", None) is error and not sys.flags.inspect:
-        with suppress(RuntimeError):  # no thread can be started
+        with suppress(RuntimeError):  # starting the watchdog thread can fail
             _watch_exit(error, code)
     if code != FAILED:
         raise SystemExit(code)  # if sys.excepthook raises SystemExit, Python exits with its code
 
 
 def _watch_exit(error: BaseException, code: int) -> None:
-    # Unlike atexit, this runs before the interpreter joins other threads.
+    # Unlike atexit handlers, threading's exit handlers run before the interpreter joins non-daemon threads.
     threading._register_atexit(_crashed.set)  # type: ignore[attr-defined]
     threading.Thread(target=_end_process, args=(error, code), name="procguard-exit", daemon=True).start()
 

@@ -1,7 +1,7 @@
 """Healing: a replica that is behind fetches the state of an up-to-date replica over HTTP.
 
-Read ``transport`` first: it is the Manager's interface. ``server`` serves a state, ``fetch`` downloads it,
-and ``stream`` serializes state dicts without pickle.
+``transport`` is the entry point that the Manager uses. ``server`` serves a state dict, ``fetch`` downloads
+one, and ``stream`` serializes it without pickle.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Reads state from a CUDA device while the training loop's stream waits for a collective.
+"""CUDA stream helpers for copying model state while a collective is pending.
 
-The training loop's CUDA stream may be waiting for an all-reduce. A healing replica joins that all-reduce only
-after it has received the model state, so reading the state on the same stream would deadlock. The state is
-therefore copied on a separate stream, once the work that was queued before the step has finished.
+The training stream may be blocked in an all-reduce. A recovering replica joins that all-reduce only after it
+has received the model state, so copying the state on the training stream would deadlock. The copy therefore
+runs on a side stream, and waits only for kernels that were queued before the current step.
 
 Without CUDA this module does nothing. It never imports PyTorch.
 """
@@ -16,11 +16,11 @@ from functools import lru_cache
 from typing import Any
 
 _HIGH_PRIORITY = -1
-"""The priority of the copy stream. NCCL does not use high-priority streams by default."""
+"""The side stream is high priority, which keeps it distinct from the streams that NCCL uses by default."""
 
 
 class QueuedWork:
-    """The work that this thread has queued on its current CUDA stream so far."""
+    """Marks the work queued so far on this thread's current CUDA stream, by recording an event."""
 
     def __init__(self) -> None:
         cuda = _cuda()
@@ -32,7 +32,7 @@ class QueuedWork:
 
     @contextmanager
     def done(self) -> Iterator[None]:
-        """Wait for the recorded work, and run the ``with`` block on a separate CUDA stream."""
+        """Wait for the queued work to finish, then run the ``with`` block on a side stream."""
         if self._event is None:
             yield
             return
@@ -42,7 +42,6 @@ class QueuedWork:
 
 
 def current_stream() -> Any:
-    """Return this thread's current CUDA stream, or None without CUDA."""
     cuda = _cuda()
     return None if cuda is None else cuda.current_stream()
 
@@ -54,7 +53,7 @@ def finish_writes(buffers: Sequence[Any]) -> None:
 
 
 def in_stream(stream: Any) -> AbstractContextManager[Any]:
-    """Return a context manager that selects a stream and its device. It does nothing for None."""
+    """Like ``torch.cuda.stream(stream)``, but a no-op if ``stream`` is None."""
     return nullcontext() if stream is None else _cuda().stream(stream)
 
 

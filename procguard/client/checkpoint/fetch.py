@@ -1,9 +1,8 @@
-"""The receiving side of healing: fetches the training state from one peer (the source) over HTTP.
+"""Downloads the training state from a peer (the *source*) over HTTP, so that this replica can catch up.
 
-Timeouts limit the time without progress, not the total time, which depends on the size of the state. Another
-thread can abort the fetch at any time with ``socket.shutdown``, which, unlike ``socket.close``, interrupts a
-blocked connect or receive. Only a DNS lookup cannot be interrupted, but sources normally advertise IP
-addresses.
+Timeouts limit inactivity rather than total time, because the state can be arbitrarily large. Another thread
+can abort the fetch at any time. Aborting uses ``socket.shutdown`` because ``socket.close`` does not interrupt
+a blocked connect or receive. DNS lookups cannot be interrupted, but sources normally advertise IP addresses.
 
 A failed fetch is not retried here. The Manager decides whether to retry, and from which source.
 """
@@ -30,17 +29,17 @@ from procguard.client.checkpoint.stream import decode
 from procguard.env import HEAL_IFNAME
 from procguard.errors import CheckpointError
 
-# The fraction of the timeout for which the source may wait for its state to become available. In the
-# remaining time, the source can send an error response before the fetch times out.
+# The source may hold a request for this fraction of the timeout while its state is not ready. The remainder
+# leaves time for its error response to arrive.
 WAIT_SHARE = 0.9
 TIMEOUT_MAX_S = 86_400.0  # poll() takes milliseconds as a signed 32-bit integer
 PROGRESS_INTERVAL_S = 0.1
-REASON_BYTES_MAX = 1024  # the most that is read of an error response's body
+REASON_BYTES_MAX = 1024
 _MADV_POPULATE_WRITE = 23  # linux/mman.h
 
 
 class _NotYet(Exception):
-    """The source is alive, and is still fetching the state itself."""
+    """The source is still downloading the state from another replica. Repeat the request."""
 
 
 class CheckpointFetch:
@@ -65,7 +64,6 @@ class CheckpointFetch:
         self.received_bytes = 0
         self.local_address = ""
         self.seconds = 0.0
-        """The time from the start of the response to its end."""
         self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
         self._lock = threading.Lock()  # serializes abort() with closing the socket
         self._socket: socket.socket | None = None
@@ -115,7 +113,7 @@ class CheckpointFetch:
         raise failure
 
     def _begin_connecting(self, sock: socket.socket, address: Any) -> None:
-        # Hold the lock, so that abort() either prevents this connection attempt or can interrupt it.
+        # With the lock held, a concurrent abort() either prevents this connect() or interrupts it.
         with self._lock:
             if self._aborted:
                 raise ConnectionAbortedError
@@ -127,7 +125,7 @@ class CheckpointFetch:
         with self._lock:
             self._socket = None
             with suppress(OSError):  # never connected, or already closed by the source
-                sock.shutdown(socket.SHUT_RDWR)  # a forked child may hold a copy of the descriptor
+                sock.shutdown(socket.SHUT_RDWR)  # needed if a forked child has inherited the socket
             sock.close()
 
     def _get(self, sock: socket.socket) -> Any:
@@ -176,7 +174,7 @@ class CheckpointFetch:
 
 
 def _parse(metadata: str) -> tuple[str, int, str]:
-    """Return the host, port and path of a source's URL. Errors omit the URL, which contains a secret."""
+    """Split a source's URL into host, port and path. Errors omit the URL, which contains a secret token."""
     try:
         url = urllib.parse.urlsplit(metadata)
         host, port = url.hostname, url.port
@@ -208,17 +206,18 @@ def _bracketed(host: str) -> str:
 
 
 def _memory_bytes() -> int:
-    """Return this machine's physical memory, the upper limit for the size of a state."""
+    """The size of physical memory, used to reject a state that could never fit."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 class PagePrefault:
-    """Prefaults memory on a background thread. Call it with each view that is about to be filled.
+    """Prefaults receive buffers on a background thread. Call it with each buffer before filling it.
 
-    A page fault costs more than copying the page. Over loopback, a transfer reaches 1.5 GB/s into fresh
-    memory, 1.9 GB/s with this thread on two cores, and 2.9 GB/s into resident memory. Linux 5.14 and later
-    can populate pages without changing their contents, so the thread needs no synchronization with the
-    writer. On other systems it does nothing.
+    A page fault costs more than copying the page. Over loopback, a transfer reaches 1.5 GB/s into newly
+    allocated memory, 1.9 GB/s with prefaulting (on two cores), and 2.9 GB/s into resident memory.
+
+    ``MADV_POPULATE_WRITE`` leaves page contents unchanged, so it cannot race with the writer. It requires
+    Linux 5.14 or later; elsewhere, this class does nothing.
     """
 
     def __init__(self) -> None:
@@ -230,7 +229,7 @@ class PagePrefault:
         self._views.put(view)
 
     def close(self) -> None:
-        """Stop the thread, which releases its references to the views."""
+        """Stop the thread, releasing its references to the buffers."""
         self._views.put(None)
         self._thread.join()
 
