@@ -1,11 +1,11 @@
-"""The messages between ProcGuard's processes. Each is one msgpack array ``[version, kind, ...]``.
+"""The messages that ProcGuard's processes exchange. Each is one msgpack array ``[version, kind, ...]``.
 
-Start with ``messages``, which declares the messages between members and the lighthouse, with the bounds of
-each field. ``rendezvous_messages`` (elastic agents) and ``snapshot_messages`` (dashboards) belong to the same
-protocol. The ``protocol`` module lists all of that protocol's messages. ``guard_messages`` (guard and
-workers), ``group_messages`` (the ranks of a replica group) and ``listener_messages`` (a trainer and its
-monitor process) are three smaller protocols. ``codec`` encodes and decodes all four, and raises only
-``ProtocolError`` for invalid input from a peer.
+There are four protocols, all encoded and validated by ``codec``:
+
+- ``protocol``: between the lighthouse (the quorum server) and its clients. Start reading at ``messages``.
+- ``guard_messages``: between the guard (the process supervisor) and its workers.
+- ``group_messages``: among the ranks of a replica group.
+- ``listener_messages``: between a training process and its monitor process.
 """
 
 from __future__ import annotations

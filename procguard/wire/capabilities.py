@@ -1,7 +1,7 @@
-"""Capability negotiation: a peer is never sent an enum value that its release cannot decode.
+"""Capability negotiation, so that an older peer never receives an enum value that it cannot decode.
 
-Peers announce a capability level in ``Hello``, ``Welcome``, and ``SnapshotRequest``. A peer that announces
-none has level 0. If an enum value needs a higher level than the receiver has, the codec sends a fallback.
+Each release has an integer *capability level*, which peers announce in ``Hello``, ``Welcome`` and
+``SnapshotRequest``. A peer that announces none has level 0.
 
 To add an enum value, list it in ``ADDED_VALUES`` and raise ``messages.CAPABILITY_LEVEL`` (once per release).
 """
@@ -24,7 +24,7 @@ ADDED_VALUES: list[AddedValue] = []
 
 
 def downgrade(value: Any, level: int) -> Any:
-    """Return a message or field with only the enum values that a peer of ``level`` can decode."""
+    """Recursively replace the enum values that are too new for ``level`` with their fallbacks."""
     if isinstance(value, tuple):
         return tuple.__new__(type(value), [downgrade(item, level) for item in value])
     for added in ADDED_VALUES:

@@ -1,8 +1,10 @@
-"""Encodes messages as msgpack frames, and decodes and validates them. Decoding raises only ``ProtocolError``.
+"""Encodes and decodes ProcGuard's network messages. Decoding raises only ``ProtocolError``.
 
-A frame is one msgpack array ``[version, kind, field, field, ...]``. While decoding, msgspec validates each
-field against the annotations of the ``NamedTuple`` classes in the message modules (see
-docs/decisions/protocol.md).
+A *frame* is one msgpack array ``[version, kind, field, ...]``, where ``kind`` identifies the message's
+``NamedTuple`` class. msgspec validates each field against its annotation (see docs/decisions/protocol.md).
+
+``Hello`` is the message with which a replica registers at the lighthouse (the quorum server). A replica that
+reconnects includes a ``Claim``, which describes its existing membership and its last quorum.
 """
 
 from __future__ import annotations
@@ -24,14 +26,14 @@ M = TypeVar("M", bound=tuple[Any, ...])
 
 
 class _Head(Struct, array_like=True):
-    """The first two items of a frame. Decoding a frame as this type skips the remaining items."""
+    """Decodes only the first two items of a frame."""
 
     version: int
     kind: int
 
 
 def _as_built_in(value: Any) -> Any:
-    """Convert a subclass instance, such as a ``numpy.float64`` timeout from a user, to its built-in type."""
+    """Convert an instance of a subclass, such as ``numpy.float64``, to its built-in base type."""
     built_in: tuple[type[Any], ...] = (int, float, str, bytes)
     for kind in built_in:
         if isinstance(value, kind):
@@ -40,7 +42,7 @@ def _as_built_in(value: Any) -> Any:
 
 
 def _without_surrogates(value: Any) -> Any:
-    """Replace each lone surrogate with "?". The length of a string does not change."""
+    """Recursively replace each lone surrogate with "?", which preserves string lengths."""
     if isinstance(value, str):
         return value.encode(errors="replace").decode()
     if isinstance(value, tuple | list):
@@ -51,15 +53,13 @@ def _without_surrogates(value: Any) -> Any:
 
 
 _VERSION_AND_KIND = slice(1, 3)
-"""The position of the version and kind in a frame with under 16 items, whose array header is one byte."""
+"""Bytes 1 and 2 of a frame. This holds for arrays of under 16 items, which have a one-byte msgpack header."""
 
 _ANOTHER_LENGTH = "Expected `array` of length"
-"""msgspec's error text for a record with too few or too many fields."""
+"""Part of msgspec's error message for a tuple with too few or too many fields."""
 
 _HEAD = 2
-"""The number of items before a message's fields: the version and the kind."""
 _CLAIM = _HEAD + Hello._fields.index("claim")
-"""The index of the *claim* in a ``Hello`` frame: the sender's request to continue its existing membership."""
 _QUORUMS_CACHED = 4
 _quorum_of = lru_cache(_QUORUMS_CACHED)(Decoder(QuorumClaim | None).decode)
 _unpack = Decoder().decode
@@ -71,10 +71,10 @@ class Codec(Generic[M]):
     """Encodes and decodes the messages of one protocol.
 
     Args:
-        version: the first item of every frame. Frames with another version are rejected.
+        version: the protocol version. Frames with another version are rejected.
         kinds: maps each kind number on the wire to its ``NamedTuple`` class.
-        peer_level: the capability level to assume for a peer that has not announced one. A peer's level
-            specifies which enum values the peer can decode.
+        peer_level: the default capability level for ``encode``. A peer's capability level determines which
+            enum values it can decode.
     """
 
     def __init__(
@@ -86,16 +86,12 @@ class Codec(Generic[M]):
         self.kinds = dict(kinds)
         self._numbers = {message: number for number, message in kinds.items()}
         self._decoders: dict[bytes, tuple[type[M], Callable[[bytes], tuple[Any, ...]]]] = {}
-        """Decoders by a frame's version and kind bytes.
-
-        They are built on first use, because most programs see few kinds. ``prepare`` builds them in advance.
-        """
+        """Keyed by a frame's version and kind bytes. Filled lazily, because most programs use few kinds."""
 
     def prepare(self, *kinds: type[M]) -> None:
-        """Build the decoders for these kinds in advance, or for all kinds if none are given.
+        """Build the decoders for ``kinds`` (by default, all) now instead of on first use.
 
-        Building a decoder takes about a millisecond. A failure notification passes through three processes,
-        and would be delayed in each process that had to build a decoder first.
+        Building one takes about a millisecond, which would otherwise delay the first failure notification.
         """
         for kind in kinds or self._numbers:
             self._add_decoder(self._numbers[kind], kind)
@@ -110,7 +106,8 @@ class Codec(Generic[M]):
             level = self._peer_level
         fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
         if kind in self._ends_with_level and not fields[-1]:
-            fields = fields[:-1]  # Omit a capability_level of 0: older peers decode extra fields slowly.
+            # Omit a trailing capability_level of 0. Older peers take a slow path for unknown fields.
+            fields = fields[:-1]
         frame = (self.version, self._numbers[kind], *fields)
         try:
             return _pack(frame)
@@ -132,7 +129,7 @@ class Codec(Generic[M]):
                     raise
                 fields = fields_of(_without_later_fields(frame, kind))
             return tuple.__new__(kind, fields[2:])
-        except Exception as error:  # noqa: BLE001  no invalid input may stop the lighthouse
+        except Exception as error:  # noqa: BLE001 - malformed input must never crash the receiver
             raise ProtocolError(_with_field(str(error), kind)) from None
 
     def try_decode(self, frame: bytes) -> M | None:
@@ -143,13 +140,13 @@ class Codec(Generic[M]):
                 return tuple.__new__(kind, fields_of(frame)[2:])
             except ValidationError as error:
                 return self.decode(frame) if _ANOTHER_LENGTH in str(error) else None
-        except Exception:  # noqa: BLE001  as in decode
+        except Exception:  # noqa: BLE001 - malformed input must never crash the receiver
             return None
 
     def _decoder_of(self, frame: bytes) -> tuple[type[M], Callable[[bytes], tuple[Any, ...]]]:
         try:
             head = _head_of(frame)
-        except Exception as error:  # noqa: BLE001  as in decode; older msgspec can raise UnicodeDecodeError
+        except Exception as error:  # noqa: BLE001 - older msgspec can raise UnicodeDecodeError
             raise ProtocolError(f"not a message [version, kind, ...]: {error}") from None
         if head.version != self.version:
             raise ProtocolError(
@@ -173,7 +170,7 @@ class Codec(Generic[M]):
 
 
 class ClientCodec(Generic[M]):
-    """The codec of one client connection. It encodes for the capability level that the server last sent."""
+    """Encodes a client's messages for the capability level that its server announced in ``Welcome``."""
 
     def __init__(self, codec: Codec[M]) -> None:
         self._codec = codec
@@ -190,11 +187,9 @@ class ClientCodec(Generic[M]):
 
 
 def _without_later_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
-    """Drop the trailing fields that a later release has added to the frame's records.
+    """Drop the fields that a newer release has appended to a message or to its nested tuples.
 
-    This allows upgrading one side while the other keeps running. Field positions never change, so the known
-    fields come first. This function is several times slower than normal decoding, so it is used only for
-    frames that have extra fields.
+    This allows rolling upgrades. It is several times slower than normal decoding, so it is only a fallback.
     """
     values = _unpack(frame)
     return _pack([*values[:_HEAD], *_known_fields(values[_HEAD:], kind)])
@@ -206,7 +201,7 @@ def _known_fields(value: Any, hint: Any) -> Any:
     origin, arguments = get_origin(hint), get_args(hint)
     if origin is Annotated:
         return _known_fields(value, arguments[0])
-    if origin in (Union, UnionType):  # the only unions in messages are with None
+    if origin in (Union, UnionType):  # every union in a message has the form ``X | None``
         (inner,) = [each for each in arguments if each is not type(None)]
         return _known_fields(value, inner)
     if origin is tuple:
@@ -226,7 +221,7 @@ def _field_types(record: Any) -> tuple[Any, ...]:
 
 
 class _UnreadClaim(NamedTuple):
-    """A ``Claim`` whose ``quorum`` field, the sender's last quorum, has not been decoded yet."""
+    """A ``Claim`` whose ``quorum`` is still encoded."""
 
     incarnation: Incarnation
     quorum: Raw
@@ -235,15 +230,10 @@ class _UnreadClaim(NamedTuple):
 def _with_claim_cache(
     unread: Callable[[bytes], tuple[Any, ...]], in_full: Callable[[bytes], tuple[Any, ...]]
 ) -> Callable[[bytes], tuple[Any, ...]]:
-    """Return a decoder for the fields of a ``Hello``. The decoder caches the sender's last quorum.
+    """Return a ``Hello`` decoder that memoizes the decoding of ``claim.quorum``.
 
-    After a lighthouse restart, every member sends the same list of its last quorum's members, which is 110 KB
-    for 5,000 members. Decoding every copy would take half a minute, during which members would time out
-    and resend their Hello.
-
-    Args:
-        unread: decodes the fields, but leaves the sender's last quorum as raw bytes.
-        in_full: decodes all fields. It runs if ``unread`` fails, to produce a descriptive error.
+    After a lighthouse restart, all replicas send the same quorum. With 5,000 replicas, each copy is 110 KB,
+    and decoding them all would take half a minute, long enough for the replicas to time out.
     """
 
     def fields_of(frame: bytes) -> tuple[Any, ...]:
@@ -254,7 +244,7 @@ def _with_claim_cache(
                 return fields
             known = Claim(claim.incarnation, _quorum_of(bytes(claim.quorum)))
             return (*fields[:_CLAIM], known, *fields[_CLAIM + 1 :])
-        except Exception:  # noqa: BLE001  the full decoder reports whatever msgspec raised
+        except Exception:  # noqa: BLE001 - decode again in full to get a descriptive error
             return in_full(frame)
 
     return fields_of
@@ -265,10 +255,7 @@ def _last_field(kind: Any) -> str | None:
 
 
 def _frame_type(kind: Any, **instead: Any) -> Any:
-    """Return the type of a whole frame: version, kind and the message's fields.
-
-    ``instead`` overrides field types.
-    """
+    """Return a ``NamedTuple`` type for a whole frame: the version, the kind and the message's fields."""
     hints = get_type_hints(kind, include_extras=True) | instead
     fields = [("frame_version", int), ("frame_kind", int), *((name, hints[name]) for name in kind._fields)]
     frame: Any = NamedTuple("frame", fields)  # type: ignore[misc]  # the fields are dynamic
@@ -277,11 +264,11 @@ def _frame_type(kind: Any, **instead: Any) -> Any:
 
 
 def _with_field(problem: str, kind: Any) -> str:
-    """Prefix msgspec's error with the field name, such as ``Hello.process[2]`` for ``$[5][2]``."""
+    """Make a msgspec error readable by replacing a path such as ``$[5][2]`` with ``Hello.process[2]``."""
     what, _, path = problem.partition(" - at `$[")
     index, _, inside = path.rstrip("`").partition("]")
     names = {str(at): name for at, name in enumerate(kind._fields, 2)}
-    field = f".{names[index]}{inside}" if index in names else ""  # a later version's fields have no name
+    field = f".{names[index]}{inside}" if index in names else ""  # newer fields have no known name
     return f"{kind.__name__}{field}: {what}"
 
 

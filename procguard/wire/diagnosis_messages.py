@@ -1,9 +1,9 @@
-"""Messages with which the lighthouse examines replicas that are alive but are delaying or blocking training.
+"""Messages that the lighthouse (the quorum server) uses to diagnose live replicas that hold up training.
 
-Peers of earlier releases never receive these messages. A replica shows that it supports them by including a
-``StepReport`` in its quorum requests. A lighthouse does so by including a ``Directive`` in its quorums.
+They are sent only to peers that support them. A replica signals support by including a ``StepReport`` in its
+quorum requests, and a lighthouse by including a ``Directive`` in its quorums.
 
-A ``token`` field holds the unique ID of the process that sends the message.
+A ``token`` field holds the unique ID of the sending process.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ PROBED_MAX = 8
 
 
 class SavedState(NamedTuple):
-    """The newest snapshot and checkpoint of a trainer with a ``checkpoint_dir``. Absent ones are None."""
+    """A trainer's latest in-memory snapshot and on-disk checkpoint. A field is None if there is none yet."""
 
     snapshot_age_s: Seconds | None
     checkpoint_age_s: Seconds | None
     checkpoint_step: UInt63 | None
     is_failing: bool
-    """The last write failed or is stalled."""
+    """Whether the last save failed or is stalled."""
 
 
 @optional_fields("saved")
@@ -33,14 +33,14 @@ class Vitals(NamedTuple):
 
     token: Token
     compute_us: UInt63
-    """Median compute time of the rank's recent steps in microseconds. 0: unknown."""
+    """The median compute time of the rank's recent steps in microseconds, or 0 if unknown."""
     nonfinite_steps: UInt63
-    """The number of consecutive steps in which the rank's gradients were excluded as non-finite."""
+    """The number of consecutive steps in which the rank's gradients were dropped due to NaN or Inf."""
     saved: SavedState | None = None
 
 
 class Diagnose(NamedTuple):
-    """Asks one rank to probe its peers. Resent with the same ``number`` until the rank answers."""
+    """Asks a rank to test its connections to peers. Resent with the same ``number`` until it replies."""
 
     number: UInt63
     addresses: Annotated[tuple[Text, ...], Meta(max_length=PROBED_MAX)]
@@ -55,7 +55,7 @@ class Diagnosis(NamedTuple):
 
 
 class Abort(NamedTuple):
-    """Tells a rank to abort a step that cannot complete. Repeated until its replica requests a quorum."""
+    """Tells a rank to abort a step that cannot complete. Resent until its replica requests a new quorum."""
 
     quorum_id: QuorumId
     reason: Text

@@ -1,15 +1,13 @@
-"""Detects diverged replicas by comparing the state checksums in their quorum requests.
+"""Detects replicas whose training state has diverged, by comparing checksums.
 
-The checksum is appended to a participant's ``data``, so it needs no extra message. A member that sends none
-is not compared, and a release without checksum support sees only an extra line in data that it ignores.
+Each replica appends its checksum to the ``data`` field of its quorum request. The lighthouse (the quorum
+server) and every replica then run the same comparison, so they agree on which replicas must *heal*, that is,
+load their state from a peer. Replicas that are behind or send no checksum are not compared.
 
-Only the replicas at the highest step are compared, because the others heal anyway. The lighthouse and all
-replicas of a quorum see the same participants and reach the same result, so no healing instructions are
-needed. A state counts as correct if more than half of the compared replicas have it. If there are only two
-replicas and they differ, neither state counts as correct.
+The correct state is chosen in one of two ways:
 
-No majority is needed when the checksums are sent to verify a heal. The correct state is then the state of the
-replicas that have gone longest without healing.
+- In a periodic check, it is the state of a strict majority. Without a majority, no replica heals.
+- In a check that verifies a heal, it is the state of the replicas that have gone longest without healing.
 """
 
 from __future__ import annotations
@@ -26,21 +24,16 @@ _CHECKSUM_LINE = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1
 
 
 class StateSum(NamedTuple):
-    """The state checksum that one replica reports."""
-
     heals: bool
-    """Whether the replica heals from a peer if its checksum differs from the majority's."""
+    """Whether the replica should heal if it has diverged. If False, the divergence is only reported."""
     sums: tuple[int, ...]
-    """One 64-bit checksum per rank of the group."""
+    """One 64-bit checksum per rank of the replica."""
     healed_at: int | None = None
-    """The step at which this replica last healed or resumed, or 0 if it has done neither.
-
-    None unless a heal is being verified.
-    """
+    """The step at which the replica last healed or resumed, or 0 if never. None in a periodic check."""
 
 
 def with_sum(text: bytes, reported: StateSum | None) -> bytes:
-    """Build a participant's ``data`` from its text and checksum."""
+    """Append a checksum line to ``text``, the rest of a quorum request's ``data`` field."""
     if reported is None:
         return text
     sums = " ".join([f"{each:016x}" for each in reported.sums])
@@ -49,7 +42,7 @@ def with_sum(text: bytes, reported: StateSum | None) -> bytes:
 
 
 def split_checksum(data: bytes) -> tuple[bytes, StateSum | None]:
-    """Split ``data`` into its text and checksum. Without a valid checksum line, return ``(data, None)``."""
+    """The inverse of ``append_checksum``. Without a valid checksum line, return ``(data, None)``."""
     text, mark, last = data.rpartition(MARK)
     match = _CHECKSUM_LINE.fullmatch(last) if mark else None
     if match is None:
@@ -59,7 +52,7 @@ def split_checksum(data: bytes) -> tuple[bytes, StateSum | None]:
 
 
 def of_group(ranks: Iterable[Participant]) -> StateSum | None:
-    """Combine the checksums of a group's ranks, in order. Return None if any rank has none."""
+    """Combine the checksums of a replica's ranks, in order. Return None if any rank has none."""
     reported = [split_checksum(rank.data)[1] for rank in ranks]
     known = [each for each in reported if each is not None]
     if len(known) < len(reported):
@@ -72,7 +65,7 @@ def of_group(ranks: Iterable[Participant]) -> StateSum | None:
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     """Return how a quorum's replicas differ, or None if they agree or too few report a checksum."""
     reported = [(p, state) for p in participants if MARK in p.data and (state := split_checksum(p.data)[1])]
-    if len(reported) < 2:  # the common case, so return early
+    if len(reported) < 2:
         return None
     furthest = max((p.step, p.committed_in) for p in participants)
     compared = {p.replica_id: state for p, state in reported if (p.step, p.committed_in) == furthest}

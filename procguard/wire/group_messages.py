@@ -1,10 +1,11 @@
 """Messages between the ranks of a replica group and its group server.
 
-The group server combines the ranks' quorum requests into one request, and their votes into one decision.
+The *group server* runs alongside rank 0. It merges the ranks' quorum requests into one request to the
+lighthouse (the quorum server), and their commit votes into one decision.
 
-A round consists of the quorum and the commit vote of one step. All ranks go through the same rounds, and each
-sends one request and one vote per round. A replacement server therefore needs no history, only the
-round number and the group's *incarnation*, a number that increases each time the group rejoins the job.
+A *round* is one attempt at a training step, in which each rank sends one request and one vote. An
+*incarnation* identifies one membership of the group, and increases each time the group rejoins the job. An
+*epoch* identifies one start of the lighthouse.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ GROUP_VERSION = 1
 
 
 class CommitDecision(NamedTuple):
-    """From the server: the commit decision of this round, which is the same for every rank."""
+    """From the server: whether all ranks commit this round's step."""
 
     incarnation: Incarnation
     round: UInt63
@@ -36,29 +37,29 @@ class CommitDecision(NamedTuple):
 
 
 class StandingId(NamedTuple):
-    """Identifies one period in which a quorum is reused across steps."""
+    """Identifies a standing quorum, which is a quorum that is reused across steps."""
 
     quorum_id: QuorumId
     formation: UInt63
-    """The number of the period. It increases if the same members form a quorum again."""
+    """Distinguishes successive standing quorums that have the same ``quorum_id``."""
 
 
 class RankRequest(NamedTuple):
-    """From a rank: its quorum request for ``participant.round``. ``participant`` lists only this rank."""
+    """From a rank: its part of the group's quorum request."""
 
     group_rank: UInt63
     ttl_s: Seconds
     epoch: UInt63
-    """The highest lighthouse epoch (generation number) that this rank has seen."""
+    """The highest epoch that this rank has seen."""
     participant: Participant
     last: CommitDecision | None
-    """The last commit decision that the rank received, which a replacement server would not know."""
+    """The last commit decision that the rank received. A restarted group server recovers it from here."""
     goes_on: StandingId | None
-    """The rank's last quorum, if the rank can reuse that quorum for another step."""
+    """The standing quorum that the rank can reuse for this step, or None if it needs a new quorum."""
 
 
 class Vote(NamedTuple):
-    """From a rank: whether it has completed the step of this round."""
+    """From a rank: whether it can commit this round's step."""
 
     group_rank: UInt63
     incarnation: Incarnation
@@ -67,7 +68,7 @@ class Vote(NamedTuple):
 
 
 class GroupFormed(NamedTuple):
-    """From the server: this round's quorum, and the epoch of the lighthouse that formed it."""
+    """From the server: the quorum for this round."""
 
     epoch: UInt63
     round: UInt63
@@ -81,7 +82,7 @@ class GroupReusesQuorum(NamedTuple):
 
 
 class GroupWithdrew(NamedTuple):
-    """From the server: the group is stopping and has withdrawn its quorum request. No round follows."""
+    """From the server: the group is stopping gracefully and has withdrawn its quorum request."""
 
     round: UInt63
     stops: StopScope
@@ -92,8 +93,8 @@ class GroupWithdrew(NamedTuple):
 class GroupWaiting(NamedTuple):
     """From the server: there is no quorum yet.
 
-    ``ranks`` lists the ranks that have not sent a request yet. Once all have, ``waiting`` holds the
-    lighthouse's reason for the wait.
+    ``ranks`` lists the ranks that have not sent their request. If there are none, ``waiting`` says why the
+    lighthouse has not formed a quorum.
     """
 
     round: UInt63

@@ -1,8 +1,8 @@
-"""Messages between a guard and its workers.
+"""Messages between a guard (ProcGuard's process supervisor) and its workers.
 
-A kind number identifies a message's type on the wire. The guard reuses the lighthouse's ``Hello`` and
-heartbeat exchange, with the same kind numbers. ``Command`` and ``Answer`` have kind numbers that no other
-ProcGuard protocol uses, so a frame sent to the wrong port is rejected instead of misread.
+Workers register and send heartbeats with the same messages that replicas send to the lighthouse (the quorum
+server). ``Command`` and ``Answer`` have type codes that no other ProcGuard protocol uses, so they are
+rejected rather than misread if they reach the wrong port.
 """
 
 from __future__ import annotations
@@ -25,18 +25,17 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF, PROTOCOL_VERSION
 
 JOB = "guard"
-"""The ``job_id`` in a worker's Hello. The Hello's ``replica_id`` is the worker ID."""
+"""Workers register with this ``job_id``, and with their worker ID as ``replica_id``."""
 START_VARIABLE = "PROCGUARD_START"
 """The environment variable that tags every worker and its descendants.
 
-A guard adds a unique token each time it starts a worker. If guards are nested, the variable holds one token
-per guard, separated by ``:``.
+A guard appends a unique tag each time it starts a worker. Nested guards each append one, separated by ``:``.
 """
 LISTENER = "listener"
-"""The last token of ``START_VARIABLE`` in the environment of a listener (a trainer's monitor process).
+"""Appended to ``START_VARIABLE`` for a listener, the helper process that monitors a trainer.
 
-This token keeps a guard from killing the listener as an orphan. A listener deliberately outlives its trainer
-to report the exit to the lighthouse, and then exits.
+A listener outlives its trainer in order to report the exit. The tag keeps the guard from killing it as an
+orphan.
 """
 
 

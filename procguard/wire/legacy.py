@@ -1,6 +1,7 @@
-"""Recognizes peers of release b3093b4, which silently drop messages with fields added in later releases.
+"""Detects peers that run the incompatible release b3093b4, so that the user is told to upgrade them.
 
-That release uses the same protocol version number, so it is identified by the length of its records.
+That release has the same protocol version number as later ones, but silently drops messages that have extra
+fields. It can be recognized only by the number of fields in its own messages.
 """
 
 from __future__ import annotations
@@ -12,15 +13,15 @@ from procguard.wire.protocol import KIND_OF, PROTOCOL_VERSION
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
 LIGHTHOUSE_PROBE = msgpack.encode([PROTOCOL_VERSION, KIND_OF[SnapshotRequest], "\0version"])
-"""A lighthouse of any release answers this with an empty ``Snapshot``."""
+"""A status request that every release of the lighthouse (the quorum server) replies to."""
 GUARD_PROBE = msgpack.encode([PROTOCOL_VERSION, KIND_OF[Heartbeat], bytes(16), [0, 0], False, False, 0, 0, 0])
-"""A guard of any release answers this heartbeat from an unknown process with ``HelloWanted``."""
+"""A dummy heartbeat that every release of the guard (the process supervisor) replies to."""
 
 _LEGACY_RECORDS = {
     KIND_OF[Hello]: (Hello._fields.index("process"), 4),
     KIND_OF[Snapshot]: (Snapshot._fields.index("settings"), 5),
 }
-"""By message kind: the index of a nested record, and how many fields that record has in release b3093b4."""
+"""Maps a message type to ``(index, length)``. In b3093b4, the field at ``index`` has ``length`` items."""
 _split = msgpack.Decoder(list[Raw]).decode
 
 
@@ -35,7 +36,7 @@ def is_legacy(frame: bytes) -> bool:
 
 
 def version_mismatch(peer: str) -> str:
-    """Describe the mismatch and the upgrade step for ``peer``, such as ``"the lighthouse"``."""
+    """Return an error message that tells the user to upgrade ``peer``, such as ``"the lighthouse"``."""
     return (
         f"version mismatch: {peer} runs ProcGuard b3093b4, which cannot communicate with later releases. "
         f"Upgrade ProcGuard for {peer} and restart it (see docs/deployment/upgrading.md)"

@@ -1,8 +1,11 @@
-"""Messages between a trainer and its listener, the process that monitors it and sends its heartbeats.
+"""Messages between a trainer and its listener.
 
-Both run on the same machine and the same version. Messages are still validated, because a trainer may crash
-while writing one. An ``epoch`` is the lighthouse's generation number, which increases with every start. An
-*incarnation* of a replica lasts from when it joins until it fails or leaves.
+The *listener* is a helper process that sends the trainer's heartbeats to the lighthouse (the quorum server),
+and forwards the lighthouse's failure notifications. Messages are validated even though both sides run the
+same release, because a trainer may crash in the middle of a write.
+
+An *epoch* identifies one start of the lighthouse. An *incarnation* of a replica lasts from when it joins the
+job until it fails or leaves.
 """
 
 from __future__ import annotations
@@ -29,20 +32,21 @@ LINK_VERSION = 1
 
 
 class Joining(NamedTuple):
-    """From the trainer: it is about to join with this Hello, so a crash from now on must be reported."""
+    """From the trainer: it is about to join the job. From now on, the listener must report a crash."""
 
     hello: Hello
 
 
 class Joined(NamedTuple):
-    """From the trainer: send heartbeats for its new incarnation, and forward notifications after ``seq``."""
+    """From the trainer: it has joined the job, so the listener must start sending heartbeats."""
 
     hello: Hello
     notice_port: UInt63
     seq: UInt63
+    """The listener forwards the notifications that follow this sequence number."""
     settings: Settings
     serve_at: Text
-    """The address at which to open the server that the replica group's ranks connect to. Empty for none."""
+    """The host on which the listener starts the server that coordinates the replica's ranks, or empty."""
 
 
 class InQuorum(NamedTuple):
@@ -57,26 +61,26 @@ class UncaughtError(NamedTuple):
 
     text: Text
     exit_code: UInt63 | None = None
-    """The exit code, set only if other threads delay the exit. The listener then reports the exit early."""
+    """Set if other threads delay the process's exit. The listener then reports the crash without waiting."""
 
 
 class StopListener(NamedTuple):
-    """From the trainer: exit, because the trainer has left the job or has replaced this listener."""
+    """From the trainer: the listener must exit, because it was replaced or the trainer has left the job."""
 
 
 class Ready(NamedTuple):
-    """From the listener: it has subscribed and is sending heartbeats. It will miss no later notification."""
+    """From the listener: it is sending heartbeats and has subscribed to failure notifications."""
 
 
 class PeerNotices(NamedTuple):
-    """From the listener: the lighthouse of this epoch reports that these members have failed or left."""
+    """From the listener: other replicas have failed or left."""
 
     epoch: UInt63
     notices: tuple[Notice, ...]
 
 
 class IncarnationEnded(NamedTuple):
-    """From the listener: the lighthouse of this epoch has ended the trainer's own incarnation."""
+    """From the listener: the lighthouse has removed the trainer's own replica from the job."""
 
     epoch: UInt63
     incarnation: Incarnation
@@ -84,26 +88,26 @@ class IncarnationEnded(NamedTuple):
 
 
 class ExcludedFromQuorum(NamedTuple):
-    """From the listener: the other replicas continue in this quorum without the trainer."""
+    """From the listener: the quorum ``quorum_id`` does not include the trainer's replica."""
 
     quorum_id: QuorumId
 
 
 class RegroupPublished(NamedTuple):
-    """From the listener: a standing quorum (one that is reused across steps) has ended or is due to end."""
+    """From the listener: the trainer must stop reusing its quorum, either now or at a given step."""
 
     regroup: Regroup
 
 
 class LighthouseContact(NamedTuple):
-    """From the listener: it has forwarded everything that the lighthouse had published by ``at``."""
+    """From the listener: all notifications published before ``at`` have been forwarded."""
 
     at: Seconds
-    """Monotonic time, which all processes on a machine share."""
+    """A ``time.monotonic()`` value, which is comparable between processes on one machine."""
 
 
 class LighthouseUnavailable(NamedTuple):
-    """From the listener: the lighthouse has become unreachable or reachable again."""
+    """From the listener: the lighthouse has become unreachable (``is_away``), or is reachable again."""
 
     is_away: bool
 

@@ -1,17 +1,17 @@
-"""The messages between members and the lighthouse, and the records that all messages share.
+"""The messages between replicas and the lighthouse (the quorum server), and their shared field types.
 
-A *member* is a replica that has joined a job. Its *listener* is a helper process or thread that sends its
-heartbeats and receives failure notifications. A *token* is a random ID of one registered process. The *epoch*
-is a number that increases with every start of the lighthouse, and is unrelated to training epochs. A
-*round* is one quorum request of a member. A *standing quorum* is a quorum that its members reuse for many
-steps, and a *formation* is one uninterrupted period of that reuse.
+- A *member* is a replica that has joined a job. If it has several ranks, a *group server* on rank 0
+  coordinates them.
+- A *listener* is a helper process or thread that sends a rank's heartbeats and receives notifications.
+- A *token* is the random ID of a registered process.
+- The *epoch* increases with every start of the lighthouse. It is unrelated to training epochs.
+- A *round* is the sequence number of a member's quorum request.
+- A *standing quorum* is reused for many steps, without a request per step.
+- An *observer* is a starting replica that fetches the training state before it joins a quorum.
+- A *quarantined* replica is suspected of being faulty. It runs trial steps alone, which never commit.
 
-Messages for elastic agents and dashboards are in separate modules, and ``protocol`` lists them all. Every
-message is a ``NamedTuple``: immutable, without a ``__dict__``, and already an array of fields for msgpack.
-Messages of different kinds can compare equal as tuples, so dispatch on the type.
-
-Each field's annotation holds its bounds, which ``codec`` enforces, so no field is a plain ``int``, ``float``,
-``str`` or ``bytes``. No message carries wall-clock time, because the clocks of two hosts are never compared.
+Messages of different types can compare equal as tuples, so dispatch on the type. Every field's annotation
+must declare its bounds, which ``codec`` enforces. No message carries wall-clock time.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ It must equal the highest level in ``capabilities.ADDED_VALUES``.
 """
 DEFAULT_PORT = 29510
 FRAME_BYTES_MAX = 1 << 20
-"""The size limit for a member's frames. The lighthouse's answers, such as a large quorum, may exceed it."""
+"""The size limit for messages to the lighthouse. Its replies, such as a large quorum, may exceed this."""
 ANSWER_BYTES_MAX = 1 << 26
 DATA_BYTES_MAX = 1 << 16
 NAMED_MAX = 6
-"""The maximum number of replicas that one message names."""
+"""Lists of replica names in status and error messages are truncated to this length."""
 BROKEN_QUORUM = (1 << 32) + 1
-"""The amount that is added to ``commit_failures`` when a quorum was invalidated before its step began.
+"""Added to ``commit_failures``, instead of 1, when a quorum is invalidated before its step begins.
 
-Like a failed commit, the increase forces a new quorum ID and a different peer to heal from. Unlike a failed
-commit, it is not counted as a lost step. The number of failed commits is ``commit_failures % BROKEN_QUORUM``.
+Any increase of that field forces a new quorum ID and a different peer to heal from. This large increment does
+so without counting as a failed commit, because failed commits are counted modulo ``BROKEN_QUORUM``.
 """
 STOP_DEADLINE_S = 5.0
-"""The total time that a stopping replica waits for its peers. Schedulers often kill it after 30 seconds."""
+"""How long a stopping replica waits for its peers. Well below the 30 s grace period of many schedulers."""
 QUORUM_NUMBER_BITS = 21
 EPOCH_MAX = (1 << (63 - QUORUM_NUMBER_BITS)) - 1
 
@@ -66,31 +66,33 @@ R = TypeVar("R", bound=tuple[Any, ...])
 
 
 def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
-    """Declare the trailing fields of a record that older peers do not send.
+    """Class decorator that names the trailing fields that older peers do not send.
 
-    If a frame lacks one of these fields, the decoder uses the field's default. All other fields are required
-    in a frame, even if the constructor has a default for them.
+    The decoder fills in their defaults. It requires all other fields, even those that have a default.
     """
 
     def declare(record: type[R]) -> type[R]:
         defaults = record._field_defaults  # type: ignore[attr-defined]
         for name in defaults.keys() - set(names):
-            # msgspec reads ``_field_defaults``. The constructor keeps a separate copy of the defaults.
+            # Removing a default here affects only msgspec, because the constructor has its own copy.
             del defaults[name]
         if "capability_level" in defaults:
-            defaults["capability_level"] = 0  # the level of a peer that announces none
+            defaults["capability_level"] = 0  # a peer that sends no capability level has level 0
         return record
 
     return declare
 
 
 def clipped(text: str, length_max: int = TEXT_MAX) -> str:
-    """Return ``text`` as valid UTF-8 that fits into a ``Text`` field."""
+    """Truncate ``text`` and replace any characters that cannot be encoded as UTF-8."""
     return text[:length_max].encode(errors="replace").decode()
 
 
 class Incarnation(NamedTuple):
-    """Identifies one membership of a replica. The replica gets a greater incarnation each time it rejoins."""
+    """Identifies one period of a replica's membership in a job.
+
+    It increases each time the replica rejoins.
+    """
 
     epoch: UInt63
     number: UInt63
@@ -100,22 +102,19 @@ class Incarnation(NamedTuple):
 
 
 class QuorumId(NamedTuple):
-    """Identifies a quorum. The ID changes when the members change or a commit fails.
-
-    An earlier ID is never assigned again, even after a lighthouse restart.
-    """
+    """Changes when a quorum's members change or a commit fails. Never reused, even across restarts."""
 
     epoch: UInt63
     number: UInt63
 
     @property
     def packed(self) -> int:
-        """Both fields packed into one order-preserving int64, for libraries that need a single integer."""
+        """The ID as an order-preserving int64, for libraries that need a single integer."""
         return self.epoch << QUORUM_NUMBER_BITS | self.number
 
     @classmethod
     def of_packed(cls, packed: int) -> QuorumId:
-        """Unpack an ID, so that it can be displayed the way the lighthouse displays it."""
+        """The inverse of ``packed``."""
         return cls(packed >> QUORUM_NUMBER_BITS, packed & ((1 << QUORUM_NUMBER_BITS) - 1))
 
     def __str__(self) -> str:
@@ -136,7 +135,7 @@ class Process(NamedTuple):
 
 
 class CauseKind(IntEnum):
-    """Why a membership ended."""
+    """Why a replica stopped being a member of its job."""
 
     LEFT = 0
     """The replica announced that it was leaving, exited with code 0, or exited on a termination signal."""
@@ -150,11 +149,11 @@ class CauseKind(IntEnum):
     STALLED = 6
     """The process made no progress, or kept its peers waiting, for too long."""
     SUPERSEDED = 7
-    """A newer incarnation took the replica ID."""
+    """The replica was replaced by a newer incarnation with the same replica ID."""
     LOST_IN_RESTART = 8
     """The replica did not reconnect with all of its ranks in time after a lighthouse restart."""
     OPERATOR = 9
-    """An operator evicted the replica with a ``Kill`` request."""
+    """An operator sent a ``Kill`` request."""
 
 
 _IN_WORDS = {
@@ -173,7 +172,7 @@ _IN_WORDS = {
 
 @optional_fields()
 class Cause(NamedTuple):
-    """Why a membership ended, with details. ``text`` is, for example, the trainer's exception."""
+    """A ``CauseKind`` with details. ``text`` is, for example, the trainer's exception."""
 
     kind: CauseKind
     exit_code: UInt63 | None = None
@@ -183,7 +182,7 @@ class Cause(NamedTuple):
 
     @property
     def is_suspicion(self) -> bool:
-        """Whether the failure is only suspected. A member that is alive can rejoin without a restart."""
+        """Whether the process may still be alive, in which case it can rejoin without a restart."""
         return self.kind not in (CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED)
 
     def __str__(self) -> str:
@@ -206,13 +205,12 @@ class Phase(IntEnum):
     COMPUTE = 1
     """Running the training script's own code, such as data loading or the forward and backward passes."""
     QUORUM = 2
-    """Waiting for a quorum to form."""
     COLLECTIVE = 3
     """Waiting for peers in a collective or in the commit vote."""
     HEAL = 4
     """Sending training state to a peer, or fetching and loading a peer's state."""
     PAUSED = 5
-    """In a declared pause, such as a ``pause_progress()`` block."""
+    """The script has suspended the progress timeout, for example with ``pause_progress()``."""
 
 
 PHASE_SIGNALS = dict.fromkeys(Phase, Signal.PAUSE) | {
@@ -224,18 +222,16 @@ PHASE_SIGNALS = dict.fromkeys(Phase, Signal.PAUSE) | {
 
 @optional_fields("formation", "lease_s")
 class QuorumClaim(NamedTuple):
-    """A member's last quorum, reported to a lighthouse that may have restarted."""
+    """A member's last quorum, from which a restarted lighthouse recovers. See ``Quorum`` for the fields."""
 
     quorum_id: QuorumId
     members: tuple[tuple[Name, Incarnation], ...]
     formation: UInt63 = 0
-    """The standing quorum's formation number, or 0 if the quorum is valid for only one step."""
     lease_s: Seconds = 0.0
-    """How long a member reuses the quorum without hearing from the lighthouse."""
 
 
 class Claim(NamedTuple):
-    """A member's request to continue with its existing incarnation. A claim never creates an incarnation."""
+    """Sent by a member that reconnects, in order to keep its existing incarnation."""
 
     incarnation: Incarnation
     quorum: QuorumClaim | None
@@ -252,15 +248,15 @@ class Provenance(NamedTuple):
     """Identifies one start of the group. All of its ranks share the value, and a restart changes it."""
     is_restart: bool = False
     exited_attempt: Text = ""
-    """The last attempt whose script exited deliberately, rather than by a signal or an exception."""
+    """The last ``attempt`` in which the script exited on its own, without a signal or an exception."""
 
 
 @optional_fields("capability_level", "provenance", "rounds", "has_auto_timeout")
 class Hello(NamedTuple):
-    """Registers a process. The process joins the job, or keeps its existing incarnation if ``claim`` is set.
+    """Registers a process with the lighthouse. Without a ``claim``, the process joins the job as new.
 
-    A trainer's Hello has an empty ``topic``. A listener's Hello has a topic that no other process subscribes
-    to. When that subscription ends, the lighthouse knows that the listener has disconnected.
+    Only a listener sets ``topic``, to a private ZeroMQ topic that it subscribes to. The lighthouse detects a
+    disconnected listener by the loss of that subscription.
     """
 
     job_id: Name
@@ -274,9 +270,9 @@ class Hello(NamedTuple):
     claim: Claim | None = None
     topic: Topic = b""
     group_address: Text = ""
-    """The address of the group server that this process runs (rank 0's session), or empty."""
+    """The group server's address, if this process runs it."""
     epoch: UInt63 = 0
-    """The highest epoch that the sender has seen. A lighthouse with a lower epoch increases its own."""
+    """The highest epoch that the sender has seen. The lighthouse raises its own epoch if it is lower."""
     min_replicas: UInt63 = 0
     progress_timeout_s: Seconds = 0.0
     """0 disables the timeout."""
@@ -285,14 +281,11 @@ class Hello(NamedTuple):
     rounds: UInt63 = 0
     """The number of quorum requests that the rank has made. Nonzero if it rejoins without restarting."""
     has_auto_timeout: bool = False
-    """Whether ``progress_timeout`` is "auto".
-
-    If so, ``progress_timeout_s`` is only a fallback, for example for a lighthouse that lacks "auto".
-    """
+    """Whether the progress timeout is derived from step times. ``progress_timeout_s`` is then a fallback."""
 
 
 class StopScope(IntEnum):
-    """What stops gracefully after a step."""
+    """The scope of a graceful stop, which takes effect at the end of a step."""
 
     NONE = 0
     GROUP = 1
@@ -306,18 +299,15 @@ class Heartbeat(NamedTuple):
     token: Token
     incarnation: Incarnation
     threaded: bool
-    """Whether the heartbeats come from a thread in the trainer's own process, which the GIL can delay.
-
-    If True, ``Settings.thread_heartbeat_timeout_s`` applies instead of the normal heartbeat timeout.
-    """
+    """Whether the listener is a thread, which the GIL can delay. If so, a separate timeout applies."""
     stopped: bool
     """Whether the trainer is stopped by a signal (process state T), as opposed to a debugger (state t)."""
     phase: Phase
     progress: UInt63
-    """A counter that increases whenever the trainer makes progress. It is used to detect hangs."""
+    """A counter that increases whenever the trainer makes progress, for hang detection."""
     step: UInt63
     stops: StopScope = StopScope.NONE
-    """The stop that the trainer requests, for example after a signal."""
+    """Whether the trainer requests a graceful stop, for example after a signal."""
 
 
 class Rank(NamedTuple):
@@ -328,7 +318,7 @@ class Rank(NamedTuple):
 
 
 class Failure(IntEnum):
-    """Why a step failed on one rank. A greater value is more specific about the cause."""
+    """Why a step failed on one rank. Greater values are more specific about the cause."""
 
     NONE = 0
     PEER = 1
@@ -336,7 +326,7 @@ class Failure(IntEnum):
     TIMEOUT = 2
     """A peer did not arrive in time."""
     HEAL = 3
-    """The state could not be fetched."""
+    """The training state could not be fetched from a peer."""
     LOCAL = 4
     """The training loop reported an error."""
 
@@ -346,30 +336,27 @@ class StepReport(NamedTuple):
     """A replica's report about its last step, sent with its next quorum request."""
 
     accepts_probes: bool = False
-    """Whether the handle of the replica's process group is a TCP address that accepts test connections."""
+    """Whether peers may open TCP connections to ``Rank.handle`` to test the network."""
     quorum: UInt63 = 0
-    """The ID of the step's quorum, as returned by ``QuorumId.packed``.
-
-    0 before the first step, and after a quorum that was formed for a quarantined replica or for observers.
-    """
+    """The step's ``QuorumId.packed``. 0 before the first step, or if ``Quorum.is_trial`` was true."""
     failure: Failure = Failure.NONE
     error: Text = ""
     silent_peers: tuple[Name, ...] = ()
     """The first few replicas that did not respond while the process group was connecting."""
     compute_s: Seconds = 0.0
-    """Time in the step that was not spent waiting or in a declared pause."""
+    """The step's duration, excluding waits and pauses."""
     timeout_s: Seconds = 0.0
     nonfinite_steps: UInt63 = 0
-    """Consecutive steps in which the replica's gradients were excluded as non-finite."""
+    """The number of consecutive steps in which the replica's gradients were dropped due to NaN or Inf."""
     has_healed: bool = False
     batch: UInt63 | None = None
-    """The batch's job-wide number. Set if the step failed and a data loader reported the batch's indices."""
+    """The job-wide index of the failed step's batch. None if the step succeeded or the batch is unknown."""
     samples: Text = ""
     """The first sample indices of the batch, for display. Set only if ``failure`` is ``LOCAL``."""
     serves_observers: bool = False
-    """Whether the replica can send its state to observers: starting replicas that are not in a quorum yet."""
+    """Whether the replica can send its training state to observers."""
     observes: bool = False
-    """Whether the replica is an observer, which requests the job's state but not membership in a quorum."""
+    """Whether the replica is an observer."""
     waited_s: Seconds = 0.0
     """The time that the step spent waiting in collectives. Set only for a failed step."""
 
@@ -381,25 +368,24 @@ class Participant(NamedTuple):
     replica_id: Name
     incarnation: Incarnation
     round: UInt63
-    """The sequence number of the request. A request that repeats a number gets the same answer again."""
+    """Makes the request idempotent: a retry with the same number gets the same reply."""
     step: UInt63
     committed_in: UInt63
-    """Packed id of the quorum in which ``step`` was committed; 0 before the first commit."""
+    """The ``QuorumId.packed`` of the quorum that committed ``step``, or 0 before the first commit."""
     world_size: UInt63
     address: Text
     """The replica's host. A torchft ``LighthouseClient`` sends a manager address instead."""
     shrink_only: bool
     commit_failures: UInt63
     data: Opaque
-    """Data for the other members, such as a description of the replica's model and data."""
+    """An opaque payload for the other members, such as a description of the replica's model and dataset."""
     ranks: tuple[Rank, ...]
     can_stand: bool = False
-    """Whether the member supports standing quorums, which are reused without a request per step."""
+    """Whether the member supports standing quorums."""
     stops: StopScope = StopScope.NONE
     stop_reason: Text = ""
-    """A human-readable reason for the stop, or empty."""
     report: StepReport | None = None
-    """Set only in a request, not in a quorum. Earlier releases send None."""
+    """Omitted from the entries of a quorum, and by earlier releases."""
 
     @property
     def gave_up_step(self) -> bool:
@@ -407,24 +393,21 @@ class Participant(NamedTuple):
         return 0 < self.commit_failures < BROKEN_QUORUM
 
     def stop_deadline(self, now: float) -> float:
-        """Return when a replica that is stopping withdraws this request."""
+        """Return the time at which a stopping replica gives up on this quorum request."""
         return now + max(0.0, STOP_DEADLINE_S - (self.report.waited_s if self.report else 0.0))
 
 
 class QuorumRequest(NamedTuple):
     token: Token
     ttl_s: Seconds
-    """How long the request stays valid. 0 withdraws the request for this round."""
+    """How long the request stays valid. Send 0 to withdraw it."""
     participant: Participant
 
 
 class LeaveReason(IntEnum):
-    """Why a replica leaves its job."""
-
     UNSTATED = 0
     """The replica exited with code 0 without calling ``shutdown()``, or runs an earlier release."""
     FINISHED = 1
-    """The replica completed its training loop."""
     STOPPED = 2
     """This replica stopped gracefully before the end of training."""
     JOB_STOPPED = 3
@@ -441,7 +424,7 @@ class Leave(NamedTuple):
 
 
 class Blocked(NamedTuple):
-    """A rank's request to evict its replica, because the replica's other ranks are stuck in a failed step."""
+    """From a rank: asks for its replica to be evicted, because other ranks are stuck in a failed step."""
 
     token: Token
     incarnation: Incarnation
@@ -450,7 +433,7 @@ class Blocked(NamedTuple):
 
 @optional_fields("step")
 class Obituary(NamedTuple):
-    """An exit report: the kernel confirms that the process given by ``token`` or ``process`` has exited."""
+    """Reports that a process has definitely exited. Either ``token`` or ``process`` identifies it."""
 
     job_id: Name
     token: Annotated[bytes, Meta(max_length=16)]
@@ -462,7 +445,7 @@ class Obituary(NamedTuple):
 
 @optional_fields("asked_at")
 class Resync(NamedTuple):
-    """A listener's request for all notifications after ``seq``, to catch up or to confirm it missed none."""
+    """From a listener: requests any ``NoticeBatch`` after ``seq`` that it may have missed."""
 
     token: Token
     epoch: UInt63
@@ -472,13 +455,13 @@ class Resync(NamedTuple):
 
 
 class Lookup(NamedTuple):
-    """A rank's request for the address of its group's server on rank 0."""
+    """From a rank: requests the address of its group server."""
 
     token: Token
 
 
 class AnswerWanted(NamedTuple):
-    """A new group server's request to resend the quorum that the old server got for ``round``, if any."""
+    """From a restarted group server: asks the lighthouse to resend its reply to quorum request ``round``."""
 
     token: Token
     incarnation: Incarnation
@@ -486,7 +469,7 @@ class AnswerWanted(NamedTuple):
 
 
 class Kill(NamedTuple):
-    """An operator's request to evict one incarnation. Repeating it cannot affect a later incarnation."""
+    """An operator's request to evict a replica. It names the incarnation, so a retry is harmless."""
 
     job_id: Name
     replica_id: Name
@@ -519,10 +502,9 @@ class Settings(NamedTuple):
     standing_lease_s: Seconds = 0.0
     """How long a member reuses its quorum without hearing from the lighthouse. 0 disables reuse."""
     observer_wait_s: Seconds = 0.0
-    """How long an observer waits for its peers to reach a step boundary and send their state.
+    """How long an observer waits for a peer's state. 0 if the lighthouse does not support observers.
 
-    An observer is a starting replica that fetches the job's state before it joins a quorum. The lighthouse
-    adds a multiple of the step time to this wait. 0 means that the lighthouse does not support observers.
+    The lighthouse adds a multiple of the step time, because peers send their state only between steps.
     """
 
 
@@ -550,11 +532,11 @@ class Rejection(IntEnum):
     FULL = 4
     """The lighthouse has reached its limit on jobs or members."""
     RUN_CONFLICT = 5
-    """The node's settings conflict with those of another node in the run, or its node rank is taken."""
+    """An elastic agent's settings conflict with those of another node, or its node rank is taken."""
 
 
 class Rejected(NamedTuple):
-    """Rejects a Hello. ``host`` and ``pid`` identify the process that holds the replica ID."""
+    """Rejects a ``Hello``. With ``ID_IN_USE``, ``host`` and ``pid`` identify the process that has the ID."""
 
     reason: Rejection
     text: Text
@@ -563,7 +545,7 @@ class Rejected(NamedTuple):
 
 
 class Rejoin(NamedTuple):
-    """The incarnation has ended. The member aborts, stops heartbeats, and rejoins at ``start_quorum``."""
+    """Tells a member that it was removed from the job. It aborts its step, and rejoins for the next one."""
 
     token: Token
     incarnation: Incarnation
@@ -571,42 +553,39 @@ class Rejoin(NamedTuple):
 
 
 class HelloWanted(NamedTuple):
-    """Requests a Hello with a claim, because the lighthouse does not know the token, as after a restart."""
+    """Asks an unknown process to resend its ``Hello``, typically after a lighthouse restart."""
 
     epoch: UInt63
 
 
 class BadBatch(NamedTuple):
-    """A batch on which steps fail, whichever replica processes it."""
+    """A batch that makes the step fail on any replica that processes it."""
 
     number: UInt63
     text: Text
     is_certain: bool
-    """Whether the batch is known to be the cause. False if, for example, all batches of the step fail."""
+    """False if the batch is only a suspect, for example because all batches of the step fail."""
 
 
 @optional_fields("loss", "observers")
 class Directive(NamedTuple):
-    """The lighthouse's instructions to replicas that send step reports."""
+    """Instructions that the lighthouse attaches to a quorum, for replicas that send a ``StepReport``."""
 
     quarantine: Text = ""
-    """The reason why the replica is quarantined, or empty.
-
-    A quarantined replica is the only member of its quorum. It runs a trial step that does not commit.
-    """
+    """Why the quorum's only member is quarantined, or empty if it is not."""
     must_exit: bool = False
-    """The quarantined replica will not be readmitted."""
+    """Whether the quarantined replica must exit, because it will not be readmitted."""
     batch_shift: UInt63 = 0
-    """The number of positions by which the step's batches are rotated among the contributing replicas."""
+    """Rotates the batches among the replicas on a retry, to distinguish a bad batch from a bad replica."""
     bad_batches: tuple[BadBatch, ...] = ()
     lost_step: UInt63 = 0
-    """The step that the job had already reached, if this quorum starts from an earlier step. Otherwise 0."""
+    """The highest step that the job has reached, if this quorum starts from an earlier one. Otherwise 0."""
     is_late: bool = False
-    """Whether the job ended at ``lost_step`` without this quorum's members. If so, they must not train."""
+    """Whether this quorum's members joined after the job had already ended. If so, they must not train."""
     loss: Text = ""
-    """A message that explains why the job rolled back, or why the members must not train (``is_late``)."""
+    """A user-facing explanation of ``lost_step`` or ``is_late``."""
     observers: tuple[Name, ...] = ()
-    """The starting replicas that fetch the other members' state. If not empty, the quorum runs no step."""
+    """If not empty, the quorum runs no step, and only sends the training state to these observers."""
 
 
 @optional_fields("formation", "lease_s", "directive")
@@ -616,46 +595,43 @@ class Quorum(NamedTuple):
     participants: tuple[Participant, ...]
     """Sorted by replica_id; the index is the replica rank."""
     formation: UInt63 = 0
-    """The standing quorum's formation number, or 0 if the quorum is valid for only one step.
+    """The sequence number of a standing quorum, or 0 if the quorum is valid for only one step.
 
-    Members reuse a standing quorum until it is invalidated. If the same members then form a quorum again,
-    ``quorum_id`` stays the same and ``formation`` increases.
+    Unlike ``quorum_id``, it increases even if the same members form a quorum again.
     """
     lease_s: Seconds = 0.0
-    """How long a member reuses a standing quorum without hearing from the lighthouse.
-
-    This value applies even if the lighthouse's setting has changed since.
-    """
+    """The value of ``Settings.standing_lease_s`` for this quorum, even if the setting changes later."""
     directive: Directive | None = None
 
     @property
     def is_trial(self) -> bool:
-        """Whether this quorum is for a quarantined replica or for observers. No step commits in either."""
+        """Whether this quorum exists only to test a quarantined replica or to serve observers."""
         return self.directive is not None and bool(self.directive.quarantine or self.directive.observers)
 
     @property
     def claim(self) -> QuorumClaim:
-        """The description of this quorum that its members send to a restarted lighthouse."""
         members = tuple([(p.replica_id, p.incarnation) for p in self.participants])
         return QuorumClaim(self.quorum_id, members, self.formation, self.lease_s)
 
 
 class Regroup(NamedTuple):
-    """Ends one formation of a standing quorum: members request a new quorum after ``at_step`` commits.
+    """Ends a standing quorum: its members must request a new quorum once their step reaches ``at_step``.
 
-    A formation is one period of reuse, numbered by ``Quorum.formation``. A member that is still in an earlier
-    formation must request a new quorum too, whichever step it has reached.
+    Standing quorums with a lower ``formation`` end immediately.
     """
 
     quorum_id: QuorumId
     formation: UInt63
     at_step: UInt63
     is_over: bool
-    """Whether a member has already requested a new quorum, so that the others can abandon their step."""
+    """Whether a member has already left for a new quorum.
+
+    If so, the others can abandon their current step.
+    """
 
     @property
     def order(self) -> tuple[int, int]:
-        """A sort key that is greater for a later formation of the same job."""
+        """A sort key that is greater for a later standing quorum."""
         return self.quorum_id.epoch, self.formation
 
 
@@ -709,9 +685,9 @@ class QuorumWaiting(NamedTuple):
 
 
 class Excluded(NamedTuple):
-    """Notifies a live member that a newer quorum does not include it.
+    """Tells a member that a newer quorum has formed, or is forming, without it.
 
-    Sent only to a member that has no pending quorum request. The quorum may not have formed yet.
+    It is sent only if the member has no pending quorum request.
     """
 
     token: Token
@@ -720,15 +696,14 @@ class Excluded(NamedTuple):
 
 @optional_fields("peer_step")
 class LookedUp(NamedTuple):
-    """The address of this incarnation's group server. It is empty until rank 0 has reported it."""
+    """The reply to a ``Lookup``. ``group_address`` is empty until rank 0 has reported it."""
 
     incarnation: Incarnation
     group_address: Text
     peer_step: UInt63 | None = None
-    """The highest step that another live replica has reached, plus 1 if that replica is requesting a quorum.
+    """The replica can heal from a peer if its own step is below this value. None from an older lighthouse.
 
-    A replica whose step is below ``peer_step`` can heal from a peer. A lighthouse of an earlier release sends
-    no value, which is decoded as None.
+    For example, a peer at step 10 gives a value of 10, or 11 if that peer is waiting for a quorum.
     """
 
 
@@ -740,8 +715,10 @@ class Ack(NamedTuple):
 
 
 class OperatorResult(IntEnum):
+    """The outcome of a ``Kill`` or ``Drain`` request."""
+
     DONE = 0
-    """Also returned if the incarnation had already ended, for any reason."""
+    """The request succeeded, or the replica had already failed or left."""
     NOT_ALLOWED = 1
     """The request was not sent with an operator's key."""
     UNKNOWN = 2
@@ -749,7 +726,7 @@ class OperatorResult(IntEnum):
 
 
 class OperatorAnswer(NamedTuple):
-    """The result of a Kill or a Drain. For a Kill, it is sent after the failure notification."""
+    """The reply to a ``Kill`` or ``Drain``. For a ``Kill``, it is sent after the peers have been notified."""
 
     replica_id: Name
     incarnation: Incarnation
@@ -757,7 +734,7 @@ class OperatorAnswer(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """A notification that one incarnation of a member has failed or left."""
+    """A notification that a member has failed or left."""
 
     replica_id: Name
     incarnation: Incarnation
@@ -783,7 +760,7 @@ class Notice(NamedTuple):
 
 @optional_fields("regroup", "asked_at")
 class NoticeBatch(NamedTuple):
-    """A job's notifications that are published together. ``seq`` numbers the batches within the epoch."""
+    """Notifications that are published together. ``seq`` counts a job's batches within one epoch."""
 
     epoch: UInt63
     seq: UInt63
@@ -791,15 +768,15 @@ class NoticeBatch(NamedTuple):
     regroup: Regroup | None = None
     """The job's latest ``Regroup``, if the listener has not received it yet."""
     asked_at: Seconds = 0.0
-    """The send time of the ``Resync`` that this batch answers, on the listener's clock.
+    """If this batch is the reply to a ``Resync``, that request's ``asked_at``.
 
-    The batch contains everything that was published before that time. The lease of a standing quorum
-    therefore starts at ``asked_at``, not when the batch arrives.
+    The listener is known to be up to date only as of that time. It therefore renews a standing quorum's lease
+    from ``asked_at``, not from the arrival of the batch.
     """
 
 
 class Beacon(NamedTuple):
-    """The ``seq`` of a job's last ``NoticeBatch``, published twice per second to reveal missed batches."""
+    """Announces the latest ``NoticeBatch.seq`` twice per second, so that listeners detect lost batches."""
 
     epoch: UInt63
     seq: UInt63
@@ -812,7 +789,7 @@ class Divergence(NamedTuple):
     odd: tuple[Name, ...]
     """The replicas that differ from the majority, or all compared replicas if there is no majority."""
     majority: tuple[Name, ...]
-    """The replicas whose state counts as correct. Normally, they are over half of the compared replicas."""
+    """The replicas whose state is taken to be correct. Empty if that cannot be determined."""
     healing: tuple[Name, ...]
     """The replicas in ``odd`` that load the majority's state."""
 
@@ -825,14 +802,13 @@ class Divergence(NamedTuple):
 
 
 def _enumerated(names: tuple[str, ...]) -> str:
-    """Format names as ``a, b and c``, truncating long lists."""
     if len(names) > NAMED_MAX:
         names = (*names[: NAMED_MAX - 1], f"{len(names) - NAMED_MAX + 1} more")
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
 def notice_topic(job_id: str) -> bytes:
-    """Return a job's topic. It ends with a terminator, so that ``train`` does not match ``train2``."""
+    """Return a job's ZeroMQ topic. The terminator keeps ``train`` from prefix-matching ``train2``."""
     return job_id.encode() + b"\0"
 
 

@@ -1,6 +1,8 @@
-"""Messages about how a job ends: what launchers report, and what the lighthouse concludes.
+"""Messages with which launchers and the lighthouse (the quorum server) agree on how a job has ended.
 
-A launch is one deliberate start of a job, including all restarts of its replicas.
+A *launcher* is the process on each node that starts and restarts that node's replica groups. A *launch* is
+one start of a job by the user, including all automatic restarts. An *epoch* identifies one start of the
+lighthouse.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ class JobOutcome(IntEnum):
 
     RUNNING = 0
     FINISHED = 1
-    """A replica completed its training loop at the job's newest step."""
+    """An up-to-date replica completed its training loop."""
     STOPPED = 2
     """The job stopped on request before it finished."""
     FAILED = 3
@@ -31,9 +33,9 @@ class Departure(NamedTuple):
     reason: LeaveReason
     step: UInt63
     attempt: Text = ""
-    """Identifies one start of the group. It is equal on all ranks, and changes when the group restarts."""
+    """Identifies one start of the group. All of its ranks share the value, and a restart changes it."""
     exit_code: UInt63 | None = None
-    """The exit code of the group's processes, once it is known."""
+    """The group's exit code, or None if it is not known yet."""
     has_returned: bool = False
     """Whether the group has rejoined with new processes after this departure."""
 
@@ -44,68 +46,64 @@ class OutcomeView(NamedTuple):
 
     outcome: JobOutcome = JobOutcome.RUNNING
     step: UInt63 = 0
-    """The newest committed step."""
+    """The latest committed step."""
     is_final: bool = False
     """Whether the outcome is final. If so, replicas of this launch that rejoin must not train."""
     lost_steps: UInt63 = 0
-    """Committed steps that the job had to repeat. Never decreases while the lighthouse runs."""
+    """The number of committed steps that were rolled back. Never decreases while the lighthouse runs."""
     last_loss: Text = ""
-    """Describes the job's last rollback."""
+    """A description of the job's last rollback."""
     departures: tuple[Departure, ...] = ()
-    """The first few departures that determine the outcome."""
+    """The departures that led to ``outcome``, truncated to the first few."""
 
 
 @optional_fields()
 class GroupReport(NamedTuple):
-    """A replica group as the launcher on one of its nodes sees it."""
+    """The status of one replica group, as reported by a launcher."""
 
     group: Name
     is_restart: bool = False
     step: UInt63 | None = None
-    """The newest step that the group's current attempt has reported."""
+    """The latest step that the group has reported since it last started."""
     departure: Departure | None = None
-    """The departure that the trainer reported to the launcher. The lighthouse may not have received it."""
+    """Relayed from the trainer, in case the trainer's own message did not reach the lighthouse."""
     exit_code: UInt63 | None = None
     """The group's exit code, or None while the group is running or may be restarted."""
 
 
 @optional_fields()
 class LaunchReport(NamedTuple):
-    """The full state of one node's launcher, which the launcher sends periodically."""
+    """A launcher's full state, which it sends to the lighthouse periodically."""
 
     job_id: Name
     launch_id: Name
     serial: UInt63
-    """Increases with each change of ``groups``."""
+    """A version number that increases whenever ``groups`` changes."""
     replicas: UInt63
-    """The number of replicas that the launcher was configured with, across all nodes."""
+    """The configured number of replicas, across all nodes."""
     node_rank: UInt63
     may_be_late: bool
-    """Whether each node generated its own ``launch_id``.
+    """True if the nodes have no common ``launch_id``, so that each generated its own.
 
-    A report with a new ``launch_id`` may then come from a node that started after the others had finished.
+    In that case, an unknown ID may belong to a slow node of a finished launch, rather than to a new launch.
     """
     groups: tuple[GroupReport, ...]
     epoch: UInt63 = 0
-    """The generation number of the lighthouse from which the launcher last received an ``OutcomeView``."""
+    """The epoch of the lighthouse that sent ``known``."""
     known: OutcomeView | None = None
     """The last ``OutcomeView`` that the launcher received. A restarted lighthouse recovers from this copy."""
 
 
 @optional_fields()
 class LaunchStatus(NamedTuple):
-    """The answer to a ``LaunchReport``."""
+    """The lighthouse's reply to a ``LaunchReport``."""
 
     epoch: UInt63
-    """The generation number of the lighthouse that answers."""
     serial: UInt63
-    """The ``serial`` of the report that is answered."""
+    """Echoes ``LaunchReport.serial``."""
     record: OutcomeView | None
-    """The launch's outcome.
-
-    None while the lighthouse cannot tell whether the node belongs to a finished launch or starts a new one.
-    """
+    """None while the lighthouse cannot tell whether the node belongs to a finished launch or a new one."""
     obsolete: tuple[Name, ...] = ()
-    """The reported groups that have nothing left to do."""
+    """The groups that the launcher must stop, because the job has ended without them."""
     others_run: bool = False
-    """Groups on other nodes are still running."""
+    """Whether groups on other nodes are still running."""

@@ -1,6 +1,7 @@
-"""What a process reports to its local supervisor, which is ``procguard-run`` or a guard.
+"""The progress reports that a training process sends to its local supervisor, for hang detection.
 
-A report is a JSON object in an ``sd_notify`` datagram. Earlier releases write it to a named pipe.
+The supervisor is ``procguard-run`` or a guard (ProcGuard's general process supervisor). A report is a JSON
+object in an ``sd_notify`` datagram. Earlier releases write it to a named pipe.
 """
 
 from __future__ import annotations
@@ -15,23 +16,22 @@ PREFIX = "X_PROCGUARD_PROGRESS="
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A progress report. Each one holds the trainer's whole state, so a lost report needs no resending.
+    """A progress report. Each one holds the sender's full state, so lost reports need not be resent.
 
     Attributes:
         step: the step that has just completed.
-        progress: the program has called ``report_progress()`` without a step.
+        progress: 1 if the script called ``report_progress()`` without a step number.
         paused: 1 if the process has suspended the progress timeout.
         waiting: 1 if the process is waiting for a peer.
-        is_healing: a Manager of the process is in a state transfer (``Phase.HEAL``).
-        is_state: the report only updates what the process is doing, and does not count as progress.
-        manager: the Manager's restart timeout in seconds (0 disables it), or None without a Manager. If the
-            peers have continued without this replica, it is restarted after this long without progress. A
-            process with a Manager reports each step and each wait for peers.
-        is_done: the process's last Manager has shut down.
-        collectives: set by the worker hook. True if the process has made progress in its collectives, and
-            False if it no longer has a process group.
-        is_left_behind: the other replicas have continued without this one. Set by the listener, which is the
-            monitor process next to the trainer.
+        is_healing: the process is sending training state to a peer, or loading it from one.
+        is_state: this report is only a status update, and does not count as progress.
+        manager: None unless the process uses ProcGuard's ``Manager``. Otherwise, a timeout in seconds (0
+            disables it): a replica that is left behind is restarted after this long without progress.
+        is_done: every ``Manager`` in the process has shut down.
+        collectives: True if the process has made progress in its collectives, False if it no longer has a
+            process group, and None if this report is not about collectives.
+        is_left_behind: the other replicas have continued without this one. Reported by the trainer's monitor
+            process.
     """
 
     pid: int
@@ -48,7 +48,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def state(self) -> Signal | None:
-        """What the sender's rank is doing, as a ``Watchdog`` event, or None if the report does not say."""
+        """The rank's activity as an input for the progress ``Watchdog``, or None if it is not reported."""
         if self.collectives is not None or self.is_left_behind:
             return None
         if self.paused or self.waiting:
@@ -57,7 +57,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def parse(text: bytes | str) -> Report | None:
-    """Parse a report. Return None for anything else."""
+    """Parse a report, or return None if ``text`` is not a valid one."""
     try:
         return msgspec.json.decode(text, type=Report)
     except (msgspec.DecodeError, UnicodeError, RecursionError):

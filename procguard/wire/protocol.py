@@ -1,4 +1,4 @@
-"""Protocol version 1: the messages, and their kind numbers on the wire."""
+"""The messages to and from the lighthouse (the quorum server), and the type code (*kind*) of each."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Routes for remote launchers, and for listing and removing their workers.
+"""HTTP routes through which the guard (ProcGuard's process supervisor) manages workers on other machines.
 
-A heartbeat request is a long poll that waits for a command. It waits on a future and occupies no thread.
+A *launcher* (``procguard-worker``) runs one worker on a remote machine. It receives the guard's commands by
+long polling the heartbeat route. A pending poll does not occupy a thread.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class RemoteWorkerList(BaseModel):
 
 
 class LauncherRoutes:
-    """The launcher routes. Except for ``_on_command``, use them only on the server's event loop."""
+    """Call these methods only on the server's event loop, except for the thread-safe ``_on_command``."""
 
     def __init__(self, remote: RemoteApi, snapshots: Snapshots, pools: Pools) -> None:
         self._remote = remote
@@ -60,7 +61,7 @@ class LauncherRoutes:
         self._pools = pools
         self._loop: asyncio.AbstractEventLoop | None = None
         self._waiting: dict[str, asyncio.Future[None]] = {}
-        """The pending long poll of each worker. A new poll replaces the old one, which has been abandoned."""
+        """By worker ID. A new poll supersedes the previous one, which the launcher has abandoned."""
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Subscribe to new commands. Call this once the server's event loop is running."""
@@ -74,7 +75,6 @@ class LauncherRoutes:
             self._wake(worker_id)
 
     def router(self) -> APIRouter:
-        """Return a router with these routes."""
         router = APIRouter(prefix="/api", tags=["workers of other machines"])
         router.post("/workers/register")(self.register)
         router.post("/workers/{worker_id}/heartbeat", response_model=HeartbeatAnswer)(self.heartbeat)
@@ -84,7 +84,7 @@ class LauncherRoutes:
         return router
 
     async def register(self, registration: Registration) -> Registered:
-        """Register a launcher and its worker. Repeat after any 410 response."""
+        """Register a launcher and its worker. A launcher that receives HTTP 410 must register again."""
         answer = await self._pools.read(partial(self._remote.register, registration))
         self._snapshots.forget()
         return answer
@@ -94,7 +94,8 @@ class LauncherRoutes:
         answer = self._remote.heartbeat(worker_id, heartbeat)
         if heartbeat.wait_s and not answer.commands and self._loop is not None:
             command = self._command_for(worker_id, self._loop)
-            answer = self._remote.answer(worker_id, heartbeat.received)  # a command may have just arrived
+            # Recheck, in case a command raced with _start_poll
+            answer = self._remote.answer(worker_id, heartbeat.received)
             if not answer.commands:
                 with suppress(asyncio.TimeoutError):
                     await asyncio.wait_for(command, heartbeat.wait_s)
@@ -111,7 +112,7 @@ class LauncherRoutes:
     ) -> LogEnd:
         """Append raw worker output that starts at byte `offset`."""
         content = await request.body()
-        assert len(content) <= LOG_PART_BYTES_MAX  # the ``Gate`` middleware rejects larger bodies
+        assert len(content) <= LOG_PART_BYTES_MAX  # middleware has already rejected larger bodies
         call = partial(self._remote.append_log, worker_id, launcher_id, stream, offset, content)
         return LogEnd(end=await self._pools.use_files(call))
 
@@ -142,9 +143,8 @@ class LauncherRoutes:
         return future
 
     def _on_command(self, worker_id: str) -> None:
-        """Wake the worker's long poll. Thread-safe."""
         if self._loop is not None:
-            with suppress(RuntimeError):  # the loop has closed
+            with suppress(RuntimeError):  # raised if the event loop is closed
                 self._loop.call_soon_threadsafe(self._wake, worker_id)
 
     def _wake(self, worker_id: str) -> None:

@@ -1,4 +1,7 @@
-"""Lighthouse routes. All clients share one cached result of the query that ``procguard status`` uses."""
+"""HTTP routes that show the status of the lighthouse (the quorum server) and evict replicas.
+
+The status is cached, so that the load on the lighthouse does not grow with the number of HTTP clients.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class KillRequest(BaseModel):
 
 
 class ReplicaKilled(BaseModel):
-    """The replica incarnation that was evicted."""
+    """The evicted replica. `incarnation` changes each time that a replica rejoins the job."""
 
     job_id: str
     replica_id: str
@@ -51,14 +54,17 @@ class ReplicaKilled(BaseModel):
 
 
 class SnapshotResult(NamedTuple):
-    """A snapshot of the lighthouse's status, or the reason that there is none."""
+    """The lighthouse's status, or None and an error message."""
 
     snapshot: Snapshot | None
     error: str
 
 
 def no_events() -> APIRouter:
-    """Return an ``/api/events`` stub for a standalone lighthouse. Status 204 stops clients from retrying."""
+    """Return an ``/api/events`` stub for a server that supervises no workers.
+
+    The stub responds with HTTP 204, which stops browsers from reconnecting to the event stream.
+    """
     router = APIRouter(prefix="/api", tags=["lighthouse"])
 
     @router.get("/events", status_code=204)
@@ -69,7 +75,7 @@ def no_events() -> APIRouter:
 
 
 class LighthouseRoutes:
-    """The lighthouse routes. Use them only on the server's event loop."""
+    """Call these methods only on the server's event loop."""
 
     def __init__(self, target: Target | None, pools: Pools) -> None:
         self._target = target
@@ -77,7 +83,6 @@ class LighthouseRoutes:
         self._cached = Cached(self._fetch, AGE_S_MAX)
 
     def router(self) -> APIRouter:
-        """Return a router with these routes."""
         router = APIRouter(prefix="/api", tags=["lighthouse"])
         router.get("/lighthouse", response_model=LighthouseAnswer)(self.lighthouse)
         router.post("/lighthouse/kill")(self.kill)
@@ -85,11 +90,9 @@ class LighthouseRoutes:
 
     @property
     def is_configured(self) -> bool:
-        """Whether a lighthouse is configured."""
         return self._target is not None
 
     async def snapshot_result(self) -> SnapshotResult:
-        """Return the lighthouse's snapshot, cached for up to ``AGE_S_MAX``."""
         return await self._cached.get()
 
     async def lighthouse(self) -> Response:

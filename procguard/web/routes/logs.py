@@ -26,7 +26,11 @@ _TEXT = "text/plain; charset=utf-8"
 
 
 class LogText(BaseModel):
-    """Part of a log, starting at `offset`. Request `next_offset` next. `end` is the log's current end."""
+    """A chunk of a log, starting at byte `offset`.
+
+    To keep reading, pass `next_offset` as the next request's `offset`. `end` is the offset at which the log
+    currently ends.
+    """
 
     worker_id: str
     stream: str
@@ -50,7 +54,6 @@ class LogRoutes:
         self._closing.set()
 
     def router(self) -> APIRouter:
-        """Return a router with these routes."""
         router = APIRouter(prefix="/api", tags=["logs"])
         answers: dict[int | str, dict[str, Any]] = {200: {"content": {_TEXT: {"schema": {"type": "string"}}}}}
         for path in ("/workers/{worker_id}/logs", "/remote-workers/{worker_id}/logs"):
@@ -86,7 +89,6 @@ class LogRoutes:
         return Response(part.content, media_type=_TEXT, headers=headers)
 
     async def _followed(self, read: partial[LogPart], part: LogPart, follow_s: float) -> LogPart:
-        """Poll until there is output or ``follow_s`` has passed, and return the last result."""
         if self._followers >= FOLLOWERS_COUNT_MAX:
             raise ApiError(
                 503, "too many clients are following logs", remedy="omit `follow`, or try again later"
@@ -106,9 +108,9 @@ class LogRoutes:
 
 
 def as_text(worker_id: str, stream: str, part: LogPart) -> LogText:
-    """Decode a log part, replacing invalid UTF-8.
+    """Decode a chunk of a log, replacing invalid UTF-8.
 
-    A partial character at either end is trimmed, unless the part contains nothing else.
+    A multibyte character that is cut off at either end is dropped, unless that would leave the chunk empty.
     """
     content, offset = part.content, part.offset
     if offset:
