@@ -1,12 +1,10 @@
-"""The rendezvous messages between elastic agents and the lighthouse.
+"""The messages between elastic agents and the lighthouse, which acts as their rendezvous server.
 
-A run is the set of nodes that rendezvous with each other. Each node's agent reports its state. From these
-reports the lighthouse forms a round, which is one assignment of group ranks to the nodes.
+A *run* is the set of nodes that rendezvous with each other. A *round* is one completed rendezvous, which
+assigns each node a group rank. When a round is *canceled*, all nodes stop their workers.
 
 A ``token`` is the unique ID of an agent's process. An ``incarnation`` lasts from when a node joins until it
-fails or leaves. An ``epoch`` distinguishes one start of the lighthouse from the next.
-
-Like all messages, these are ``NamedTuple`` classes with bounded fields. See ``messages``.
+fails or leaves. The ``epoch`` increases with every start of the lighthouse.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ class RunLimits(NamedTuple):
 
 @optional_fields()
 class HostedReplica(NamedTuple):
-    """The replica group that a run's workers form."""
+    """Identifies the replica group that the run's workers form, if they are part of a fault-tolerant job."""
 
     job_id: Name
     group: Name
@@ -49,40 +47,34 @@ class NodeOffer(NamedTuple):
     """The requested group rank, or None for any."""
     limits: RunLimits
     keep_alive_s: Seconds = 0.0
-    """How long a node may be silent before it is evicted. With 0, the lighthouse's own timeouts apply."""
+    """The node's heartbeat timeout, or 0 to use the lighthouse's own timeouts."""
     replica: HostedReplica | None = None
 
 
 class RoundNode(NamedTuple):
-    """A node's entry in a round."""
-
     name: Name
     incarnation: Incarnation
     serial: UInt63
-    """The ``serial`` of the ``NodeReport`` in which the node requested to join."""
+    """The ``serial`` of the ``NodeReport`` that carried ``offer``."""
     offer: NodeOffer
 
 
 class RoundId(NamedTuple):
-    """Identifies a round of a run. Later rounds have greater IDs.
+    """Identifies a round. Later rounds have greater IDs.
 
-    ``number`` alone is not unique. A restarted lighthouse restarts the numbering, unless a node reports an
-    earlier round before the next round forms.
+    The ID includes ``epoch`` because ``number`` may start over after a lighthouse restart.
     """
 
     epoch: UInt63
-    """Distinguishes one start of the lighthouse from the next."""
     number: UInt63
 
 
 class RoundAssignment(NamedTuple):
-    """One assignment of group ranks to a run's nodes."""
-
     id: RoundId
     restart_count: UInt63
     """The number of worker failures in this run, across all nodes."""
     nodes: tuple[RoundNode, ...]
-    """The index is the group rank."""
+    """Ordered by group rank."""
 
 
 class RunEnd(IntEnum):
@@ -98,24 +90,24 @@ class Finish(IntEnum):
     """Whether a node's workers have succeeded."""
 
     NOT_YET = 0
-    """The workers have not all succeeded: they have yet to start, are running, or have failed."""
+    """The workers have not started, are still running, or have failed."""
     FOR_NOW = 1
-    """The workers have succeeded, but will restart with all other workers if the round is canceled."""
+    """The workers have succeeded, but will be restarted if the round is canceled, e.g. by another node."""
     FOR_GOOD = 2
     """The workers have succeeded, and will not restart."""
 
 
 class NodeReport(NamedTuple):
-    """The full state of an agent's node. It is repeated until the lighthouse answers."""
+    """A node's full state. The agent resends it until the lighthouse replies."""
 
     token: Token
     incarnation: Incarnation
     serial: UInt63
-    """Increases whenever one of the following fields changes."""
+    """A version number that increases whenever the state changes."""
     round: UInt63
     """The last round that this node was in, or 0 before the first."""
     offer: NodeOffer | None
-    """The node's request to join the next round, if any."""
+    """Set if the node wants to join the next round."""
     finish: Finish
     """Whether the node's workers have succeeded in ``round``."""
     failure: Text
@@ -124,28 +116,28 @@ class NodeReport(NamedTuple):
     """If not ``OPEN``, ends the run for all nodes."""
     end_reason: Text
     claim: RoundAssignment | None
-    """The full assignment of ``round``, from which a restarted lighthouse restores the round."""
+    """The node's copy of the assignment for ``round``, from which a restarted lighthouse recovers."""
 
 
 NOTES_PREFIX = "procguard/notes/"
-"""The key prefix of notes, which are values that the nodes of a run share outside of a round's store.
+"""Keys with this prefix hold one value per node, called a *note*, and remain usable after a round ends.
 
-A SET of one key with this prefix replaces the node's own note. The answer holds all nodes' nonempty notes
-for that key. The answer's ``amount`` is 1 if the lighthouse supports notes. An older lighthouse performs an
-ordinary SET, and answers with ``amount`` 0.
+A SET of such a key works like a non-blocking all-gather: it replaces the sender's note, and returns the
+nonempty notes of all nodes. The reply's ``amount`` is 1, or 0 if the lighthouse is too old to support notes
+and has performed an ordinary SET.
 """
 
 
 class StoreOperation(IntEnum):
     SET = 0
     ADD = 1
-    """Add to a number, which starts at 0, and return the sum."""
+    """Add to a counter, which starts at 0, and return its new value."""
     GET = 2
     """Wait until all keys are set, and return their values."""
 
 
 class StoreRequest(NamedTuple):
-    """An operation on a round's key-value store. It is repeated until the lighthouse answers."""
+    """An operation on a round's key-value store. The agent resends it until the lighthouse replies."""
 
     token: Token
     round: UInt63
@@ -168,7 +160,7 @@ class RoundReason(IntEnum):
     NODES_MISSING = 2
     """Nodes of the last round have yet to stop their workers, or have lost their connection."""
     LAST_CALL = 3
-    """There are enough nodes, and more may come."""
+    """``min_nodes`` have arrived, and the lighthouse waits ``last_call_s`` for more."""
     SETTLING = 4
     """The lighthouse is checking which nodes are alive."""
 
@@ -178,16 +170,16 @@ class RoundWaiting(NamedTuple):
     have: UInt63
     """The number of nodes that are ready to join the next round."""
     need: UInt63
-    """The number of nodes that the lighthouse is waiting to reach, or 0 with ``GOES_ON``."""
+    """The value of ``have`` that the lighthouse is waiting for, or 0 if ``reason`` is ``GOES_ON``."""
     missing: tuple[Name, ...]
 
 
 class RunStatus(NamedTuple):
-    """A run's status. It is broadcast when it changes, and sent in answer to a report."""
+    """A run's status. It is broadcast when it changes, and sent in reply to a ``NodeReport``."""
 
     epoch: UInt63
     answers: UInt63
-    """The ``serial`` of the ``NodeReport`` that this status answers, or 0."""
+    """The ``serial`` of the ``NodeReport`` that this status replies to, or 0."""
     round: RoundId
     """The last round, or (0, 0) if the lighthouse knows of none."""
     called_off: Text
@@ -206,13 +198,11 @@ class RoundFormed(NamedTuple):
 
 
 class StoreAnswer(NamedTuple):
-    """The result of a ``StoreRequest``."""
-
     round: UInt63
     serial: UInt63
     values: tuple[Opaque, ...]
     amount: UInt63
-    """For ADD, the sum. For SET, see ``NOTES_PREFIX``."""
+    """For ADD, the counter's new value. For SET, 1 if ``values`` holds notes (see ``NOTES_PREFIX``)."""
     problem: Text
     """The error message, or empty on success."""
     round_over: bool

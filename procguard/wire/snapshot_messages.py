@@ -1,6 +1,8 @@
-"""The state of a lighthouse and its jobs, as shown to dashboards and scripts.
+"""The status that the lighthouse (the quorum server) reports to dashboards and scripts.
 
-Like all messages, these are ``NamedTuple`` classes with bounded fields. See ``messages``.
+A *member* is a replica that has joined a job. An *incident* is a member's failure or voluntary departure. A
+*health incident* is a problem in which the replicas stay alive, such as a stall. Times are in seconds, and
+``age_s`` is the time since an event.
 """
 
 from __future__ import annotations
@@ -50,38 +52,37 @@ class MemberState(IntEnum):
 
 
 class RankView(NamedTuple):
-    """One process of a member."""
-
     group_rank: UInt63
     suspect: bool
     beat_age_s: Seconds
+    """Time since the rank's last heartbeat."""
     step: UInt63
     phase: Phase
     process: Process
 
 
 class StragglerView(NamedTuple):
-    """A replica that consistently computes for longer than the others."""
+    """A replica that is consistently slower than the others."""
 
     factor: Seconds
     """The straggler's compute time divided by the median compute time of the job's replicas."""
     cost: Share
-    """The share of each step that the other replicas spend waiting for the straggler."""
+    """The fraction of each step that the other replicas spend waiting for the straggler."""
 
 
 class QuarantineView(NamedTuple):
-    """A replica that is kept out of quorums because it prevented commits.
+    """A replica that is excluded from quorums because it caused steps to fail.
 
-    A *probe* is the test for readmission. It checks the results of trial steps that the replica runs alone,
-    and then the replica's connections to its peers.
+    To be readmitted, it must pass a test, which consists of trial steps that it runs alone and a check of its
+    connections to its peers.
     """
 
     reason: Text
     age_s: Seconds
     strikes: UInt63
-    """The number of quarantines and failed probes since the replica last trained without a fault."""
+    """How often the replica was quarantined or failed the test since it last trained without a fault."""
     retry_in_s: Seconds | None
-    """Time until the next probe. None if the replica will not be readmitted and must exit with code 94."""
+    """Time until the next readmission test, or None if the replica is excluded permanently and must exit."""
 
 
 @optional_fields("stop_reason", "compute_s", "straggler", "quarantine")
@@ -89,18 +90,19 @@ class MemberView(NamedTuple):
     replica_id: Name
     state: MemberState
     in_state_s: Seconds
+    """Time since ``state`` last changed."""
     step: UInt63
     incarnation: Incarnation
     group_world_size: UInt63
     ranks: tuple[RankView, ...]
-    """The ranks that have sent a Hello, sorted by group rank."""
+    """The ranks that have registered with the lighthouse, sorted by group rank."""
     waiting: bool
     """Whether the member has a pending quorum request."""
     cause: Cause | None
     stop_reason: Text = ""
     """Why the member is scheduled to stop after its next step, or empty."""
     compute_s: Seconds | None = None
-    """The typical compute time per step of the member's slowest rank, without waits. None if not reported."""
+    """The typical step time of the member's slowest rank, excluding waits. None if not reported."""
     straggler: StragglerView | None = None
     quarantine: QuarantineView | None = None
 
@@ -125,14 +127,15 @@ class DivergenceView(NamedTuple):
 
 
 class IncidentView(NamedTuple):
-    """The effect of one member's failure or departure on its job.
+    """The effect of one incident on its job.
 
-    Times are measured from when the other members were notified of the incident. A field is None until the
-    event that it measures has happened.
+    Unless stated otherwise, times are measured from when the other members were notified. A field is None
+    until its event has happened. If incidents overlap, each one reports the full ``steps_lost`` and
+    ``seconds_lost``.
     """
 
     number: UInt63
-    """Counts the job's incidents since the lighthouse started."""
+    """A per-job sequence number, which resets when the lighthouse restarts."""
     replica_id: Name
     incarnation: Incarnation
     departure: bool
@@ -143,9 +146,8 @@ class IncidentView(NamedTuple):
     hosts: tuple[Text, ...]
     """The first few hosts that the member ran on, or empty if unknown."""
     age_s: Seconds
-    """Time since the notification."""
     silent_s: Seconds
-    """Time from the member's last heartbeat to the notification. Any process exit lies in this interval."""
+    """Time from the member's last heartbeat to the notification: an upper bound on the detection latency."""
     told_count: UInt63
     """The number of ranks that were notified."""
     next_quorum_s: Seconds | None
@@ -155,36 +157,36 @@ class IncidentView(NamedTuple):
     next_step: UInt63 | None
     """The number of the first step that was committed without this member."""
     steps_lost: UInt63
-    """Steps discarded before the next commit. Overlapping incidents report the same steps."""
+    """The number of steps that were discarded before the next commit."""
     seconds_lost: Seconds
-    """Time spent on lost steps or waiting for a quorum. Overlapping incidents report the same time."""
+    """Time spent on discarded steps or waiting for a quorum."""
     healed_s: Seconds | None
-    """Time until the same replica ID had rejoined and was up to date."""
+    """Time until the replica had rejoined and caught up."""
     healed_steps: UInt63 | None
-    """Steps committed from the incident up to and including the step that healed the replica."""
+    """The number of steps that the job committed until the replica had caught up, including that step."""
 
 
 @optional_fields("seconds_settled")
 class CostView(NamedTuple):
-    """What all incidents of a job have cost since the lighthouse started. Nothing is counted twice."""
+    """The total cost of a job's incidents since the lighthouse started. Overlapping losses count once."""
 
     failures: UInt63
     departures: UInt63
     steps_lost: UInt63
     seconds_lost: Seconds
     observed_s: Seconds
-    """Time since the first quorum, excluding the time from a graceful end of the job to its next quorum."""
+    """Time since the job's first quorum. The clock pauses while the job is finished or gracefully stopped."""
     training_ratio: Share | None
     """The effective training time ratio, ``1 - seconds_lost / observed_s``; None before the first quorum."""
     seconds_settled: Seconds | None = None
-    """The part of ``seconds_lost`` that is final and never decreases.
+    """``seconds_lost`` without the estimate for any ongoing outage, so that it never decreases.
 
-    The remainder of ``seconds_lost`` is provisional. None if the lighthouse is from an earlier release.
+    None if the lighthouse is from an earlier release.
     """
 
 
 class RunView(NamedTuple):
-    """An elastic job: its members are agents, which form rendezvous rounds instead of quorums."""
+    """The status of a torchrun-style elastic job, whose members are nodes rather than replicas."""
 
     status: RunStatus
     nodes: tuple[Name, ...]
@@ -192,13 +194,13 @@ class RunView(NamedTuple):
 
 
 class HealthState(IntEnum):
-    """Whether a job commits steps."""
+    """Whether a job is making progress."""
 
     STARTING = 0
     """No step has been committed yet."""
     TRAINING = 1
     PAUSED = 2
-    """A replica has declared a pause, such as an evaluation or a checkpoint."""
+    """A replica has suspended hang detection, for example during an evaluation or a checkpoint."""
     DEGRADED = 3
     """Steps commit, but a replica is missing, quarantined or a straggler."""
     STALLED = 4
@@ -211,7 +213,6 @@ class ThroughputSample(NamedTuple):
     """The steps that were committed in one interval."""
 
     age_s: Seconds
-    """Time since the end of the interval."""
     duration_s: Seconds
     """Always positive."""
     steps: UInt63
@@ -229,10 +230,10 @@ class HealthIncidentView(NamedTuple):
     """A stall, a quarantine, or a batch that failed on several replicas."""
 
     number: UInt63
-    """Counts the job's health incidents since the lighthouse started."""
+    """A per-job sequence number, which resets when the lighthouse restarts."""
     kind: HealthIncidentKind
     replica_id: Text
-    """The replica that was waited for or quarantined. Empty if there is none."""
+    """The replica that caused the stall or was quarantined, or empty."""
     reason: Text
     step: UInt63
     age_s: Seconds
@@ -243,25 +244,23 @@ class HealthIncidentView(NamedTuple):
 
 @optional_fields()
 class HealthView(NamedTuple):
-    """A job's health, judged by its committed steps."""
-
     state: HealthState
     reason: Text
     in_state_s: Seconds = 0.0
     step: UInt63 = 0
     """The number of committed steps."""
     commit_age_s: Seconds | None = None
-    """Time since the last commit. None: this lighthouse has not seen one."""
+    """Time since the last commit, or None if there has been none since the lighthouse started."""
     step_s: Seconds | None = None
     """The usual time per step."""
     stall_after_s: Seconds | None = None
-    """The time without a commit after which the job counts as stalled. Declared pauses are not counted."""
+    """The job counts as stalled after this long without a commit, excluding time in ``PAUSED``."""
     failed_steps: UInt63 = 0
     """Attempted steps that did not commit. Never decreases."""
     goodput: Share | None = None
-    """The fraction of time spent on committed steps, averaged over all replicas that the job should have.
+    """The fraction of the job's total replica time that went into committed steps.
 
-    Stalls, failed steps and missing replicas lower the goodput. None before the first commit.
+    Stalls, failed steps and missing replicas all count as lost time. None before the first commit.
     """
     stalled_s: Seconds = 0.0
     """Total duration of all stalls."""
@@ -270,9 +269,9 @@ class HealthView(NamedTuple):
     stack: Text = ""
     """The Python stack of the first replica in ``waited_for``, innermost frame last, or empty if unknown."""
     history: tuple[ThroughputSample, ...] = ()
-    """Oldest first. Neighboring intervals are merged to keep the number bounded."""
+    """Oldest first. Adjacent samples are merged to bound the length."""
     incidents: tuple[HealthIncidentView, ...] = ()
-    """The most recent health incidents, newest first."""
+    """The most recent ones, newest first."""
     quarantines: UInt63 = 0
     """Number of quarantines since the lighthouse started."""
 
@@ -282,26 +281,26 @@ class JobView(NamedTuple):
     job_id: Name
     min_replicas: UInt63
     seq: UInt63
-    """The sequence number of the job's latest batch of failure notifications."""
+    """The sequence number of the job's latest broadcast of failure notifications."""
     members: tuple[MemberView, ...]
     quorum: QuorumView | None
     waiting: QuorumWaiting | None
     """Why the next quorum has not formed yet."""
     notices: tuple[NoticeView, ...]
     divergence: DivergenceView | None = None
-    """The most recent divergence."""
+    """The last time that replicas were found to have different training states."""
     incidents: tuple[IncidentView, ...] = ()
     """The most recent incidents, newest first."""
     cost: CostView | None = None
-    """The total cost of the job's incidents. None if the lighthouse is from an earlier release."""
+    """None if the lighthouse is from an earlier release."""
     run: RunView | None = None
-    """None unless the job is an elastic run."""
+    """Set only for an elastic job."""
     health: HealthView | None = None
-    """The job's health. None for an elastic run, or if the lighthouse is from an earlier release."""
+    """None for an elastic job, or if the lighthouse is from an earlier release."""
     outcome: OutcomeView | None = None
-    """The job's outcome since it was last started. None for an elastic run or an older lighthouse."""
+    """The outcome of the job's latest launch. None for an elastic job or an older lighthouse."""
     saved: SavedState | None = None
-    """The newest saved state across all replicas. None unless the job uses built-in checkpoints."""
+    """The latest snapshot and checkpoint of any replica. None unless the job uses built-in checkpoints."""
 
 
 class Counter(NamedTuple):
@@ -310,13 +309,10 @@ class Counter(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The lighthouse's state for dashboards and scripts.
-
-    It contains neither checkpoint addresses nor the tokens (unique IDs) that identify the ranks' processes.
-    """
+    """The reply to a ``SnapshotRequest``. It omits checkpoint addresses and the processes' unique tokens."""
 
     epoch: UInt63
-    """The lighthouse's generation number, not a training epoch."""
+    """Increases with every start of the lighthouse. It is not a training epoch."""
     uptime_s: Seconds
     settings: Settings
     jobs: tuple[JobView, ...]
