@@ -1,9 +1,8 @@
-"""The guard's settings models, and the rules that span several keys.
+"""The configuration schema of the guard, ProcGuard's process supervisor.
 
-Each YAML section is a model whose field names are its keys. Durations are in seconds, except
-``communication.adapter_config.timeout``, which is in milliseconds. Rules that relate several keys or workers
-are checked in ``broken_rules`` instead of the models, so that violations are reported even if another part of
-the file is invalid. This module must not inspect the machine; ``worker_requirements`` does that.
+Each YAML section is a pydantic model. Durations are in seconds unless noted. Cross-field validation is done
+in ``broken_rules``, outside the models, so that it still runs when another part of the file is invalid.
+Checks that need the file system belong in ``worker_requirements``.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ WORKERS_COUNT_MAX = 10_000
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR")
 BUILT_IN_ADAPTERS = ("mock", "zmq", "lighthouse")
 ADAPTER_KEYS: Mapping[str, tuple[str, ...]] = {
-    "mock": ("host", "port_base", "timeout"),  # ignored; accepted so that zmq settings stay valid
+    "mock": ("host", "port_base", "timeout"),  # ignored, but lets mock accept a zmq configuration
     "zmq": ("host", "port_base", "timeout"),
     "lighthouse": ("host", "port_base", "timeout", "job_id", "keys"),
 }
@@ -64,7 +63,7 @@ def _host(text: str) -> str:
 
 
 def token_text(text: str) -> str:
-    """Validate that an API token is safe in a header, a cookie, and a URL. Raises ``ValueError``."""
+    """Raise ``ValueError`` unless ``text`` is an API token that is safe in headers, cookies and URLs."""
     if not _TOKEN.fullmatch(text):
         raise ValueError(
             "must be 16 to 200 letters, digits, or - . _ ~; generate one with `openssl rand -hex 32`"
@@ -92,7 +91,6 @@ def _level(text: str) -> str:
 
 
 def _log_format(text: str) -> str:
-    """Accept ``text``, ``json``, or a Python ``logging`` format string."""
     if text not in ("text", "json"):
         try:
             logging.PercentStyle(text).validate()
@@ -214,21 +212,21 @@ class GuardConfig(_Section):
 
 
 def replica_id_of(worker: WorkerConfig) -> str:
-    """Return the ID of the replica that this worker belongs to: from its ``env``, or else its worker ID."""
+    """Return the replica ID that is set in the worker's ``env``, defaulting to the worker ID."""
     return worker.env.get("PROCGUARD_REPLICA_ID") or worker.env.get("REPLICA_ID") or worker.worker_id
 
 
-# --- rules that span several keys ---
+# --- Cross-field validation ---
 
 
 class Broken(NamedTuple):
-    """A conflict between settings that are each valid alone."""
+    """A conflict between settings that are individually valid."""
 
     path: KeyPath
     """The key that the user should most likely change."""
     value: object
     phrase: str
-    """The problem and its fix. The error message is ``key = value`` followed by this phrase."""
+    """The end of the error message, after ``key = value``. For example: "must be at least 3; raise it"."""
 
 
 def broken_rules(
@@ -240,13 +238,12 @@ def broken_rules(
     also_there: Collection[str] = (),
     streams: Collection[str] = (),
 ) -> Iterator[Broken]:
-    """Yield the conflicts between settings.
+    """Yield the conflicts between settings. Pass None for a section that failed validation.
 
     Args:
-        workers: The valid workers, with their indexes in the file's list.
-        monitoring, communication, recovery, state: The sections, or None for one that is invalid.
-        also_there: IDs of invalid workers, which other workers may still depend on.
-        streams: Values of ``log_file`` that name a pipe or device, which workers may share.
+        workers: The valid workers, each with its index in the YAML ``workers`` list.
+        also_there: The IDs of workers that failed validation. ``depends_on`` may still refer to them.
+        streams: The ``log_file`` paths that are pipes or devices, which several workers may share.
     """
     workers = [
         (i, w.model_copy(update={"log_file": None}) if w.log_file in streams else w) for i, w in workers
@@ -316,7 +313,6 @@ def _is_name(value: object) -> bool:
 
 
 def _duplicates(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
-    """Yield duplicate worker IDs, tasks, PID files, and log files."""
     first: dict[str, int] = {}
     owner: dict[tuple[str, str], str] = {}
     for index, worker in workers:
@@ -347,7 +343,7 @@ def _duplicates(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]
 
 
 def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
-    """Yield conflicts in which one worker's stderr file (``x.err`` for ``x.log``) is another's log too."""
+    """Check that no worker's stderr file (``x.err`` for ``x.log``) is also written by another worker."""
     owner: dict[Path, tuple[str, str]] = {}
     for index, worker in workers:
         if worker.log_file is None:
@@ -365,7 +361,7 @@ def _colliding_log_files(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterato
                     "extension"
                 )
                 yield Broken(("workers", index, "log_file"), worker.log_file, phrase)
-            # Report at most one collision per worker. _duplicates reports identical log_file values.
+            # Report at most one collision per worker. Identical log_file values are left to _duplicates.
             break
 
 
@@ -380,10 +376,7 @@ def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: li
 
 
 def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int]) -> Iterator[Broken]:
-    """Yield each dependency cycle once. Workers that only depend on a cycle are not reported.
-
-    ``first`` maps each worker ID to the index of the first worker in the file that has this ID.
-    """
+    """Report each ``depends_on`` cycle once."""
     waits_for = {worker.worker_id: set(worker.depends_on) for _, worker in workers}
     while True:
         try:

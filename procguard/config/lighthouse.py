@@ -1,11 +1,8 @@
-"""Merges the lighthouse's YAML file, environment variables, and options into one validated model.
+"""Loads and validates the configuration of the lighthouse, the server that forms quorums.
 
-In increasing precedence, the sources are the file, ``PROCGUARD_LIGHTHOUSE_<KEY>`` (read by ``env``), and
-command-line options. Each value records its source, so that an error can name the place to fix. All errors
-are reported in one ``ConfigError``, one per line, and users never see raw pydantic errors.
-
-The model is strict: the string ``"5"`` is not a number, and an unknown key is an error that suggests the
-closest valid key. This module opens no sockets and resolves no host names.
+Command-line options override ``PROCGUARD_LIGHTHOUSE_<KEY>`` environment variables, which override the YAML
+file. Error messages say where the offending value was set. Validation is strict: unknown keys are rejected,
+and the string ``"5"`` is not coerced to a number. This module opens no sockets and resolves no host names.
 """
 
 from __future__ import annotations
@@ -84,7 +81,8 @@ class LighthouseConfig(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, title="the lighthouse")
 
     bind: Annotated[str, AfterValidator(_bind_address)] = "127.0.0.1"
-    port: Annotated[int, Field(ge=0, lt=PORT_MAX)] = LIGHTHOUSE_PORT  # notifications use the next port
+    # The lighthouse also listens on port + 1, where it publishes failure notifications.
+    port: Annotated[int, Field(ge=0, lt=PORT_MAX)] = LIGHTHOUSE_PORT
     keys: Annotated[Path | None, BeforeValidator(_directory)] = None
     insecure: bool = False
     min_replicas: Annotated[int, Field(ge=1, le=REPLICAS_MAX)] = 1
@@ -94,7 +92,7 @@ class LighthouseConfig(BaseModel):
     disconnect_grace_ms: Milliseconds = 300
     join_timeout_ms: Milliseconds = 60_000
     standing_lease_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 45_000
-    # With 0, the timeout is learned from the job's step times.
+    # If stall_timeout_ms is 0, the timeout is derived from the job's step times.
     stall_timeout_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 0
     quarantine_after: Annotated[int, Field(ge=0, le=1000)] = 3  # 0 disables quarantine
     quarantine_backoff_ms: Milliseconds = 2000
@@ -115,8 +113,6 @@ class LighthouseConfig(BaseModel):
 
 
 class _Conflict(NamedTuple):
-    """Two conflicting keys, and the rule that they violate."""
-
     keys: tuple[str, str]
     rule: str
 
@@ -195,13 +191,12 @@ _BIND_WITH_PORT = re.compile(
 def _move_port_out_of_bind(source: dict[str, _Setting]) -> Iterator[str]:
     """Split a value such as ``bind = "[::]:29510"`` into ``bind`` and ``port``, in place.
 
-    The port gets the same precedence as the ``bind`` value. Yields an error if ``source`` also sets a
-    different port.
+    Yields an error if ``source`` also sets a different port.
     """
     bind = source.get("bind")
     found = _BIND_WITH_PORT.fullmatch(bind.value) if bind and isinstance(bind.value, str) else None
     if bind is None or found is None:
-        return  # the model reports a malformed bind
+        return  # a malformed address is reported later, by pydantic
     source["bind"] = bind._replace(value=found["v6"] or found["host"])
     if found["port"] is None:
         return
@@ -226,7 +221,7 @@ def _fill_in_paths(file: dict[str, _Setting], directory: Path, environ: Mapping[
     for key in ("keys", "state_dir"):
         setting = file.get(key)
         if setting is None or not isinstance(setting.value, str) or not setting.value:
-            continue  # the model reports invalid values
+            continue  # an invalid path is reported later, by pydantic
         try:
             path = expand_path(setting.value, directory, environ)
         except ValueError as error:
@@ -253,7 +248,7 @@ def _from_variables(environ: Mapping[str, str]) -> dict[str, _Setting]:
 
 
 def _typed(key: str, text: str) -> object:
-    """Convert text to the key's type. Invalid text is returned unchanged and fails validation later."""
+    """Convert ``text`` to the key's type. Invalid text is returned as is, for pydantic to reject."""
     kind = LighthouseConfig.model_fields[key].annotation
     try:
         return int(text) if kind is int else parse_flag(text) if kind is bool else text
@@ -267,7 +262,7 @@ def _from_flags(overrides: Mapping[str, object]) -> dict[str, _Setting]:
 
 
 def _value_errors(source: Mapping[str, _Setting]) -> Iterator[str]:
-    """Yield the errors in individual keys of one source, ignoring conflicts between keys."""
+    """Validate each value in ``source`` individually. Conflicts between keys are checked after merging."""
 
     def place(path: KeyPath) -> str:
         return source[str(path[0])].place

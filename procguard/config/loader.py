@@ -1,10 +1,8 @@
-"""Loads the guard's configuration file, and re-exports the lighthouse's loader.
+"""Loads the YAML configuration of the guard, ProcGuard's process supervisor.
 
-``ConfigLoader`` validates each section and worker separately, so that one error does not hide the next, and
-reports every error with its line. It checks individual values first, then conflicts between them, and then
-whether this machine has what the workers need.
-
-See ``expansion`` for ``${VAR}``, ``~``, and relative paths.
+Each section and worker is validated separately, so that all errors are reported together, with line numbers.
+Individual values are checked first, then conflicts between them, and finally that the executables and
+directories exist. ``load_lighthouse_config``, the loader for the quorum server, is re-exported here.
 """
 
 from __future__ import annotations
@@ -48,11 +46,7 @@ _PATHS: tuple[KeyPath, ...] = (
 )
 _WORKER_PATHS = ("working_dir", "pid_file", "log_file")
 _PREREQUISITE_KEYS = {"working_dir", "env", "env_file", "restart_delay", "restart_delay_max"}
-"""Worker keys that other checks depend on.
-
-The loader normally drops a worker's invalid keys and validates the rest. It does not do so if one of these
-keys is invalid, because the other checks could then report false errors.
-"""
+"""If one of these keys is invalid, the worker's remaining checks are skipped to avoid spurious errors."""
 _EXTENSION_PREFIX = "x-"
 """Top-level keys with this prefix are ignored and can hold YAML anchors, as in Docker Compose files."""
 
@@ -69,8 +63,8 @@ class ConfigLoader:
         environ: Environment variables used to expand ``${VAR}``.
         look_at_machine: Check that executables and directories exist. Pass False to validate a file that is
             meant for another machine.
-        replaces: The running configuration, if the file is being reloaded. A reload rejects a file that is
-            empty or has lost its ``workers`` list.
+        replaces: The running configuration, if the file is being reloaded. The new file is then rejected if
+            it is empty or no longer has a ``workers`` list.
 
     Attributes:
         warnings: Settings that are valid but probably unintended, from the last ``load`` or ``check``.
@@ -164,7 +158,7 @@ class ConfigLoader:
         return read_yaml(self.path, hint="check the path of the guard configuration file")
 
     def _reject_truncated(self, content: Mapping[str, object]) -> None:
-        """Reject a reloaded file without workers, which a failed template or a full disk can cause."""
+        """Require a ``workers`` list on reload, so that a truncated file cannot stop all workers."""
         if self._replaces is None or content.get("workers") is not None:
             return
         if self._replaces.workers or not content:
@@ -173,7 +167,6 @@ class ConfigLoader:
             self._problems.append(Problem(str(self.path), "workers", text))
 
     def _check_machine(self, workers: list[tuple[int, WorkerConfig]], sections: Mapping[str, Any]) -> None:
-        """Report executables, directories, and permissions that are missing on this machine."""
         for index, worker in workers:
             for missing in unmet_requirements(worker):
                 self._add_problem(("workers", index, missing.key), missing.value, missing.phrase)
@@ -184,7 +177,7 @@ class ConfigLoader:
                 self._add_problem(path, file, phrase)
 
     def _sections(self, content: dict[str, Any]) -> dict[str, Any]:
-        """Return the sections by name. A missing section has its defaults, and an invalid one is None."""
+        """Validate each section. A missing one gets its defaults, and an invalid one becomes None."""
         sections: dict[str, Any] = {}
         known = GuardConfig.model_fields
         for key, value in content.items():
@@ -200,7 +193,7 @@ class ConfigLoader:
             if key != "workers" and key not in content:
                 sections[key] = field.default
         state = sections.get("state")
-        # The default value of state_file is a relative path.
+        # The default state_file is relative, so resolve it against the configuration file's directory.
         if isinstance(state, StateConfig) and not os.path.isabs(state.state_file):
             sections["state"] = state.model_copy(update={"state_file": self._absolute(state.state_file)})
         return sections
@@ -245,7 +238,7 @@ class ConfigLoader:
         return worker
 
     def _expanded(self, entry: object, index: int) -> object:
-        """Return a worker entry with its paths and variables expanded. Wrongly typed values are kept."""
+        """Expand the paths and ``${VAR}`` references in a worker's settings."""
         if not isinstance(entry, dict):
             return entry
         entry = dict(entry)
@@ -272,7 +265,7 @@ class ConfigLoader:
     def _env_file(self, file: object, place: KeyPath) -> tuple[object, dict[str, str]]:
         """Return an environment file's absolute path and its variables."""
         if not isinstance(file, str) or not file:
-            return file, {}  # WorkerConfig's validation reports the invalid value later
+            return file, {}  # the invalid value is reported later, by pydantic
         try:
             path = self._absolute(file)
         except ValueError as error:
@@ -284,7 +277,7 @@ class ConfigLoader:
         return path, variables
 
     def _numbers_as_text(self, env: dict[str, Any], path: KeyPath) -> dict[str, Any]:
-        """Replace numbers with their text as written in the file.
+        """Convert numeric ``env`` values to strings, spelled as in the file (``0.10`` stays ``"0.10"``).
 
         Booleans are not converted, because YAML accepts many spellings for them.
         """
@@ -302,10 +295,10 @@ class ConfigLoader:
     def _expand(
         self, content: dict[str, Any], path: KeyPath, expand: Callable[[str], str], above: KeyPath = ()
     ) -> None:
-        """Expand the string at ``path``, if there is one.
+        """Apply ``expand`` to the string at ``path`` in ``content``, if there is one.
 
-        Its parent mappings are copied first, because YAML aliases may share them with other keys. ``above``
-        is the key path of ``content`` in the file, for error messages.
+        Nested dicts are copied before they are modified, because YAML aliases may share them. ``path_prefix``
+        is prepended to ``path`` in error messages.
         """
         for part in path[:-1]:
             inner = content.get(str(part))
@@ -333,6 +326,5 @@ class ConfigLoader:
 
 
 def _line(problem: Problem) -> int:
-    """Return the line number, so that errors can be sorted in file order."""
     found = _LINE.search(problem.place)
     return int(found[1]) if found else 0

@@ -1,11 +1,7 @@
-"""Formats configuration errors, one per line, with the location, key, value, and fix.
+"""Formats configuration errors as one-line messages that give the location, key, value and fix.
 
-Pydantic's errors are reworded consistently for the lighthouse, the guard, and workers registered from Python.
-A message names a key such as ``workers[1].command`` and never includes a traceback, class name, or link. A
-model's ``title`` (such as "a worker") appears in unknown-key errors.
-
-This module must not read files or environment variables. Callers pass a ``place`` function that returns where
-a key was set.
+For example: ``train.yaml, line 3: workers[1].max_restarts = 'x' must be an integer``. Pydantic's errors are
+translated to this form, so that users never see a traceback or a class name. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,13 +17,13 @@ from pydantic_core import ErrorDetails
 
 KeyPath = tuple[str | int, ...]
 Place = Callable[[KeyPath], str]
-"""Maps a key path to its source, such as ``train.yaml, line 3``, or to an empty string if it has none."""
+"""Returns where a key was set, such as ``train.yaml, line 3``, or an empty string if that is unknown."""
 
 KEYS_SHOWN_MAX = 40
 
 M = TypeVar("M", bound=BaseModel)
 
-_short = reprlib.Repr()  # truncates values in messages, because the file is untrusted
+_short = reprlib.Repr()  # truncates values in messages, since a file may contain huge ones
 _short.maxlevel, _short.maxstring, _short.maxother = 2, 80, 80
 
 _PHRASES = {
@@ -58,7 +54,6 @@ class Problem(NamedTuple):
 
 
 def shown(value: object) -> str:
-    """Format a value for a message, on one line and truncated."""
     return _short.repr(value)
 
 
@@ -71,13 +66,13 @@ def path_text(path: KeyPath) -> str:
 
 
 def nearest(key: str, known: list[str], list_prefix: str = "valid keys:") -> str:
-    """Return a hint that suggests the closest known key, or lists the known keys."""
+    """Suggest the closest match for a misspelled key. If there is none, list the known keys."""
     near = difflib.get_close_matches(key, known, n=1)
     return f"did you mean {near[0]}?" if near else f"{list_prefix} {', '.join(known[:KEYS_SHOWN_MAX])}"
 
 
 def problem_at(path: KeyPath, value: object, phrase: str, place: Place) -> Problem:
-    """Build a problem of the form ``place: key = value phrase``."""
+    """Build a ``Problem`` whose text is ``{key} = {value} {explanation}``."""
     key = path_text(path)
     return Problem(place(path), key, f"{key} = {shown(value)} {phrase}")
 
@@ -85,7 +80,7 @@ def problem_at(path: KeyPath, value: object, phrase: str, place: Place) -> Probl
 def validated(
     model: type[M], content: Any, place: Place, path: KeyPath = ()
 ) -> tuple[M | None, list[Problem]]:
-    """Validate ``content``, located at ``path``. Return ``(model, [])`` or ``(None, problems)``."""
+    """Return ``(instance, [])`` or ``(None, problems)``. ``path`` is prepended to the keys in messages."""
     try:
         return model.model_validate(content), []
     except ValidationError as error:
@@ -94,7 +89,6 @@ def validated(
 
 
 def problem_of(details: ErrorDetails, model: type[BaseModel], place: Place, path: KeyPath = ()) -> Problem:
-    """Convert a pydantic error about ``model``, located at ``path``, to a ``Problem``."""
     inside = tuple(details["loc"])
     at = (*path, *inside)
     kind = details["type"]
@@ -131,7 +125,7 @@ def model_at(model: type[BaseModel], path: KeyPath) -> type[BaseModel] | None:
 
 
 def _bare(annotation: Any) -> Any:
-    """Strip ``Annotated`` and ``None`` from a type annotation."""
+    """Strip ``Annotated`` and ``Optional`` from a type annotation."""
     if get_origin(annotation) is Annotated:
         return _bare(get_args(annotation)[0])
     if get_origin(annotation) in (Union, types.UnionType):
@@ -140,7 +134,6 @@ def _bare(annotation: Any) -> Any:
 
 
 def _example_hint(model: type[BaseModel], path: KeyPath) -> str:
-    """Return a hint for a missing key, using the field's first example if it has one."""
     owner = model_at(model, path[:-1])
     field = owner.model_fields.get(str(path[-1])) if owner else None
     examples = field.examples if field else None
@@ -148,5 +141,4 @@ def _example_hint(model: type[BaseModel], path: KeyPath) -> str:
 
 
 def one_line_each(problems: list[Problem]) -> str:
-    """Join problems into one error message."""
     return "\n".join(map(str, problems))

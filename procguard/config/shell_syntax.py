@@ -1,14 +1,11 @@
-"""Detects shell syntax in worker commands, which do not run in a shell. The only I/O is a PATH lookup.
+"""Detects shell syntax in a worker's ``command``, which is executed without a shell.
 
-A ``command`` is split into words by shell rules and executed directly, so ``|`` or ``> out.log`` would reach
-the program as arguments, which is almost never intended.
+Operators such as ``|`` and ``>``, and unquoted ``$NAME`` or ``*.txt``, would reach the program as literal
+arguments. That is almost always a mistake, so they are reported. The exceptions are forms that some programs
+expect: Java's ``Outer$Inner``, torchrun's ``${local_rank}``, and a glob after an option (``-name *.txt``).
 
-Unquoted ``$NAME`` and ``*.txt`` are reported too, because they would reach the program unexpanded. Forms that
-some programs expect are accepted: ``Outer$Inner``, torchrun's ``${local_rank}``, and a glob that follows an
-option, as in ``find . -name *.txt``.
-
-A trailing backslash continues a line, as in a shell. If YAML has already joined the lines, the command
-contains a backslash followed by a space, which is reported as an error.
+Backslash line continuations are supported. However, YAML may fold the newline into a space, so a backslash
+followed by a space is reported too.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ def join_continuation_lines(command: str) -> str:
 
 
 def leading_assignment(command: str) -> str:
-    """Describe the error if the command starts with ``NAME=value``, which cannot be executed."""
+    """Return an error message if the command starts with ``NAME=value``, or else an empty string."""
     first = _WORD.search(command)
     if first and _ASSIGNMENT.match(first[0]):
         return f"starts with the assignment {first[0]!r}; move it to env, or {_SHELL_HINT}"
@@ -51,12 +48,7 @@ def leading_assignment(command: str) -> str:
 
 
 def shell_syntax_problem(command: str, which: Callable[[str], str | None] = shutil.which) -> str:
-    """Describe any unquoted shell syntax in ``command`` and its fix, or return an empty string.
-
-    Args:
-        which: Looks up a program. A line after the first counts as a second command only if it starts with
-            the name of a program.
-    """
+    """Return a message about any unquoted shell syntax in ``command``, or else an empty string."""
     words = _WORD.findall(command)
     if problem := leading_assignment(command):
         return problem
@@ -87,7 +79,11 @@ def shell_syntax_problem(command: str, which: Callable[[str], str | None] = shut
 
 
 def _second_command(command: str, which: Callable[[str], str | None]) -> str:
-    """Return the program name that starts an unindented line after the first line, or an empty string."""
+    """Detect a command string that holds several commands, one per line.
+
+    Return the first word of the second command, or an empty string. An unindented line counts as a new
+    command if ``which`` finds its first word on the PATH.
+    """
     for before, word in pairwise(_WORD.finditer(command)):
         if command[before.end() : word.start()].endswith("\n") and which(word[0]):
             return word[0]

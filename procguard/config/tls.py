@@ -1,4 +1,4 @@
-"""Builds a TLS context from ``web.certfile`` and ``web.keyfile``, using only the standard library."""
+"""Builds the HTTPS server's TLS context from the ``web.certfile`` and ``web.keyfile`` settings."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""The validated settings of one worker: an entry of the YAML ``workers`` list.
+"""The configuration schema of one supervised process: an entry in the YAML ``workers`` list.
 
-Field names match the YAML keys, so that errors can quote what the user wrote. Durations are in seconds.
-``ConfigLoader`` builds these from a file, and ``parse_worker`` from a mapping. ``worker_requirements`` checks
-what a worker needs on this machine.
+Field names match the YAML keys, and durations are in seconds. Checks that need the file system belong in
+``worker_requirements``.
 """
 
 from __future__ import annotations
@@ -157,7 +156,7 @@ class WorkerConfig(BaseModel):
     """Paths of ``.env`` files. ``ConfigLoader`` merges their variables into ``env``."""
     pid_file: PathText | None = None
     worker_type: str = "process"
-    """A free-form label. Only ``notify`` has an effect: the worker must send READY=1 to NOTIFY_SOCKET."""
+    """A free-form label. If it is ``notify``, the worker must send READY=1 via systemd's sd_notify."""
     max_restarts: Annotated[int, Field(ge=0)] = 5
     restart_window: PositiveSeconds = 300.0
     restart_delay: Seconds = 1.0

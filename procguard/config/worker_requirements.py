@@ -1,7 +1,6 @@
-"""Checks that a worker's executable and directory exist, and that its files can be written.
+"""Pre-flight checks that a worker's executable and directory exist, and that its files are writable.
 
-The result is only a snapshot, because files can change before the worker starts. The checks create nothing
-and open nothing for writing.
+The checks have no side effects. They are best-effort, because files can change before the worker starts.
 """
 
 from __future__ import annotations
@@ -18,16 +17,13 @@ from procguard.system.files import own_descriptor
 
 
 class Missing(NamedTuple):
-    """An unmet requirement."""
-
     key: str
     value: object
     phrase: str
-    """The problem and its fix. The error message is ``key = value`` followed by this phrase."""
+    """The end of the error message, after ``key = value``. For example: "is a directory; specify a file"."""
 
 
 def unmet_requirements(worker: WorkerConfig) -> Iterator[Missing]:
-    """Yield every unmet requirement that would prevent this worker from starting."""
     try:
         directory = Path(worker.working_dir or Path.cwd())
     except FileNotFoundError:  # the current directory was removed, but a worker can still inherit it
@@ -96,11 +92,9 @@ def _executable_problem(worker: WorkerConfig, directory: Path) -> str:
 
 
 def not_writable(path: Path, *, creates_directories: bool) -> str:
-    """Return why the file cannot be written, as a ``Missing.phrase``, or an empty string.
+    """Describe why ``path`` cannot be written, or return an empty string.
 
-    Args:
-        creates_directories: Whether the writer creates missing parent directories. If so, the nearest
-            existing parent is checked.
+    Pass ``creates_directories=True`` if missing parent directories will be created before the file is opened.
     """
     if own_descriptor(path) in (1, 2):
         return ""

@@ -1,8 +1,7 @@
-"""Reads a YAML file strictly and tracks the line of each key. Independent of any schema.
+"""A strict YAML reader that tracks the line number of each key.
 
-PyYAML lets the last duplicate key win and parses a key such as ``on`` as a boolean. Neither is likely to be
-intended, so both are errors here. Any input produces a mapping or a ``ConfigError``, at a cost that is
-bounded by the file's size.
+Unlike plain PyYAML, it rejects duplicate keys and non-string keys, such as ``on``, which YAML parses as a
+boolean. Any input produces a mapping or a ``ConfigError``, in time and memory bounded by the file's size.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ FILE_BYTES_MAX = 1 << 20
 PYTHON_PARSER_CHARACTERS_MAX = 32 << 10
 """Longer files are parsed with libyaml, which is much faster but has less specific error messages."""
 ITEMS_COUNT_MAX = 20_000
-"""The maximum number of entries per list or mapping. It is twice the largest limit of any setting."""
+"""The maximum number of entries per list or mapping: twice the longest list that the schema allows."""
 MERGED_COUNT_MAX = 100_000
 """The limit on keys added through merge keys (``<<``), which prevents memory exhaustion."""
 _MERGE = "tag:yaml.org,2002:merge"
@@ -32,11 +31,11 @@ _HINTS = {
     "mapping values are not allowed here": ("quote values that contain ': ', or check the indentation"),
     "expected <block end>, but found": ("check the indentation, or quote the entire value"),
 }
-"""Hints by PyYAML message prefix. The first match wins."""
+"""Maps the start of a PyYAML error message to a suggested fix. The first match wins."""
 
 
 class YamlFile(NamedTuple):
-    """A parsed file, with the node tree that locates its keys."""
+    """A parsed file. ``root`` is PyYAML's node tree, which provides the line numbers."""
 
     path: Path
     content: dict[str, object]
@@ -45,7 +44,7 @@ class YamlFile(NamedTuple):
     def place(self, path: KeyPath) -> str:
         """Return ``FILE, line N`` for the key or item at ``path``, or for its nearest existing parent.
 
-        Lines are looked up on demand, because aliases can give a small file too many paths to enumerate.
+        Lines are not precomputed, because YAML aliases can make the number of paths exponential.
         """
         node, line = self.root, None if self.root is None else self.root.start_mark.line
         for part in path:
@@ -101,7 +100,7 @@ class _StrictLoader(yaml.SafeLoader):
         return super().compose_node(parent, index)
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
-        """Called by PyYAML for each mapping, before it is constructed."""
+        """Called by PyYAML for each mapping. Validates the keys and resolves ``<<``."""
         seen: set[str] = set()
         merges = [pair for pair in node.value if pair[0].tag == _MERGE]
         own = [pair for pair in node.value if pair[0].tag != _MERGE]
@@ -118,7 +117,7 @@ class _StrictLoader(yaml.SafeLoader):
     def _merged_pairs(
         self, node: yaml.MappingNode, merges: list[tuple[yaml.Node, yaml.Node]], seen: set[str]
     ) -> list[tuple[yaml.Node, yaml.Node]]:
-        """Return the merged keys that are not already set. The first definition wins."""
+        """Return the pairs that ``<<`` adds to ``node``. Keys in ``seen`` take precedence."""
         self._merging.add(id(node))
         pairs = []
         for key, value in merges:
@@ -166,7 +165,7 @@ def read_yaml(path: Path, hint: str) -> YamlFile:
     """Read a YAML mapping. An empty file gives an empty mapping.
 
     Args:
-        hint: The hint to show if the file cannot be read.
+        hint: Advice to append to the error message if the file cannot be opened or read.
 
     Raises:
         ConfigError: The file is unreadable or is not a valid mapping.
@@ -192,7 +191,7 @@ def read_yaml(path: Path, hint: str) -> YamlFile:
             f"{path}, line {number}: invalid character U+{error.character:04X}; remove it"
         ) from None
     except (yaml.YAMLError, ValueError, LookupError, AttributeError) as error:
-        # PyYAML also lets built-in exceptions escape for a scalar with the wrong tag, such as "!!int x".
+        # PyYAML raises built-in exceptions for a value that does not match its tag, such as "!!int x".
         raise ConfigError(f"{path}: invalid YAML: {' '.join(str(error).split())}") from None
     except RecursionError:
         raise ConfigError(f"{path}: nested too deeply for a configuration") from None

@@ -1,8 +1,7 @@
-"""Checks that the failures recorded by the lighthouse match the surviving replicas' event logs (journals).
+"""Cross-checks the lighthouse's account of the demo's failures against the surviving replicas' event logs.
 
-The lighthouse and the replicas use the same clock, but the lighthouse learns of each step slightly later. The
-checks therefore compare only the order of events and the number of lost steps, so they also pass on a slow
-machine. This module does no I/O.
+The lighthouse is the server that tracks the replicas and notifies them of failures. Only the order of events
+and the number of lost steps are compared, not durations, so that the checks also pass on a slow machine.
 """
 
 from __future__ import annotations
@@ -13,24 +12,21 @@ from procguard.demo.timeline import Incident, RunHistory
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
 SLACK_S = 0.1
-"""The tolerance for the times that the lighthouse reports.
-
-The lighthouse reads its clock once per batch of messages, so a timestamp can be slightly early.
-"""
+"""The lighthouse's timestamps can be slightly early, because it reads its clock once for many messages."""
 
 
 class FinalSnapshot(NamedTuple):
-    """The lighthouse's final view of the job, and the monotonic times of the request and the response."""
+    """The job's status, as fetched from the lighthouse at the end of the demo. Times are monotonic."""
 
     job: JobView
     requested_at: float
     answered_at: float
     since: float
-    """When the lighthouse started. It has no record of earlier incidents."""
+    """The lighthouse has no record of failures before this time."""
 
 
 def disagreements(history: RunHistory, final_snapshot: FinalSnapshot) -> list[str]:
-    """Return one sentence for each claim of the lighthouse that the journals contradict."""
+    """Return a message for each mismatch between the lighthouse's status and the replicas' logs."""
     failures = [incident for incident in reversed(final_snapshot.job.incidents) if not incident.departure]
     expected = [incident for incident in history.incidents if incident.at > final_snapshot.since]
     targets = [incident.fault.replica_id for incident in expected]
@@ -53,10 +49,7 @@ def disagreements(history: RunHistory, final_snapshot: FinalSnapshot) -> list[st
 
 
 def _steps(expected: Incident, reported: IncidentView) -> list[str]:
-    """Check the number of lost steps that the lighthouse reports.
-
-    A range of values is accepted, because different survivors may have discarded different steps.
-    """
+    """Compare the lost step counts. A range is accepted, because survivors may discard different steps."""
     least, most = expected.steps_lost, expected.lost.total()
     if least <= reported.steps_lost <= most:
         return []
@@ -66,12 +59,10 @@ def _steps(expected: Incident, reported: IncidentView) -> list[str]:
 def _times(
     expected: Incident, reported: IncidentView, final_snapshot: FinalSnapshot, proactive: bool
 ) -> list[str]:
-    """Check that the times that the lighthouse reports are in a possible order.
+    """Check that the lighthouse's timestamps are consistent with the replicas' logs.
 
-    The lighthouse must send its notification after the fault and before a survivor receives it. It also must
-    not report the next step or the heal earlier than the journals do.
-
-    ``proactive`` is whether the replicas subscribed to failure notifications.
+    A failure notification must be sent after the fault, and before any survivor receives it. The lighthouse
+    also cannot see training resume, or the failed replica rejoin, before the replicas have logged it.
     """
     earliest, latest = (
         final_snapshot.requested_at - reported.age_s - SLACK_S,

@@ -25,13 +25,13 @@ RANKS_MAX = 8
 SEEDS = 10_000
 OUTAGE_S = 10.0
 OUTAGE_S_MAX = 35.0
-"""The longest lighthouse outage that the demo accepts.
+"""The longest lighthouse (quorum server) outage that the demo accepts.
 
-Replicas can train without the lighthouse until their 45 s quorum lease expires. The margin is needed because
-the lease may have been renewed several seconds before the outage.
+Replicas can keep training without the lighthouse for 45 s after they last renewed their lease. This limit is
+lower because the last renewal may precede the outage by several seconds.
 """
 NEEDED = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
-"""The modules that the ``demo`` extra provides, with their distribution names."""
+"""Maps the import names of the ``procguard[demo]`` dependencies to their pip package names."""
 
 
 @click.command()
@@ -105,7 +105,7 @@ def demo(
             "--lighthouse-outage requires failure notifications, because replicas otherwise "
             "contact the lighthouse before every step; remove --compare and --no-proactive"
         )
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as for Ctrl-C
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up on SIGTERM as on Ctrl-C
     options = DemoOptions(
         replicas=replicas or (4 if ranks == 1 else 3),
         kills=kills if kills is not None else (1 if ranks == 1 else 2),
@@ -128,7 +128,7 @@ def demo(
 
 
 def _run_and_display(options: DemoOptions, *, silent: bool) -> Result:
-    """Run and display one scenario. Its log directory is kept if a check fails."""
+    """Run one demo scenario. Its log directory is kept if a check fails."""
     from procguard.demo.report import failed_checks
     from procguard.demo.run import run_scenario
     from procguard.demo.view import chosen_view, print_report
@@ -152,7 +152,6 @@ def _run_and_display(options: DemoOptions, *, silent: bool) -> Result:
 
 
 def _result_as_json(result: Result) -> dict[str, Any]:
-    """Return the result as JSON values, including the lighthouse's view."""
     from procguard.admin.query import as_json as message_as_json
     from procguard.demo.report import as_json
 

@@ -1,4 +1,4 @@
-"""Draws a reproducible fault schedule from a seeded random generator."""
+"""Generates a reproducible random schedule of the faults that ``procguard demo`` injects."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from random import Random
 
 STEPS_BEFORE = (60, 140)
-"""The minimum and maximum number of undisturbed steps before a fault."""
 
 
 class Kind(Enum):
@@ -31,16 +30,16 @@ class Fault(NamedTuple):
     rank: int
     """The target's rank within its replica group."""
     steps_before: int
-    """The number of undisturbed steps before the fault."""
+    """The number of steps to train normally before injecting the fault."""
     moment: float
-    """When the fault occurs within a step, from 0 (start) to 1 (end)."""
+    """When to inject the fault, from 0 (start of the step) to 1 (end of the step)."""
 
 
 def draw(random: Random, replica_ids: Sequence[str], kills: int, ranks: int = 1) -> tuple[Fault, ...]:
-    """Draw ``kills`` kills and then one suspension, never targeting the same replica twice in a row.
+    """Return ``num_kills`` SIGKILL faults and then one SIGSTOP, never targeting a replica twice in a row.
 
-    With multiple ranks, kills alternate between a nonzero rank and rank 0. In that case no process is
-    suspended, because an evicted replica group is always restarted and never resumed.
+    If each replica has several ranks, the kills alternate between a nonzero rank and rank 0. The SIGSTOP is
+    then omitted, because a multi-rank replica that is evicted from the job is restarted rather than resumed.
     """
     faults: list[Fault] = []
     kinds = [Kind.KILL] * kills + [Kind.STOP] * (ranks == 1)
